@@ -61,7 +61,7 @@ class ClusterRecord(NamedTuple):
     is None, and `stores` and `first_stores` may be 0: how many there will be may depend on the number of Ray nodes.
     `stores_asked`: the operator has said how many. `keep_s` and `keep_bytes` are 0 when everything is kept. `urls` say where
     the stores are (``settings``), without passwords. `drained` machines are to be empty. `name` tells systems on one Ray apart.
-    `later` has the fields that a later version has added: they are kept for it.
+    Other machines have replaced those in `gone`. `later` has the fields that a later version has added: they are kept for it.
     Only nodes that have all that `on` names are used: labels (KEY=VALUE) and resources (NAME). Ray reserves `cpus` and `memory`
     (in bytes) for each store and each SessionActor.
     """
@@ -86,6 +86,7 @@ class ClusterRecord(NamedTuple):
     on: tuple[str, ...] = ()
     cpus: float = 0
     memory: int = MEMORY_DEFAULT
+    gone: tuple[str, ...] = ()
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -114,7 +115,8 @@ class ClusterRecord(NamedTuple):
         if not all(type(number) is int and number >= 0 for number in numbers):
             return False
         founded = 0 < self.first_stores <= self.stores >= self.copies or self.first_stores == self.stores == 0
-        named = all(type(text) is str for text in (*self.urls, *self.drained, *self.on)) and len(self.urls) <= self.stores
+        texts = (*self.urls, *self.drained, *self.on, *self.gone)
+        named = all(type(text) is str for text in texts) and len(self.urls) <= self.stores
         placed = self.places is None or set(self.places.hosts) <= set(store_names(self))
         counted = min(self.log_id, self.partitions, self.min_copies) > 0 and self.min_copies <= self.copies
         return founded and named and placed and counted and type(self.cpus) in (int, float) and self.cpus >= 0

@@ -132,7 +132,8 @@ def drained(record: ClusterRecord, machine: str, stores: Mapping[str, str], leav
     Raises `UsageError` if too few disks would be left, or nothing of the system is on `machine`.
     """
     left = [host for host in stores.values() if host not in (machine, *record.drained, *leaving)]
-    if machine not in stores.values() and machine not in record.drained:
+    homes = record.places.hosts if record.places is not None else {}  # also those that are away
+    if machine not in (*stores.values(), *homes.values(), *record.drained):
         there = ", ".join(sorted(set(stores.values())))
         raise UsageError(f"nothing of this system is on {machine}: name one of {there}")
     if len(left) < record.min_copies:

@@ -127,6 +127,7 @@ class Supervisor:
         self._heard_other_s = self._loop.time() + limits.supervisor_grace_ms / 1000 if self._others else -math.inf
         self._knows_all = self._rests = False
         self._told_leaving: frozenset[str] = frozenset()
+        self._told_retired: frozenset[str] = frozenset()
         self._told_charter = self._register.charter
         self._told_places: dict[str, str] = {}
         info = {"role": SUPERVISOR, "name": name, "cluster": record.cluster, "pid": os.getpid()}
@@ -139,7 +140,7 @@ class Supervisor:
         self._is_current = asyncio.Event()
         self._leaving: frozenset[str] = frozenset()  # machines that Ray will end, or that are not to be used any more
         self._all_open_s = self._loop.time()  # when every partition was open last, as far as it was looked at
-        self._growth = Growth(desired.places.hosts.values(), limits, self._now_ms())
+        self._growth = Growth(limits)
         self._listening: asyncio.Future[None] = self._loop.create_future()
         self._look_who_leads()
         spawn(self._run(), name)
@@ -175,11 +176,12 @@ class Supervisor:
 
     def _look_who_leads(self) -> None:
         if not self._knows_all:
-            awaited = self._watched.keys() - self._drained_stores
+            awaited = self._watched.keys() - self._retired_stores
             self._knows_all = all(self._connection_to(name) is not None for name in awaited)
         begins = self._leads and not self._assignment.leads
         self._assignment.leads = self._register.leads = self._leads
-        if begins:
+        if begins:  # what it saw when it last led is out of date
+            self._all_open_s, self._growth = self._loop.time(), Growth(self._limits)
             self._tell_all()
 
     async def _follow(self, other: Connection) -> None:
@@ -223,7 +225,8 @@ class Supervisor:
             if self._leads and self._is_current.is_set():
                 if self._desired.host not in LOOPBACK:  # nobody could be reached from another machine
                     await self._look_at_machines()
-                if (self._leaving_stores, self._register.charter) != (self._told_leaving, self._told_charter):
+                told = self._told_leaving, self._told_retired, self._told_charter
+                if (self._leaving_stores, self._retired_stores, self._register.charter) != told:
                     self._tell_all()
                 if self._places != self._told_places:
                     self._told_places = self._places
@@ -292,7 +295,8 @@ class Supervisor:
 
     def _tell_all(self) -> None:
         """Tell the register's keeper, the assignment and every SessionActor how the system is to be now."""
-        self._told_leaving, self._told_charter = self._leaving_stores, self._register.charter
+        self._told_leaving, self._told_retired = self._leaving_stores, self._retired_stores
+        self._told_charter = self._register.charter
         self._register.change(self._stores, self._told_leaving)
         self._tell_assignment()
         for name in self._sessions:
@@ -316,6 +320,12 @@ class Supervisor:
         return frozenset(name for name in self._stores if hosts.get(name) in drained)
 
     @property
+    def _retired_stores(self) -> frozenset[str]:
+        """The stores that do not run, on machines that are drained or gone. Only the Supervisor looks for them, and seldom."""
+        machines, hosts = self._drained.union(self._desired.record.gone), self._desired.places.hosts
+        return frozenset(name for name in self._stores if hosts.get(name) in machines and self._connection_to(name) is None)
+
+    @property
     def _leaving_stores(self) -> frozenset[str]:
         """The stores that other stores are to replace now: those on drained machines, once no SessionActor is there. Before,
         one of them may be the store that is kept ready for a partition's next writer."""
@@ -329,7 +339,8 @@ class Supervisor:
         """Send a SessionActor what may have changed: Ray restarts it, too, with the settings of its start."""
         record, leaving = self._desired.record, sorted(self._told_leaving)
         if self._leads and (link := self._connection_to(name)) is not None:
-            known = record.changes, self._server.address, *self._told_charter, self._stores, leaving
+            stores = [store for store in self._stores if store not in self._told_retired]
+            known = record.changes, self._server.address, *self._told_charter, stores, leaving
             link.send([Say.PLAN, *known, record.copies, record.min_copies, record.keep_s, record.keep_bytes])
 
     @property
@@ -404,8 +415,10 @@ class Supervisor:
 
     @property
     def _places(self) -> dict[str, str]:
-        """The last known address of each actor."""
-        return {name: one.address for name, one in self._watched.items() if one.address} | {self._name: self._server.address}
+        """The last known address of each actor that is to run."""
+        retired = self._retired_stores
+        others = {name: one.address for name, one in self._watched.items() if one.address and name not in retired}
+        return others | {self._name: self._server.address}
 
     async def desired(self) -> Desired:
         """The system as it is to be now."""
@@ -435,6 +448,7 @@ class Supervisor:
             "stores": list(self._stores),
             "machines": self._desired.places.hosts,
             "drained": sorted(self._drained),
+            "gone": list(record.gone),
             "register": self._register.status(),
             "partitions": {
                 number: {
@@ -473,7 +487,8 @@ class Supervisor:
                     created_s = self._loop.time()
                     await self._ensure(name, one)
                 asked_ray_s = self._loop.time()
-                await asyncio.sleep(limits.supervisor_look_ms / 1000)
+                wait_ms = limits.supervisor_ask_ray_ms if name in self._retired_stores else limits.supervisor_look_ms
+                await asyncio.sleep(wait_ms / 1000)
                 continue
             one.state = "connected"
             self._register.look_soon()
@@ -647,7 +662,7 @@ class Supervisor:
                 known = read_run_file(path)
                 if known is not None and known.cluster == self._desired.record.cluster and known.actors:
                     actors, processes = known.actors | self._actors, known.processes | self._processes
-                    there = {name for name in actor_names(self._desired.record) if name in actors}
+                    there = {name for name in actor_names(self._desired.record) if name in actors} - self._retired_stores
                     moved = replace(
                         known,
                         actors={name: address for name, address in actors.items() if name in there},

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from trilogue.actors.config import AddressBook, SessionConfig
@@ -41,10 +41,12 @@ class StoreLinks:
         self._by_name: dict[str, Connection] = {}
         self._members: dict[str, Member] = {}
         self._problems: dict[str, str] = {}
-        self._sought: set[str] = set()
+        self._wanted: set[str] = set()
+        self._sought: set[str] = set()  # stores for which `_keep_connected` runs
 
-    def connect_to(self, stores: Iterable[str]) -> None:
-        """Connect to these stores, too, from now on."""
+    def connect_to(self, stores: Sequence[str]) -> None:
+        """Connect to these stores from now on. A connection to another one stays, but is not made again."""
+        self._wanted = set(stores)
         for store in stores:
             if store not in self._sought:
                 self._sought.add(store)
@@ -69,10 +71,10 @@ class StoreLinks:
             connection.close(reason)
 
     async def _keep_connected(self, store: str) -> None:
-        """Connect to the store, again and again, for as long as this process lives."""
+        """Connect to the store, again and again, for as long as it is wanted."""
         limits, loop = self._config.limits, asyncio.get_running_loop()
         address, asked_s = "", -math.inf
-        while True:
+        while store in self._wanted:
             lost: asyncio.Future[str] = loop.create_future()
             try:
                 if not address or loop.time() - asked_s >= limits.store_ask_ray_ms / 1000:
@@ -93,6 +95,7 @@ class StoreLinks:
             asked_s = loop.time()
             del self.by_key[key], self.keys[connection], self._by_name[store], self._members[key]
             self._on_lost(key)
+        self._sought.remove(store)
 
     async def _connect(self, store: str, address: str, lost: asyncio.Future[str]) -> tuple[Connection, Member]:
         def on_closed(_: Connection, reason: str) -> None:

@@ -35,14 +35,14 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
         stores = [name for name, host in places.items() if host == machine and name not in at]
         votes = sum(name in here for name in status["register"]["stores"])
         copies = sum(any(at.get(name, places.get(name)) == machine for name in stores) for stores in needed.values())
-        state = "in use" if here else "away"
+        state = "in use" if here else "gone" if machine in supervisor.get("gone", ()) else "away"
         if machine in drained:
-            state = "being emptied" if here else "empty"
+            state = "being emptied" if here or copies else "empty"
         found.append({
             "machine": machine,
             "state": state,
             "actors": here,
-            "missing": stores if state != "empty" else [],
+            "missing": stores if state not in ("empty", "gone") else [],
             "partitions": sorted(actors[name]["partition"] for name in here if actors[name].get("partition") is not None),
             "copies": copies,
             "votes": votes,

@@ -88,7 +88,8 @@ def _shape(known: Known, actors: dict[str, dict[str, Any]], route: dict[str, Any
     partitions = [_partition(number, owners.get(number), heard.get(number), route) for number in range(count)]
     expected = {name for one in owners.values() for name in (*one["members"], *one["spares"])}
     expected |= set(supervisor.get("watched") or (SUPERVISORS[0], *route.get("actors", ())))
-    expected -= {name for name, host in supervisor.get("machines", {}).items() if host in supervisor["drained"]}
+    retired = {*supervisor.get("drained", ()), *supervisor.get("gone", ())}
+    expected -= {name for name, host in supervisor.get("machines", {}).items() if host in retired}
     register = register_of(stores) | {"gone": supervisor.get("register", {}).get("gone", {})}
     there = sum(one["state"] == "open" for one in stores.values())
 

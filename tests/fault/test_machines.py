@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -14,6 +14,7 @@ from local_system.machines import Machines, Sender
 from local_system.system import COMMAND_TIMEOUT_S, UP_TIMEOUT_S
 from local_system.waiting import eventually
 from redis_server import missing
+from trilogue.actors.protocol.ids import partition_of
 from trilogue.bench.redis_server import find_server
 
 pytestmark = pytest.mark.long
@@ -21,6 +22,8 @@ pytestmark = pytest.mark.long
 COUNT = 3
 CUT_S = 30.0
 AWAY_S = 15.0
+ROUNDS = int(os.environ.get("TRILOGUE_ROUNDS", "1"))
+LABEL = ("--labels", "disk=ssd")
 
 
 @pytest.fixture
@@ -33,10 +36,10 @@ def machines() -> Iterator[Machines]:
         yield machines
 
 
-def copies_are_apart(machines: Machines, watcher: int = 1, missing: Collection[str] = ()) -> bool:
-    """Whether all actors answer but these, and no two copies of a partition, or votes of the register, share a machine."""
+def copies_are_apart(machines: Machines, watcher: int = 1) -> bool:
+    """Whether all actors answer, and no two copies of a partition, or votes of the register, share a machine."""
     status = machines.status(watcher)
-    if not set(status.get("missing", ["nothing answers"])) <= set(missing):
+    if not status or status["missing"]:
         return False
     at = {store["name"]: store["address"].rpartition(":")[0] for store in status.get("stores", ())}
     groups = [one["stores"] for one in status.get("partitions", ())] + [status.get("register", {}).get("stores", [])]
@@ -53,7 +56,7 @@ def test_any_machine_but_the_head_may_be_lost_and_copies_spread_again_when_it_is
         print(f"machine {lost} off: the longest wait for an ack was {sender.until_acked():.1f} s")
         machines.on(lost)
         machines.start_ray(lost)
-        eventually(lambda: copies_are_apart(machines), COMMAND_TIMEOUT_S, lambda: str(machines.status(1)))
+        until_apart(machines)
     judged = sender.judge()
     assert judged["wrong"] == []
     assert judged["messages"] > 0
@@ -62,20 +65,23 @@ def test_any_machine_but_the_head_may_be_lost_and_copies_spread_again_when_it_is
 def test_a_machine_is_drained_under_load_also_that_of_the_supervisor_and_used_again_g1_g2_g3_g5(machines: Machines) -> None:
     """G1, G2: each drained machine is really empty: without power it is missed by nobody."""
     sender = Sender(machines, 1)
-    for leaves in (1, 2, 3):
+    for leaves in (1, 2, 3) * ROUNDS:
         address = machines.addresses[leaves]
+        sender.waits()
         print(machines.trilogue(2, "drain", address).strip())
-        waited_s = sender.until_acked()
+        waited_s, late_s = sender.waits()
         [found] = [one for one in json.loads(machines.trilogue(3, "nodes", "--json"))["machines"] if one["machine"] == address]
         assert (found["state"], found["actors"], found["copies"], found["votes"]) == ("empty", [], 0, 0)
-        print(f"machine {leaves} drained: the longest wait for an ack was {waited_s:.2f} s")
+        pauses_ms = [round(1000 * max(s for one, s in waited_s.items() if partition_of(one, 2) == k)) for k in range(2)]
+        print(f"machine {leaves} drained: partitions paused for {pauses_ms} ms; the sender was {1000 * late_s:.0f} ms late")
         if leaves == 3:
             machines.off(leaves)
-            assert sender.until_acked() < 1.0, "nobody misses it"
+            sender.until_acked()
+            assert machines.status(1)["missing"] == [], "nobody misses it"
             machines.on(leaves)
             machines.start_ray(leaves)
         machines.trilogue(1, "drain", "--undo", address)
-        eventually(lambda: copies_are_apart(machines), COMMAND_TIMEOUT_S, lambda: str(machines.status(1)))
+        until_apart(machines)
     assert sender.judge()["wrong"] == []
 
 
@@ -99,7 +105,7 @@ def pull_cable(machines: Machines, lost: int, watcher: int, sender: Sender) -> N
     eventually(lambda: set(machines.status(watcher)["missing"]) == on_it, COMMAND_TIMEOUT_S, lambda: f"missing: {on_it}")
     time.sleep(max(0.0, CUT_S - (time.monotonic() - pulled)))
     machines.heal(lost)
-    eventually(lambda: copies_are_apart(machines), COMMAND_TIMEOUT_S, lambda: str(machines.status(watcher)))
+    until_apart(machines)
 
 
 def actors_on(machines: Machines, machine: int) -> set[str]:
@@ -107,9 +113,11 @@ def actors_on(machines: Machines, machine: int) -> set[str]:
     return {name for name, one in actors.items() if one["address"].startswith(f"{machines.addresses[machine]}:")}
 
 
+@pytest.mark.parametrize("kind", ["machines", "machines_with_redis"])
 def test_all_machines_come_back_under_other_addresses_and_one_up_from_any_of_them_brings_everything_back_g2_g11(
-    machines: Machines,
+    kind: str, request: pytest.FixtureRequest
 ) -> None:
+    machines: Machines = request.getfixturevalue(kind)
     machines.trilogue(1, "send", "room", "before")
     for machine in machines.addresses:
         machines.off(machine)
@@ -124,6 +132,25 @@ def test_all_machines_come_back_under_other_addresses_and_one_up_from_any_of_the
     assert machines.status(1) == machines.status(2) == {}
 
 
+def test_a_backup_that_was_taken_under_load_is_whole_on_other_machines_g2_g3(machines: Machines) -> None:
+    sender = Sender(machines, 1)
+    acked = sender.ask("acked")["acked"]
+    machines.trilogue(2, "backup", "--to", str(machines.root / "disk" / "backup"))
+    assert sender.judge()["wrong"] == []
+    backup = (machines.root / "disks" / "2" / "backup").rename(machines.root / "backup")
+    for machine in machines.addresses:
+        machines.off(machine)
+    for machine in machines.addresses:
+        machines.on(machine, f"10.99.0.{20 + machine}", is_new=True)
+        machines.start_ray(machine)
+    backup.rename(machines.root / "disks" / "3" / "data")
+    machines.up(3)
+    until_apart(machines, 3)
+    verify = ("-m", "trilogue.cluster", "verify", "--data", str(machines.data))
+    eventually(lambda: machines.run(2, *verify).returncode == 0, COMMAND_TIMEOUT_S, lambda: machines.run(2, *verify).stdout)
+    assert json.loads(machines.trilogue(1, "send", "machine-1-0", "after", "--json"))["seq"] > acked > 0
+
+
 def test_a_machine_that_is_gone_for_good_holds_up_no_start_g11(machines: Machines) -> None:
     machines.trilogue(1, "send", "room", "before")
     machines.off(3)
@@ -136,7 +163,7 @@ def test_only_nodes_that_have_what_was_asked_for_are_used_and_others_are_emptied
     with Machines(4) as machines:
         machines.start_ray(1)
         for machine in (2, 3, 4):
-            machines.start_ray(machine, "--labels", "disk=ssd")
+            machines.start_ray(machine, *LABEL)
         machines.up(1, "--partitions", "2", "--on", "disk=ssd")
         outside = machines.addresses[1]
         assert places_of(machines, 1) == {machines.addresses[machine] for machine in (2, 3, 4)}
@@ -169,7 +196,7 @@ def test_a_running_system_gets_five_copies_and_three_again_and_any_machine_may_b
         print(f"machine 3 off, with {copies} copies: the longest wait for an ack was {sender.until_acked():.1f} s")
         machines.on(3)
         machines.start_ray(3)
-        eventually(lambda: copies_are_apart(machines), COMMAND_TIMEOUT_S, lambda: str(machines.status(1)))
+        until_apart(machines)
     assert sender.judge()["wrong"] == []
 
 
@@ -185,7 +212,7 @@ def test_the_data_directory_may_be_a_link_that_leads_elsewhere_on_each_machine_g
         machines.trilogue(3, "drain", machines.addresses[2])
         machines.trilogue(2, "drain", "--undo", machines.addresses[2])
         machines.trilogue(3, "backup", "--to", str(machines.root / "disk" / "backup"))
-        eventually(lambda: copies_are_apart(machines), COMMAND_TIMEOUT_S, lambda: str(machines.status(1)))
+        until_apart(machines)
         machines.trilogue(2, "verify")
         machines.trilogue(3, "down")
         volume = machines.root / "disks" / "2" / "volume-2"
@@ -220,7 +247,7 @@ def test_rays_head_may_be_away_for_a_while_and_nobody_waits_g1_g2_g11(machines_w
         time.sleep(AWAY_S)
         waited_s = sender.until_acked()
         machines.start_gcs(command)
-        eventually(lambda: copies_are_apart(machines), COMMAND_TIMEOUT_S, lambda: str(machines.status(1)))
+        until_apart(machines)
         print(f"the GCS was away: the longest waits for an ack were {waited_s:.2f} and {sender.until_acked():.2f} s")
     assert sender.judge()["wrong"] == []
 
@@ -235,7 +262,7 @@ def test_the_machine_of_rays_head_is_lost_and_messages_go_on_g1_g2_g4_g5_g11(
     time.sleep(AWAY_S)
     machines.on(1)
     machines.start_ray(1)
-    eventually(lambda: copies_are_apart(machines), COMMAND_TIMEOUT_S, lambda: str(machines.status(2)))
+    until_apart(machines)
     assert sender.judge()["wrong"] == []
 
 
@@ -255,43 +282,50 @@ def test_a_ray_job_uses_the_system_of_its_cluster() -> None:
         assert "from a job" in machines.trilogue(1, "tail", "room")
 
 
+@pytest.mark.timeout(1800 * ROUNDS)
 @pytest.mark.parametrize("nodes", [3, 4])
 def test_a_year_of_a_cluster_g1_g2_g3_g4_g5_g11(nodes: int) -> None:
-    """Each machine loses its power and comes back, that of Ray's head, too; then one is replaced by a new one, and one comes
-    back under another address. The sender is on a machine of its own. TRILOGUE_ROUNDS=10 lives through ten years.
-    """
+    """Ray's head and the sender have machines of their own. TRILOGUE_ROUNDS=10 lives through ten years."""
     if (server := find_server()) is None:
         missing("redis-server")
-    client = nodes + 1
+    homes, client = range(2, nodes + 2), nodes + 2
     with Machines(client, redis=server) as machines:
-        for machine in range(1, client):
-            machines.start_ray(machine)
-        machines.up(2, "--partitions", "2")
-        machines.let_know(client)
-        sender, gone = Sender(machines, client), set[str]()
-        for year in range(int(os.environ.get("TRILOGUE_ROUNDS", "1"))):
-            for lost in range(1, client):
-                machines.off(lost)
-                waited_s, late_s = sender.waits()
-                print(f"{year}: machine {lost} off: the longest wait was {waited_s:.1f} s; the sender was {late_s:.2f} s late")
-                machines.on(lost)
-                machines.start_ray(lost)
-                until_apart(machines, 2 if lost == 1 else 1, gone)
-            replaced = 2 + year % (nodes - 1)
-            gone |= {name for name in actors_on(machines, replaced) if name.startswith("store")}
-            machines.replace(replaced, f"10.99.0.{20 + 2 * year}")
-            machines.start_ray(replaced)
-            until_apart(machines, 1, gone)
-            moved = 2 + (year + 1) % (nodes - 1)
-            machines.off(moved)
-            machines.on(moved, f"10.99.0.{21 + 2 * year}")
-            machines.start_ray(moved)
-            until_apart(machines, 1, gone)
-        assert sender.judge()["wrong"] == []
+        machines.start_ray(1)
+        for machine in homes:
+            machines.start_ray(machine, *LABEL)
+        machines.up(2, "--partitions", "2", "--on", LABEL[1])
+        machines.let_know(client, 2)
+        sender = Sender(machines, client)
+        for year in range(ROUNDS):
+            live_a_year(machines, homes, sender, year)
+        judged = sender.judge()
+        print(f"{judged['messages']:,} messages")
+        assert judged["wrong"] == []
+        machines.trilogue(3, "verify")
 
 
-def until_apart(machines: Machines, watcher: int, gone: Collection[str]) -> None:
-    """All is well again, but for stores that are gone for good."""
-    eventually(
-        lambda: copies_are_apart(machines, watcher, gone), COMMAND_TIMEOUT_S, lambda: str(machines.status(watcher))[:5000]
-    )
+def live_a_year(machines: Machines, homes: Sequence[int], sender: Sender, year: int) -> None:
+    """Each machine loses its power and comes back, that of Ray's head, too. Then one is replaced by a new one, one comes back
+    under another address, and one is drained and used again."""
+    replaced, moved, drained = (homes[(year + k) % len(homes)] for k in range(3))
+    steps = [
+        *((machine, "", False) for machine in (1, *homes)),
+        (replaced, f"10.99.0.{20 + 2 * year}", True),
+        (moved, f"10.99.0.{21 + 2 * year}", False),
+    ]
+    for lost, address, is_new in steps:
+        sender.waits()
+        machines.off(lost)
+        waited_s, late_s = sender.waits()
+        print(f"year {year}, machine {lost} off: waited {max(waited_s.values()):.2f} s; the sender was {late_s:.2f} s late")
+        machines.on(lost, address, is_new=is_new)
+        machines.start_ray(lost, *(LABEL if lost in homes else ()))
+        until_apart(machines, 3 if lost == 2 else 2)
+    machines.trilogue(replaced, "drain", machines.addresses[drained])
+    machines.trilogue(moved, "drain", "--undo", machines.addresses[drained])
+    machines.up(replaced)
+    until_apart(machines, moved)
+
+
+def until_apart(machines: Machines, watcher: int = 1) -> None:
+    eventually(lambda: copies_are_apart(machines, watcher), COMMAND_TIMEOUT_S, lambda: str(machines.status(watcher))[:9000])

@@ -18,15 +18,26 @@ def system(stores: dict[str, int], *, asked: bool = False) -> ClusterRecord:
     return ClusterRecord("c", 7, 4, 3, len(hosts), "now", 3, 3, 1, places=places, stores_asked=asked)
 
 
-def after(record: ClusterRecord, machines: str, ms: int, growth: Growth | None = None, began_ms: int = 0) -> dict[str, int]:
-    """How many stores each machine has when these machines have been there for so long."""
+def lived(record: ClusterRecord, *times: tuple[str, int]) -> ClusterRecord:
+    """The record when these machines have been there for so many ms, then those, and so on."""
+    growth, began_ms = Growth(DEFAULT_LIMITS), 0
+    for machines, ms in times:
+        for now_ms in range(began_ms, began_ms + ms + 1, 5_000):
+            record = growth.look(record, machines, now_ms)
+            assert record.is_sound
+        began_ms += ms
+    return record
+
+
+def stores_of(record: ClusterRecord) -> dict[str, int]:
     assert record.places is not None
-    growth = growth or Growth(record.places.hosts.values(), DEFAULT_LIMITS, began_ms)
-    for now_ms in range(began_ms, began_ms + ms + 1, 5_000):
-        record = growth.look(record, machines, now_ms)
-        assert record.places is not None
-        assert record.stores == len(record.places.hosts)
+    assert record.stores == len(record.places.hosts)
     return Counter(record.places.hosts.values())
+
+
+def after(record: ClusterRecord, machines: str, ms: int) -> dict[str, int]:
+    """How many stores each machine has when these machines have been there for so long."""
+    return stores_of(lived(record, (machines, ms)))
 
 
 def test_a_machine_that_has_joined_gets_stores_when_it_stays_g2() -> None:
@@ -47,3 +58,18 @@ def test_what_a_machine_that_is_gone_for_good_had_to_do_is_done_by_others_g2() -
     assert after(four, "abc", GONE_MS - 5_000) == {"a": 1, "b": 1, "c": 1, "d": 1}
     assert after(four, "abc", GONE_MS) == {"a": 2, "b": 2, "c": 2, "d": 1}
     assert after(four, "abce", GONE_MS) == {"a": 1, "b": 1, "c": 1, "d": 1, "e": 1}, "a new one comes in its place"
+
+
+def test_machines_that_are_replaced_one_after_the_other_leave_a_system_that_may_lose_any_g2() -> None:
+    """Ray lists a lost machine for another minute. Each time another Supervisor leads, which knows only the record."""
+    record = system({"a": 2, "b": 2, "c": 2})
+    for listed, there in (("abcd", "bcd"), ("bcde", "cde"), ("cdef", "def")):
+        record = lived(record, (listed, 60_000), (there, JOINED_MS - 60_000))
+        assert [stores_of(record)[machine] for machine in there] == [2, 2, 2]
+    assert record.gone == ("a", "b", "c")
+    assert lived(record, ("adef", 0)).gone == ("b", "c"), "one that comes back is not gone"
+
+
+def test_a_machine_that_only_restarts_is_not_replaced_by_one_that_was_always_there() -> None:
+    four = system({"a": 1, "b": 1, "c": 1, "d": 1})
+    assert lived(four, ("abcde", GONE_MS), ("abce", GONE_MS - 5_000)) == four

@@ -12,6 +12,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -24,6 +25,7 @@ from local_system.waiting import eventually
 SCRIPT = Path(__file__).parents[1] / "machines.sh"
 RAY_PORT = 6379
 RAY_TRIES = 5
+LOOK_S = 3.0
 REDIS_PORT = 6390
 JOBS_PORT = 8265
 OBJECT_STORE_BYTES = 78_643_200
@@ -73,16 +75,12 @@ class Machines:
         """Power off."""
         self._script("off", str(machine))
 
-    def on(self, machine: int, address: str = "") -> None:
-        """Power on, with the same disk, perhaps under another address."""
+    def on(self, machine: int, address: str = "", *, is_new: bool = False) -> None:
+        """Power on, perhaps under another address; with the same disk, unless it `is_new`."""
+        if is_new:
+            shutil.rmtree(self.root / "disks" / str(machine))
         self.addresses[machine] = address or self.addresses[machine]
         self._script("on", str(machine), self.addresses[machine])
-
-    def replace(self, machine: int, address: str) -> None:
-        """It is gone for good, disk and all, and a new one is in its place."""
-        self.off(machine)
-        shutil.rmtree(self.root / "disks" / str(machine))
-        self.on(machine, address)
 
     def code(self, machine: int) -> Path:
         """Where a version of trilogue may be installed that its processes run from then on (``next_version``)."""
@@ -183,6 +181,7 @@ class Machines:
 
     def status(self, machine: int) -> dict[str, Any]:
         """What `trilogue status` says on a machine; empty while nothing answers."""
+        time.sleep(LOOK_S)  # tests ask again and again, and each time a program starts: that would take a whole core
         done = self.run(machine, "-m", "trilogue.cluster", "status", "--json", "--data", str(self.data))
         return dict(json.loads(done.stdout)) if done.stdout.startswith("{") else {}
 
@@ -212,14 +211,14 @@ class Sender:
     def until_acked(self) -> float:
         """Wait until each session has an ack of a message that is sent from now on; the longest wait for one since the last
         call, in seconds."""
-        return self.waits()[0]
+        return max(self.waits()[0].values())
 
-    def waits(self) -> tuple[float, float]:
-        """The same, and by how much this program itself was late: so busy was its machine."""
+    def waits(self) -> tuple[dict[str, float], float]:
+        """The same for each session, and by how much this program itself was late: so busy was its machine."""
         sent = self.ask("sent")["sent"]
         eventually(lambda: self.ask("acked")["acked"] > sent, COMMAND_TIMEOUT_S, "messages are acked again")
         longest = self.ask("longest")
-        return float(longest["longest_s"]), float(longest["late_s"])
+        return dict(longest["longest_s"]), float(longest["late_s"])
 
     def judge(self) -> dict[str, Any]:
         """End it: {"messages": how many it sent, "wrong": what is wrong with them}."""

@@ -6,11 +6,13 @@ Run as ``python -m local_system.steady DATA``: it answers each word on its stand
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import socket
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 from trilogue.client import Ack, Client
@@ -27,21 +29,22 @@ class Steady:
         self._client = client
         self._rounds: list[list[asyncio.Future[Ack]]] = []
         self._acked = 0  # so many rounds are acked, each and all before it
-        self._longest_s = self._late_s = 0.0
+        self._longest_s = dict.fromkeys(SESSIONS, 0.0)
+        self._late_s = 0.0
         self._over = False
 
     async def send(self) -> None:
         while not self._over:
             began_s, number = time.monotonic(), len(self._rounds)
             self._rounds.append([self._client.post(session, f"{number}".encode()) for session in SESSIONS])
-            for future in self._rounds[-1]:
-                future.add_done_callback(lambda _, began_s=began_s: self._note(began_s))
+            for session, future in zip(SESSIONS, self._rounds[-1], strict=True):
+                future.add_done_callback(partial(self._note, session, began_s))
             paused_s = time.monotonic()
             await asyncio.sleep(PAUSE_S)
             self._late_s = max(self._late_s, time.monotonic() - paused_s - PAUSE_S)
 
-    def _note(self, began_s: float) -> None:
-        self._longest_s = max(self._longest_s, time.monotonic() - began_s)
+    def _note(self, session: str, began_s: float, _: object) -> None:
+        self._longest_s[session] = max(self._longest_s[session], time.monotonic() - began_s)
 
     async def answer(self, word: str) -> dict[str, object]:
         while self._acked < len(self._rounds) and all(future.done() for future in self._rounds[self._acked]):
@@ -52,7 +55,7 @@ class Steady:
             case "acked":
                 return {"acked": self._acked}
             case "longest":
-                longest_s, self._longest_s = self._longest_s, 0.0
+                longest_s, self._longest_s = self._longest_s, dict.fromkeys(SESSIONS, 0.0)
                 late_s, self._late_s = self._late_s, 0.0
                 return {"longest_s": longest_s, "late_s": late_s}
         self._over = True
@@ -91,4 +94,5 @@ async def main(data: Path) -> None:
 
 
 if __name__ == "__main__":
+    gc.disable()  # it keeps all futures: after an hour a collection takes a second, which would look like a stall
     asyncio.run(main(Path(sys.argv[1])))

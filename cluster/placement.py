@@ -120,6 +120,17 @@ def spread_over(number: int, nodes: Iterable[Node], others: Sequence[str] = ()) 
     return min(turned, key=lambda node: others.count(node.host)).node_id if turned else None
 
 
+def one_too_many(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
+    """A SessionActor that is to move, since its machine has two more than another one: a spare one if possible. `at` says
+    where each is. None is named without a spare one, which takes its partition."""
+    count = Counter(at.values())
+    if not spares or not count.keys() <= {*machines}:
+        return []
+    fewest = min(count[machine] for machine in machines)
+    crowded = [name for name, machine in at.items() if count[machine] >= fewest + 2]
+    return sorted(crowded, key=lambda name: (-count[at[name]], name not in spares))[:1]
+
+
 def apart_from(taken: Collection[str], nodes: Sequence[Node]) -> str | None:
     """The id of the first node that is not on a machine in `taken`; if there is none, of the first node; None without nodes."""
     return next((node.node_id for node in (*(one for one in nodes if one.host not in taken), *nodes)), None)

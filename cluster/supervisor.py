@@ -4,9 +4,9 @@ It has a connection to every actor. ``assignment`` decides which SessionActor se
 which stores keep the register; this file asks the actors, and carries the decisions out. No message depends on it: kill it at
 any time.
 
-1. It ends an actor only to empty a machine, or when fewer are wanted: SessionActors one after the other, and a store when no
-   partition and no charter needs it. Until then a lost store is created again. Actors are created by name, so two Supervisors
-   create none twice.
+1. It ends an actor only to empty a machine, to spread actors evenly, or when fewer are wanted: SessionActors one after the
+   other, and a store when no partition and no charter needs it. Until then a lost store is created again. Actors are created
+   by name, so two Supervisors create none twice.
 2. When it loses the connection to a SessionActor, it orders a spare one to take over in the same turn of the event loop. That
    is safe: the spare first asks the stores whether they still hear the old writer.
 3. An order without an answer counts as refused.
@@ -56,7 +56,7 @@ from trilogue.cluster.files import (
     supervisor_names,
 )
 from trilogue.cluster.growth import Growth
-from trilogue.cluster.placement import drained, undrained
+from trilogue.cluster.placement import drained, one_too_many, undrained
 from trilogue.cluster.register_keeper import RegisterKeeper
 from trilogue.cluster.settings import LOOPBACK, changed
 from trilogue.cluster.terminal import one_line
@@ -139,6 +139,7 @@ class Supervisor:
         self._changing = asyncio.Lock()
         self._is_current = asyncio.Event()
         self._leaving: frozenset[str] = frozenset()  # machines that Ray will end, or that are not to be used any more
+        self._usable: set[str] = set()  # all other machines, as far as Ray knows
         self._all_open_s = self._loop.time()  # when every partition was open last, as far as it was looked at
         self._growth = Growth(limits)
         self._listening: asyncio.Future[None] = self._loop.create_future()
@@ -231,7 +232,7 @@ class Supervisor:
                 if self._places != self._told_places:
                     self._told_places = self._places
                     spawn(self._ask_stores(), "where everybody is")
-                for name in (*self._misplaced(), *await self._emptied()):
+                for name in (*await self._emptied(), *self._crowding(), *self._misplaced()):
                     await asyncio.to_thread(self._deployment.end, name)
 
     async def _of_ray(self, ask: Callable[..., Answer], *arguments: Any) -> Answer:
@@ -251,9 +252,10 @@ class Supervisor:
             if leaving != self._leaving:
                 self._leaving = leaving
                 self._tell_all()
-            usable = machines.keys() - self._drained
+            usable = self._usable = machines.keys() - self._drained
             await self._change(lambda record: self._growth.look(self._deployment.moved(record), usable, self._now_ms()))
         except TrilogueError as error:
+            self._usable = set()
             logger.info("the machines cannot be looked at, or changed: %s", error)
 
     async def _catch_up(self) -> bool:
@@ -359,6 +361,16 @@ class Supervisor:
             return [*self._others]
         is_last = not self._leaving_sessions and not any(map(self._connection_to, self._drained_stores))
         return [self._name] if self._machine in drained and is_last else []
+
+    def _crowding(self) -> list[str]:
+        """The next SessionActor to move to a machine that has come back or joined. Otherwise they would gather on one machine,
+        and too few would be left after its loss. None moves while an actor is missing."""
+        homes = {name: host for name, host in self._desired.places.hosts.items() if host in self._usable}
+        at = {name: link.machine for name in self._sessions if (link := self._connection_to(name)) is not None}
+        is_served = all(one.state == "open" for one in self._assignment.serving())
+        if not is_served or len(at) < len(self._sessions) or not all(map(self._connection_to, homes)):
+            return []
+        return one_too_many(at, {*homes.values()}, self._assignment.spares())
 
     async def _emptied(self) -> list[str]:
         """The stores on drained machines that run, and that no partition and no charter needs any more."""

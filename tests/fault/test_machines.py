@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -37,9 +38,13 @@ def machines() -> Iterator[Machines]:
 
 
 def copies_are_apart(machines: Machines, watcher: int = 1) -> bool:
-    """Whether all actors answer, and no two copies of a partition, or votes of the register, share a machine."""
+    """Whether all actors answer, and any machine may be lost: none has two copies of a partition, two votes of the register,
+    or more SessionActors than there are spare ones."""
     status = machines.status(watcher)
     if not status or status["missing"]:
+        return False
+    sessions = Counter(one["address"].rpartition(":")[0] for one in status["actors"].values() if one["role"] == "session")
+    if max(sessions.values()) > len(status["spare_sessions"]):
         return False
     at = {store["name"]: store["address"].rpartition(":")[0] for store in status.get("stores", ())}
     groups = [one["stores"] for one in status.get("partitions", ())] + [status.get("register", {}).get("stores", [])]
@@ -314,10 +319,12 @@ def live_a_year(machines: Machines, homes: Sequence[int], sender: Sender, year: 
         (moved, f"10.99.0.{21 + 2 * year}", False),
     ]
     for lost, address, is_new in steps:
+        sender.ask("fast")
         sender.waits()
         machines.off(lost)
         waited_s, late_s = sender.waits()
         print(f"year {year}, machine {lost} off: waited {max(waited_s.values()):.2f} s; the sender was {late_s:.2f} s late")
+        sender.ask("slow")  # Ray needs the processors now
         machines.on(lost, address, is_new=is_new)
         machines.start_ray(lost, *(LABEL if lost in homes else ()))
         until_apart(machines, 3 if lost == 2 else 2)

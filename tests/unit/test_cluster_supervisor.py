@@ -402,6 +402,23 @@ def test_a_machine_that_ray_will_end_is_drained_by_itself() -> None:
     in_world(test, told=told)
 
 
+def test_session_actors_that_have_gathered_on_one_machine_spread_again_and_the_spare_moves_g11() -> None:
+    one, other = "127.0.0.2", "127.0.0.3"
+    record = desired().record._replace(places=Places({"store-1": one, "store-2": other}, {}), stores_asked=True)
+
+    async def test(world: World, supervisor: Supervisor) -> None:
+        world.free = [one]
+        await until(served_by("session-0"), supervisor)
+        world.free = [other]
+        await until(lambda _: world.addresses.get("session-1", "").startswith(other), supervisor)
+        spread = {name: world.addresses[name] for name in ("session-0", "session-1")}
+        await asyncio.sleep(5 * DEFAULT_LIMITS.machines_look_ms / 1000)
+        assert spread.items() <= world.addresses.items()
+        assert (await supervisor.status())["failovers"] == 0
+
+    in_world(test, told=replace(desired(), record=record, host="127.0.0.4"))
+
+
 def test_a_store_on_a_drained_machine_comes_back_as_long_as_a_partition_needs_it_g2_g11() -> None:
     """The power fails in the middle of a drain, say."""
     one, other = "127.0.0.2", "127.0.0.3"

@@ -25,7 +25,7 @@ from local_system.waiting import eventually
 SCRIPT = Path(__file__).parents[1] / "machines.sh"
 RAY_PORT = 6379
 RAY_TRIES = 5
-LOOK_S = 3.0
+LOOK_S = 5.0
 REDIS_PORT = 6390
 JOBS_PORT = 8265
 OBJECT_STORE_BYTES = 78_643_200

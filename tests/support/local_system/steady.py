@@ -19,7 +19,7 @@ from trilogue.client import Ack, Client
 from trilogue.cluster.files import find_run_file
 
 SESSIONS = [f"{socket.gethostname()}-{k}" for k in range(8)]
-PAUSE_S = 0.02
+PAUSES_S = {"fast": 0.02, "slow": 0.25}
 
 
 class Steady:
@@ -31,6 +31,7 @@ class Steady:
         self._acked = 0  # so many rounds are acked, each and all before it
         self._longest_s = dict.fromkeys(SESSIONS, 0.0)
         self._late_s = 0.0
+        self._pause_s = PAUSES_S["fast"]
         self._over = False
 
     async def send(self) -> None:
@@ -39,9 +40,9 @@ class Steady:
             self._rounds.append([self._client.post(session, f"{number}".encode()) for session in SESSIONS])
             for session, future in zip(SESSIONS, self._rounds[-1], strict=True):
                 future.add_done_callback(partial(self._note, session, began_s))
-            paused_s = time.monotonic()
-            await asyncio.sleep(PAUSE_S)
-            self._late_s = max(self._late_s, time.monotonic() - paused_s - PAUSE_S)
+            due_s = time.monotonic() + self._pause_s
+            await asyncio.sleep(self._pause_s)
+            self._late_s = max(self._late_s, time.monotonic() - due_s)
 
     def _note(self, session: str, began_s: float, _: object) -> None:
         self._longest_s[session] = max(self._longest_s[session], time.monotonic() - began_s)
@@ -50,6 +51,9 @@ class Steady:
         while self._acked < len(self._rounds) and all(future.done() for future in self._rounds[self._acked]):
             self._acked += 1
         match word:
+            case "fast" | "slow":
+                self._pause_s = PAUSES_S[word]
+                return {}
             case "sent":
                 return {"sent": len(self._rounds)}
             case "acked":

@@ -23,10 +23,10 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.vocabulary import Say
 
-VERSION: Final = 2
+VERSION: Final = 3
 """The newest version of what processes say to each other (``protocol.vocabulary``) that this program speaks."""
 OLDEST: Final = 2
-"""The oldest one that it still speaks: the one before, as soon as there is one."""
+"""The oldest one that it still speaks: the one before."""
 NONCE_BYTES: Final = 32
 
 

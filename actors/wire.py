@@ -29,7 +29,7 @@ import msgpack
 from trilogue.actors.handshake import Handshake
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.vocabulary import GOODBYE, REPLY, Code, Say
+from trilogue.actors.protocol.vocabulary import GOODBYE, REPLY, SINCE, Code, Say
 
 logger = logging.getLogger(__name__)
 
@@ -150,6 +150,8 @@ class Connection(asyncio.Protocol):
         """Send a request, and wait for the answer. Raises `Refused`, or `Unavailable` if no answer came (it may be done)."""
         if self.closed:
             raise Unavailable(f"the connection to {self.peer} is closed: {self._reason or 'try again'}")
+        if self.version < SINCE.get(say, 0):
+            raise Unavailable(f"{self.peer} is too old for {say.name}: upgrade trilogue there")
         request_id = next(self._ids)
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._requests[request_id] = future

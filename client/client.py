@@ -20,21 +20,22 @@ from typing import TYPE_CHECKING
 
 from trilogue.actors.asking import ask_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
-from trilogue.actors.protocol.ids import check_key, check_sender
+from trilogue.actors.protocol.ids import check_key, check_sender, check_writable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Message
 from trilogue.actors.tasks import Tasks, Timer
 from trilogue.client import process
 from trilogue.client.discovery import find
-from trilogue.client.history import History
+from trilogue.client.history import SEQ_MAX, History, check_count
 from trilogue.client.links import Links
-from trilogue.client.outbox import Deadlines, Lane, Outbox, Waiter, check_deadline
+from trilogue.client.outbox import Deadlines, Lane, Outbox, Waiter, check_deadline, check_size
 from trilogue.client.outbox_file import OutboxOnDisk
 from trilogue.client.paths import whole_path
 from trilogue.client.process import CLOSED, NOT_OPEN, Home
 from trilogue.client.routes import Routes
 from trilogue.client.state import ClientState, Presence, States
 from trilogue.client.subscriptions import Missed, Sessions, Subscription, Subscriptions
+from trilogue.client.writes import Writes
 
 if TYPE_CHECKING:
     import pyarrow
@@ -146,6 +147,26 @@ class Client:
         if deadline_s is not None:
             self._watch(lane, future, deadline_s)
         return await future
+
+    async def write(self, session: str, body: bytes, *, n: int, sender: str | None = None) -> Ack:
+        """Store `body` as number `n` of `sender` in this session, unless another `write` has taken that number.
+
+        All clients that write under one name share its numbers 1, 2, 3, …; readers see them as `Message.n`. So read up to
+        number k, decide, and write k + 1: of several who do so, one succeeds. Messages of `send` have numbers of their own, and
+        are not held back.
+
+        Raises `ConflictingRetry` if the number is taken, and `NumberTooHigh` if the one before is not; then nothing was stored.
+        If the number is taken by an equal body, the call succeeds, with `Ack.duplicate`: so put an id of your own into the
+        body. If that message was trimmed, nobody can compare it, and it is a conflict: also if it was this call's own, and its
+        answer was lost.
+
+        The message is not kept in the outbox. After `Unavailable`, or if this is cancelled, it may be stored: the same call
+        again finds out. For wrong names and bodies it raises what `post` raises.
+        """
+        writes = self._open_writes()
+        body = self._outbox.check(session, body, sender)
+        check_size(len(body), self._limits)
+        return await writes.write(session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX), body)
 
     def cancel(self, future: asyncio.Future[Ack]) -> bool:
         """Give up the message of this future, which `post` has returned, if it was never sent.
@@ -261,7 +282,7 @@ class Client:
         `Unavailable` when the system does not answer for a while: then the messages may be removed, now or a little later.
         Calling it again is harmless.
         """
-        return await self._open_history().trim(session, before)
+        return await self._open_history().trim(check_writable(session), before)
 
     def subscribe(self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None) -> Subscription:
         """The session's messages after seq `after`, then each new one as it comes; `after=None`: new ones only.
@@ -364,6 +385,7 @@ class Client:
         routes = Routes(found, lambda: find(self._address, self._token), limits, self._tasks)
         self._links = Links(routes, self._outbox, self._tasks, self._presence)
         self._history = History(self._links)
+        self._writes = Writes(self._history, self._tasks)
         self._subscriptions = Subscriptions(self._history, self._tasks, self._home, self._file)
         await self._reach(routes)
         self._links.begin()
@@ -394,6 +416,7 @@ class Client:
             self._subscriptions.close(ClientClosed(CLOSED))
             await self._tasks.end(ClientClosed(CLOSED))
             self._links.close(ClientClosed(CLOSED))
+            self._writes.close()
         self._presence.end(CLOSED)
         try:
             if self._file is not None:
@@ -448,6 +471,10 @@ class Client:
     def _open_history(self) -> History:
         self._home.check_open()
         return self._history
+
+    def _open_writes(self) -> Writes:
+        self._home.check_open()
+        return self._writes
 
     def _open_subscriptions(self) -> Subscriptions:
         self._home.check_open()

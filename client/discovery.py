@@ -40,6 +40,16 @@ def namespace_of(name: str) -> str:
     return f"{RAY_NAMESPACE}-{name}" if name else RAY_NAMESPACE
 
 
+def name_of_system(namespace: str) -> str:
+    """The inverse of `namespace_of`."""
+    return namespace.partition("-")[2]
+
+
+def own_namespace() -> str:
+    """The namespace of the system that this process means: the last one that it has used, or the one of TRILOGUE_NAME."""
+    return next(reversed(_known), None) or namespace_of(os.environ.get("TRILOGUE_NAME", ""))
+
+
 def run_file() -> Path | None:
     """The file in which `trilogue up` says where this user's system is; None for a user who has no home."""
     state = users_directory("XDG_STATE_HOME", ".local/state")
@@ -133,7 +143,7 @@ async def _from_ray() -> Found | None:
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized():
         return None
-    namespace = next(reversed(_known), None) or namespace_of(os.environ.get("TRILOGUE_NAME", ""))
+    namespace = own_namespace()
     absent: set[str] = set()
 
     async def ask(name: str) -> Any:

@@ -55,7 +55,7 @@ class History:
         self.links.heads.note(session, head)
         after = max(head - last, 0)
         newest = None if isinstance(runs, int) else _following(runs, after, head)
-        return newest if newest is not None else await self._left(session, after, head)
+        return newest if newest is not None else await self.left(session, after, head)
 
     async def page(self, session: str, after: int, limit: int) -> tuple[list[Run], int]:
         """One page of history, and the head. The runs follow `after` without a hole; there are none if the session ends there.
@@ -135,7 +135,7 @@ class History:
         del messages[limit:]
         return messages
 
-    async def _left(self, session: str, after: int, upto: int) -> list[Message]:
+    async def left(self, session: str, after: int, upto: int) -> list[Message]:
         """The messages after `after`, up to `upto`, that were not trimmed."""
         while after < upto:
             try:

@@ -110,6 +110,7 @@ class Link:
         self._routes, self._limits, self._tasks, self._on_news = routes, limits, tasks, on_news
         self._loop = asyncio.get_running_loop()
         self._requests = 0  # how many wait for an answer
+        self._polls = 0  # how many wait for one that may take long
         self._connecting = False
         self._proven = False  # whether something useful came over this connection
         self._gone = asyncio.Event()  # set when the connection is lost
@@ -217,6 +218,20 @@ class Link:
             why = f"{say.name} was answered in an unknown shape: {error}"
             self.leave(connection, why)
             raise Unavailable(why) from None
+
+    async def poll(self, wait_ms: int, say: Say, *items: Any) -> Any:
+        """Ask for something that may take `wait_ms`: a silence means no more than for a reader. Raises `Unavailable`."""
+        connection = await self.readable(self._loop.time() + self._limits.answer_s)
+        self._polls += 1
+        try:
+            self._watch()
+            answer = await connection.request(say, *items, timeout_ms=wait_ms + self._limits.request_timeout_ms)
+        except Refused as refused:
+            raise Unavailable(refused.text) from None
+        finally:
+            self._polls -= 1
+        self._heard_at, self._proven = self._loop.time(), True
+        return answer
 
     def leave(self, connection: Connection | None, why: str) -> None:
         """Close this connection, unless that was done already: its SessionActor does not have the partition any more."""
@@ -420,7 +435,7 @@ class Link:
     @property
     def _is_expecting(self) -> bool:
         """Whether the SessionActor has something to send: answers, messages for readers, or OPEN."""
-        return bool(self.flow.busy or self.readers or self._requests or not self.flow.is_open)
+        return bool(self.flow.busy or self.readers or self._requests or self._polls or not self.flow.is_open)
 
     @property
     def _is_pinged(self) -> bool:

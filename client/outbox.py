@@ -62,7 +62,7 @@ from trilogue.actors.protocol.errors import (
     Unsent,
     UsageError,
 )
-from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, partition_of, sender_id_of
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable, partition_of, sender_id_of
 from trilogue.actors.protocol.limits import CONFLICTS_KEPT_MAX, HEADS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.vocabulary import REPEATED_KEY, Code, error_of, has_moved, is_final
@@ -391,7 +391,7 @@ class Outbox:
         if lane is None:
             lane = self._lane_named(session, sender)
         if type(body) is not bytes:
-            body = _as_bytes(body)
+            body = as_bytes(body)
         size = len(body) + MESSAGE_OVERHEAD_BYTES
         taken = size if key is None else size + len(key.encode())
         if size > self._size_bytes_max or self.messages >= self._messages_max or self.bytes + taken > self._bytes_max:
@@ -422,15 +422,13 @@ class Outbox:
         except TypeError:
             known = False
         if not known:
-            check_session(session)
-            self._name(sender)
-        return body if type(body) is bytes else _as_bytes(body)
+            check_writable(session)
+            self.name(sender)
+        return body if type(body) is bytes else as_bytes(body)
 
     def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
         """Raise `MessageTooLarge`, or `Overloaded` if the body and its key do not fit. `more_…` is on its way here already."""
-        if body_bytes > self.limits.body_bytes_max:
-            text = f"a body of {body_bytes} bytes: {self.limits.body_bytes_max} at most"
-            raise MessageTooLarge(f"{text}; send it in parts or keep it elsewhere")
+        check_size(body_bytes, self.limits)
         messages = self.messages + more_messages
         size = self.bytes + more_bytes + more_messages * MESSAGE_OVERHEAD_BYTES
         if messages >= self._messages_max or size + body_bytes + key_bytes + MESSAGE_OVERHEAD_BYTES > self._bytes_max:
@@ -454,14 +452,14 @@ class Outbox:
         """Find the lane for a call that names it for the first time; later calls find it in `_named`."""
         if self.refusal is not None:
             raise type(self.refusal)(*self.refusal.args)
-        check_session(session)
-        lane = self.lane(session, self._name(sender))
+        check_writable(session)
+        lane = self.lane(session, self.name(sender))
         if lane.stopped is not None:
             raise type(lane.stopped)(*lane.stopped.args)
         self._named[(session, sender)] = lane
         return lane
 
-    def _name(self, sender: str | None) -> str:
+    def name(self, sender: str | None) -> str:
         """The sender that a call means: the client's own one for None. Raises `InvalidSender` or `UsageError`."""
         if sender is not None:
             return check_sender(sender)
@@ -649,7 +647,15 @@ class Outbox:
         return told
 
 
-def _as_bytes(body: object) -> bytes:
+def check_size(body_bytes: int, limits: Limits) -> None:
+    """Raise `MessageTooLarge` unless a body may be so large."""
+    if body_bytes > limits.body_bytes_max:
+        text = f"a body of {body_bytes} bytes: {limits.body_bytes_max} at most"
+        raise MessageTooLarge(f"{text}; send it in parts or keep it elsewhere")
+
+
+def as_bytes(body: object) -> bytes:
+    """The body as bytes. Raises `TypeError`."""
     if isinstance(body, bytes | bytearray | memoryview):
         return bytes(body)
     if isinstance(body, str):

@@ -47,7 +47,8 @@ Result = TypeVar("Result")
 OWN_THREAD = "this would wait for itself: inside an event loop's callback use Client, not SyncClient"
 
 
-def _new_loop() -> asyncio.AbstractEventLoop:
+def new_loop() -> asyncio.AbstractEventLoop:
+    """An event loop for a thread of trilogue's own."""
     try:
         import uvloop
     except ImportError:
@@ -129,6 +130,10 @@ class SyncClient:
     ) -> Ack:
         """As `Client.send`. An interrupt only stops the waiting."""
         return self.post(session, body, sender=sender, deadline_s=deadline_s, key=key).result()
+
+    def write(self, session: str, body: bytes, *, n: int, sender: str | None = None) -> Ack:
+        """As `Client.write`."""
+        return self._call(lambda: self._client.write(session, body, n=n, sender=sender))
 
     def cancel(self, future: Future[Ack]) -> bool:
         """As `Client.cancel`."""
@@ -281,7 +286,7 @@ class SyncClient:
     def _run(self) -> None:
         error: BaseException | None = None
         try:
-            with asyncio.Runner(loop_factory=_new_loop) as runner:
+            with asyncio.Runner(loop_factory=new_loop) as runner:
                 runner.run(self._live())
         except (Exception, asyncio.CancelledError) as raised:
             error = raised
@@ -390,6 +395,11 @@ class SyncClient:
                         self._client._watch(lane, future, deadline_s, monotonic() - at)
                 except Exception as error:
                     future.set_exception(error)
+
+
+def with_client(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
+    """Run `work` with the `Client` inside, in its thread, and wait for the result: for code that serves both kinds."""
+    return client._call(lambda: work(client._client))
 
 
 def _settle(future: Future[Any], error: BaseException | None, result: object = None) -> None:

@@ -20,11 +20,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.config import NOBODY, SessionConfig, StoreConfig, by_name
+from trilogue.actors.process import settle_process, spawn
 from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.store import actor as store_actor
 from trilogue.actors.wire import join_address
+from trilogue.client import Client
+from trilogue.client.discovery import name_of_system
 from trilogue.cluster import supervisor
 from trilogue.cluster.files import (
     MEMORY_DEFAULT,
@@ -38,7 +41,17 @@ from trilogue.cluster.files import (
     session_names,
     store_names,
 )
-from trilogue.cluster.machines import System, ending_machines, keep, living_nodes, note, on_each, stores_on, system_in
+from trilogue.cluster.machines import (
+    System,
+    ending_machines,
+    free_resources,
+    keep,
+    living_nodes,
+    note,
+    on_each,
+    stores_on,
+    system_in,
+)
 from trilogue.cluster.placement import (
     Node,
     apart_from,
@@ -63,6 +76,8 @@ OPTIONS: Final[dict[str, Any]] = {
     "max_concurrency": 64,
     "get_if_exists": True,
 }
+WORKER_OPTIONS: Final[dict[str, Any]] = {**OPTIONS, "get_if_exists": False, "scheduling_strategy": "SPREAD"}
+"""For the workers of handlers; the user's options come on top."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +151,40 @@ class Supervisor(_Remote):
     async def rest(self) -> None:
         """Stop creating, ordering and ending actors."""
         await self._actor.rest()
+
+
+class Worker:
+    """A worker of handlers. If it fails, its process ends, and Ray restarts it; if it is stopped, it ends for good."""
+
+    def __init__(self, group: Any, namespace: str, place: int, places: int) -> None:
+        import ray
+
+        from trilogue.client.handlers.worker import WorkerThread
+
+        os.environ["TRILOGUE_NAME"] = name_of_system(namespace)  # also for clients that handlers open
+        os.environ.pop("TRILOGUE_ADDRESS", None)
+        settle_process()
+        self._thread = WorkerThread(group, Client(), place, places)
+        spawn(self._live(ray.get_runtime_context().current_actor), f"worker of {group.name}")
+
+    async def _live(self, handle: Any) -> None:
+        import ray
+
+        await self.ended()
+        await asyncio.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)  # the answers to `ended` leave first
+        await asyncio.to_thread(ray.kill, handle, no_restart=True)
+
+    async def ready(self) -> None:
+        """Returns as soon as it works."""
+        await asyncio.shield(asyncio.wrap_future(self._thread.ready))
+
+    async def stop(self) -> None:
+        """Let it end after its commits."""
+        self._thread.stop()
+
+    async def ended(self) -> None:
+        """Returns when it has ended."""
+        await asyncio.shield(asyncio.wrap_future(self._thread.ended))
 
 
 class RayAddressBook:
@@ -219,12 +268,9 @@ class Deployment:
 
     def lacking(self) -> str:
         """Which node has too little free for what Ray is to reserve there, in one line; empty if all have enough."""
-        import ray
-
         record, nodes = self._desired.record, living_nodes()
         names = (*store_names(record), *session_names(record))
-        ask: Any = ray._private.state.available_resources_per_node  # the public call adds all nodes up
-        return lacking(record, Counter(self._node_for(name, nodes) for name in names), nodes, ask())
+        return lacking(record, Counter(self._node_for(name, nodes) for name in names), nodes, free_resources())
 
     def _node_for(self, name: str, nodes: list[Node], others: Sequence[str] = (), *, is_needed: bool = False) -> str | None:
         """The id of the node where the actor is to run now; None while there is none."""

@@ -181,6 +181,28 @@ async def client_of(known: Known) -> AsyncIterator[Client]:
         yield client
 
 
+async def stop_workers(known: Known, group: str | None = None) -> list[str]:
+    """Let the workers of a group, or of all groups, end after their commits; return their names when they have. Raises
+    `Unavailable` if some do not."""
+    limits, clock, stopped = DEFAULT_LIMITS, asyncio.get_running_loop().time, set[str]()
+    routes = filter(is_answer, (await ask_all(known.addresses, known.token, Say.WHERE)).values())
+    writers = {address for route in routes for _, address in route.get("writers", {}).values()}
+    deadline = clock() + (limits.worker_end_ms + limits.feed_silent_ms) / 1000
+    while True:
+        left: set[str] = set()
+        for address, status in (await ask_all(writers, known.token, Say.STATUS)).items():
+            for name, workers in status.get("workers", {}).items() if is_answer(status) else ():
+                if group in (None, name):
+                    left.update(workers)
+                    await ask(address, known.token, Say.DISMISS, name, timeout_ms=limits.request_timeout_ms)
+        if not left:
+            return sorted(stopped)
+        if clock() > deadline:
+            raise Unavailable(f"these workers do not end: {', '.join(sorted(left))}; a handler may hang: kill their processes")
+        stopped |= left
+        await asyncio.sleep(limits.wait_look_ms / 1000)
+
+
 def _ignore(*_: Any) -> None:
     """Ignore what an actor sends unasked, and the end of the connection."""
 

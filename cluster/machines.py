@@ -61,6 +61,14 @@ def living_nodes() -> list[Node]:
     ]
 
 
+def free_resources() -> dict[str, dict[str, float]]:
+    """What Ray has not given away on each node, by the node's id. A blocking call."""
+    import ray
+
+    ask: Any = ray._private.state.available_resources_per_node  # the public call adds all nodes up
+    return dict(ask())
+
+
 def ending_machines(nodes: Iterable[Node]) -> frozenset[str]:
     """The machines of these nodes that Ray says will end soon: its autoscaler, or an operator, wants it. A blocking call."""
     import ray

@@ -29,7 +29,7 @@ from trilogue.actors.protocol.errors import (
     counted,
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.asking import first_that_answers, wait_for
+from trilogue.cluster.asking import Known, first_that_answers, stop_workers, wait_for
 from trilogue.cluster.files import (
     PROGRAM,
     STANDBY,
@@ -384,6 +384,12 @@ def answers_of(actor: Any, *methods: str) -> list[Any] | None:
 # ---------------------------------------------------------------------- an end
 
 
+def end_workers(known: RunFile) -> None:
+    """Let the workers of all handlers end after their commits, as far as they do."""
+    with contextlib.suppress(TrilogueError):
+        run(stop_workers(Known(known.addresses, known.token(), known)))
+
+
 def end_actors(desired: Desired) -> None:
     """End every actor of the system, and wait until they are gone.
 
@@ -391,7 +397,14 @@ def end_actors(desired: Desired) -> None:
     """
     import ray
 
+    from trilogue.cluster.worker_actors import actors_of
+
     known = find_run_file(Path(desired.data))
+    if known is not None:
+        end_workers(known)
+    with contextlib.suppress(ray.exceptions.RayError):
+        for worker in actors_of(desired.record.namespace):
+            worker.kill()
     actors: dict[str, Any] = {}
     for name in dict.fromkeys([*reversed(actor_names(desired.record)), *(known.actors if known is not None else ())]):
         with contextlib.suppress(ValueError, ray.exceptions.RayError):

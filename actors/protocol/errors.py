@@ -11,10 +11,11 @@ carries it between processes.
     │   ├── InvalidSender         empty, too long, or with control characters
     │   ├── InvalidKey            an idempotency key that is no non-empty UTF-8 string of at most 255 bytes
     │   ├── InvalidRange          `after`, `limit`, `last` or `credit` out of bounds
+    │   ├── NumberTooHigh         `write` would leave a gap; `expected` is the next number
     │   ├── MessageTooLarge       the body is above `body_bytes_max`
     │   └── InvalidSettings       partitions, copies, stores or an address that make no sense
     ├── ConflictingKey            this idempotency key was used in this session before, for another body
-    ├── ConflictingRetry          this number was used before, for another body: a copied or restored outbox
+    ├── ConflictingRetry          this number was used before, for another body: by another `write`, or a copied outbox
     ├── OutboxInUse               another process holds this outbox file
     ├── OutboxUnusable            not an outbox, from a newer version, or its disk failed
     │   └── OutboxDiskFull        its disk is full: refused messages are not stored; with room there it takes messages again
@@ -27,6 +28,7 @@ carries it between processes.
     ├── Unavailable               the system cannot do it now; it may later. For `send`: the message may have been stored
     ├── ProofOfLoss               the system forgot what it had acked: stop, and run `trilogue verify`
     ├── HistoryTrimmed            what was asked for is gone; `first_available` says where the session goes on
+    ├── SessionParked             a handler has failed on this session, or it was paused: it waits for an operator
     ├── DataError                 something is wrong with the data directory
     │   ├── DirectoryInUse        another process holds it
     │   ├── WrongCluster          it belongs to another cluster
@@ -72,6 +74,17 @@ class InvalidRange(UsageError, ValueError):
     """An `after`, `limit`, `last` or credit is out of its bounds."""
 
 
+class NumberTooHigh(UsageError, ValueError):
+    """The number of a `write` would leave a gap. Nothing was stored; `expected` is the number that is next."""
+
+    def __init__(self, text: str, expected: int) -> None:
+        super().__init__(text, expected)
+        self.expected = expected
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
 class MessageTooLarge(UsageError, ValueError):
     """The body is above `body_bytes_max`."""
 
@@ -81,9 +94,10 @@ class InvalidSettings(UsageError, ValueError):
 
 
 class ConflictingRetry(TrilogueError):
-    """The message's number was used before, for another body: the outbox was copied or restored.
+    """The message's number was used before, for another body. This message was **not** stored.
 
-    This message was **not** stored. Later ones go on under a new sender_id.
+    After `write`: another writer was faster. After `send`: the outbox was copied or restored, and later messages go on under a
+    new sender_id.
     """
 
 
@@ -179,6 +193,10 @@ class HistoryTrimmed(TrilogueError):
         which = f"message {last} is" if last == self.first_gone else f"messages {self.first_gone} to {last} are"
         others = f"; so are messages of {counted(len(self.gone) - 1, 'other session')}" if len(self.gone) > 1 else ""
         return f"{which} gone from session {self.session!r}: read on with after={last}{others}"
+
+
+class SessionParked(TrilogueError):
+    """A handler has failed on this session again and again, or it was paused: `trilogue handlers status` says what to do."""
 
 
 class DataError(TrilogueError):

@@ -16,11 +16,21 @@ SENDER_BYTES_MAX = 255
 KEY_BYTES_MAX = 255
 OUTBOX_ID_HEX_DIGITS = 32
 PARTITIONS_MAX = 1024
+RESERVED = "$trilogue/"
+"""Sessions whose names begin with this belong to handlers: anybody may read them, and only workers write them."""
 
 
 def check_session(session: object) -> str:
     """Return `session` if it is a valid id; raise `InvalidSession` otherwise."""
     return _checked(session, "a session's id", SESSION_BYTES_MAX, InvalidSession)
+
+
+def check_writable(session: object) -> str:
+    """As `check_session`, for a session that a program is about to change."""
+    name = check_session(session)
+    if name.startswith(RESERVED):
+        raise InvalidSession(f"session {name!r} begins with {RESERVED}, which is reserved for handlers: choose another name")
+    return name
 
 
 def check_sender(sender: object) -> str:

@@ -71,6 +71,7 @@ class Limits:
     outbox_bytes_max: int = 64 * MIB
     outbox_commit_bytes_max: int = 4 * MIB
     lanes_max: int = 131_072
+    writes_at_once_max: int = 8  # WRITE requests to one partition
     outbox_tidy_ms: int = 1_000  # so long after their outcome, messages leave an outbox's file, if nothing else is committed
     settle_ms: int = 1_000  # so long `GivenUp` waits for the answer whether the message was stored
 
@@ -193,6 +194,34 @@ class Limits:
     credit_bytes_max: int = 4 * MIB
     subscribe_sessions_max: int = 2_000
     subscriptions_per_connection_max: int = 65_536
+
+    # the feed of a partition
+    feed_bytes_max: int = 32 * MIB  # of the newest runs, in a SessionActor's memory
+    feed_wait_ms: int = 5_000  # a worker's request is answered after so long, also without news
+    feed_silent_ms: int = 3_000  # a worker that does not ask again for so long is passed over
+    feed_tick_ms: int = 500  # so often a SessionActor looks for both, and a worker that wants no news says that it lives
+
+    # a worker of handlers, for each of its partitions
+    call_ms: int = 20  # after so long, a call takes no further message: what it has done is committed
+    call_tries_max: int = 3  # after so many failures of one message its session is parked
+    calls_at_once_max: int = 1_024  # of async handlers
+    commit_bytes_max: int = 960 * KIB  # of a session's state, timers, steps and sends together
+    commit_sends_max: int = 4_096
+    commit_targets_max: int = 64  # sessions for which a commit remembers the next number
+    commits_kept_max: int = 64  # after so many, the older ones are trimmed
+    trims_at_once_max: int = 256
+    parked_text_max: int = 4_000  # characters of a traceback
+    busy_sessions_max: int = 2_048  # while more have something to do, no news are taken
+    busy_bytes_max: int = 64 * MIB  # of their waiting messages; the others are read again when it is their turn
+    idle_sessions_max: int = 16_384  # whose newest commit stays in memory
+    idle_bytes_max: int = 32 * MIB
+    checkpoint_ms: int = 1_000
+    operator_ms: int = 300  # so long a busy session rests, so that an operator's commit can come first
+    worker_turn_ms: int = 5  # after so long a worker lets its event loop do other things
+    worker_end_ms: int = 10_000  # so long a worker that is stopped waits for its calls and commits
+    worker_threads_max: int = 64  # for steps that are plain functions; of the whole worker
+    status_sessions_max: int = 50_000  # `handlers status` reads no further when it has met so many sessions,
+    status_ms: int = 3_000  # or after so long
 
     # histories for other programs: a part is a block of a dataset, or a row group of a Parquet file
     part_rows_max: int = 128 * KIB
@@ -324,6 +353,14 @@ FITS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     ("no back-off is longer than a silent round", lambda x: REGISTER_MS[-1] <= x.register_round_ms),
     ("an operation outlives a silent round", lambda x: 2 * x.register_round_ms <= x.register_wait_ms),
     ("a move outlives a silent round", lambda x: x.register_round_ms < x.register_move_ms),
+    # handlers
+    ("a worker that waits for room is not silent", lambda x: 2 * x.feed_tick_ms < x.feed_silent_ms),
+    ("a call does not make its worker silent", lambda x: x.call_ms + x.worker_turn_ms < x.feed_tick_ms),
+    ("a checkpoint with all its names is a message", lambda x: x.busy_sessions_max * 272 <= MIB - 64 * KIB),
+    (
+        "a commit with its numbers and a traceback is a message",
+        lambda x: x.commit_bytes_max + x.commit_targets_max * 272 + 4 * x.parked_text_max + 4 * KIB <= MIB,
+    ),
     # exports and commands
     ("a part fits a file", lambda x: x.part_rows_max <= x.export_file_rows_max),
     ("a part fits a file", lambda x: x.part_bytes <= x.export_file_bytes),
@@ -338,3 +375,4 @@ DEFAULT_LIMITS = Limits()
 # a system: what one set of settings may ask for
 COPIES_MAX = 7
 STORES_MAX = 64
+WORKERS_MAX = 1_024  # of one group of handlers

@@ -87,6 +87,17 @@ class Say(IntEnum):
     # [id, partition] -> [committed, [address …]]: the last committed frame, and the stores that hold the whole log
     HOLDERS = 30
 
+    # ---------------------------------------------------------------- the same, since version 3
+
+    # [id, [run …]] -> [epoch, copies, machines, [[code, first_seq or expected_n, duplicate] …]]: as SUBMIT, without keys, and
+    # with one answer for all runs (``writes``)
+    WRITE = 91
+    # [id, above or None, group, worker, place, places] -> [turn, upto, [packed [Run …] …] or None]: what was committed above
+    # that frame, when it is this worker's turn (``feeds``)
+    FEED = 92
+    # [id, group] -> None: tell the group's workers to end
+    DISMISS = 93
+
     # ---------------------------------------------------------------- a SessionActor to a store: writing
 
     # [id, partition] -> a StoreView as an array
@@ -197,6 +208,9 @@ HEARTBEAT: Final = int(Say.HEARTBEAT)
 REPLY: Final = int(Say.REPLY)
 GOODBYE: Final = int(Say.GOODBYE)
 DELIVER: Final = int(Say.DELIVER)
+
+SINCE: Final = {Say.WRITE: 3, Say.FEED: 3, Say.DISMISS: 3}
+"""Requests that not every peer knows, and the version that has added each."""
 
 REPEATED_KEY: Final = 2
 """The value of `duplicate` in an ACKED run whose key was used before. True: its number was (a retry). False: it is new."""

@@ -1,7 +1,7 @@
 """A SessionActor: the writer of one partition, or a spare.
 
 It connects the parts: ``protocol.sequencer`` gives seqs, ``replication.replicated_log`` sends frames to the stores, ``reads``
-answers requests, ``readers`` serves subscriptions. Rules:
+answers requests, ``readers`` serves subscriptions, ``protocol.feeds`` the workers of handlers. Rules:
 
 1. Records that wait go into a frame at once, as long as another frame may be on its way. A message never waits for a timer.
 2. Clients submit after `OPEN`. `WAITING` says why it is not open yet, and whether it answers reads meanwhile.
@@ -21,8 +21,9 @@ from typing import Any
 
 from trilogue.actors.config import AddressBook, SessionConfig
 from trilogue.actors.handshake import VERSION
-from trilogue.actors.process import guarded, settle_process, spawn
+from trilogue.actors.process import guarded, settle_process, spawn, until_beat_s
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.feeds import Fed, Feeds, Seat
 from trilogue.actors.protocol.messages import Leaps, Numbered, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.register.charter import charter_from
 from trilogue.actors.protocol.sequencer import Sequencer
@@ -43,6 +44,7 @@ from trilogue.actors.protocol.submissions import (
     check_runs,
 )
 from trilogue.actors.protocol.vocabulary import ACKED, SUBMIT, Code, Say
+from trilogue.actors.protocol.writes import PendingWrite
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.server import Server, answer_later, listen_preferring
 from trilogue.actors.session.log_time import LogTime
@@ -50,6 +52,7 @@ from trilogue.actors.session.lookups import Lookups
 from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads
 from trilogue.actors.session.retention import Retention
+from trilogue.actors.tasks import Timer
 from trilogue.actors.wire import Connection
 from trilogue.actors.wire import Refused as RequestRefused
 
@@ -63,6 +66,8 @@ class SessionActor:
         self._config = config
         self._limits = config.limits
         self._sequencer = Sequencer(0, config.partitions, config.limits)  # replaced when a partition is taken
+        self._feeds = Feeds(0, config.limits)  # the same
+        self._feed_timer = Timer(guarded(lambda: self._feed(self._feeds.tick(self._now_ms()))))
         self._readers = Readers(config.limits, lambda sessions, then: self._reads.load(sessions, then), self._page)
         self._reads = Reads(
             config.limits, self._readers, lambda session: self._sequencer.owns(session),
@@ -127,6 +132,7 @@ class SessionActor:
             "hot_sessions": self._sequencer.hot_sessions,
             "connections": len(self._server.connections),
             "subscriptions": self._readers.count,
+            "workers": self._feeds.workers,
             "waiting_bytes": self._sequencer.waiting_bytes,
             "floor": self._retention.floor,
             "clock_ahead_s": self._time.ahead_s if self._open else 0.0,
@@ -151,6 +157,7 @@ class SessionActor:
         last_us, leaps = await self._lookups.time_at_end(upto, self.log_waits)
         clock_us = await self._time.begin(last_us, leaps)
         self._sequencer = Sequencer(self._partition, self._config.partitions, self._limits, upto, last_us, leaps)
+        self._feeds = Feeds(self._partition, self._limits)
         self._open = True
         self._time.look(clock_us)
         spawn(self._time.run(), "log time")
@@ -178,7 +185,11 @@ class SessionActor:
     def log_committed(self, upto: int) -> None:
         """Frames are committed: send acks, serve readers, and cut the next frames."""
         sequencer = self._sequencer
-        self._run_effects(sequencer.committed(upto))
+        effects = sequencer.committed(upto)
+        if self._feeds.groups:
+            runs = next((effect.runs for effect in effects if isinstance(effect, Readable)), ())
+            self._feed(self._feeds.committed(upto, runs, self._now_ms()))
+        self._run_effects(effects)
         if sequencer.waiting_bytes:
             self._schedule_cut()
         elif self._idle is None:
@@ -190,6 +201,13 @@ class SessionActor:
         if not self._cut_is_due and self._open:
             self._cut_is_due = True
             self._loop.call_soon(self._cut)
+
+    def _cut_soon(self) -> None:
+        """Make a frame at once if none is on its way, and otherwise at the end of this turn."""
+        if self._log.is_idle:
+            self._cut_now()
+        else:
+            self._schedule_cut()
 
     def _cut_now(self) -> None:
         """Make frames of the records that wait, as long as more frames may be on their way."""
@@ -238,6 +256,7 @@ class SessionActor:
 
     def _on_closed(self, connection: Connection, _reason: str) -> None:
         self._reads.forget(connection)
+        self._feed(self._feeds.lost(connection, self._now_ms()))
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         say = message[0]
@@ -319,7 +338,27 @@ class SessionActor:
         if not self._open:
             connection.refuse(request, Code.UNAVAILABLE, f"the partition is not open: {self._waiting_text}")
             return
-        self._reads.on_request(connection, say, request, arguments)
+        match say, arguments:
+            case Say.WRITE, [list(runs)] if not check_runs(runs, self._limits):
+                self._run_effects(self._sequencer.submit(PendingWrite(connection, request, runs), runs, self._time.now_us()))
+                self._cut_soon()
+            case Say.FEED, [int() | None as above, str(group), str(worker), int(place), int(places)] if places > 0:
+                seat = Seat(group, worker, place, places)
+                self._feed(self._feeds.ask(connection, request, seat, above, self._log.committed, self._now_ms()))
+            case Say.DISMISS, [str(group)]:
+                self._feed(self._feeds.dismiss(group, self._now_ms()))
+                connection.reply(request, None)
+            case _:
+                self._reads.on_request(connection, say, request, arguments)
+
+    def _feed(self, answers: list[Fed]) -> None:
+        for connection, request, *answer in answers:
+            connection.reply(request, answer)
+        if self._feeds.groups and not self._feed_timer.is_set:
+            self._feed_timer.after(until_beat_s(self._limits.feed_tick_ms / 1000))
+
+    def _now_ms(self) -> int:
+        return int(self._loop.time() * 1000)
 
     def _take(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Begin to take a partition over, as the Supervisor has ordered. The stores and the register decide whether it may."""
@@ -376,22 +415,21 @@ class SessionActor:
     def _looked_up(self, event: LookedUp) -> None:
         """Handle what has waited for these sessions, and send it at once if possible."""
         self._handle(event)
-        if self._log.is_idle:
-            self._cut_now()
-        else:
-            self._schedule_cut()
+        self._cut_soon()
 
     def _run_effects(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Acked):
-                source, acks = effect
-                assert isinstance(source, Connection)
-                source.send([ACKED, self._log.epoch, self._log.copies, acks, self._log.machines])
+            if isinstance(effect, Acked) and isinstance(effect.source, Connection):
+                effect.source.send([ACKED, self._log.epoch, self._log.copies, effect.acks, self._log.machines])
             elif isinstance(effect, Readable):
                 self._readers.tell(effect.runs)
-            elif isinstance(effect, Refused):
-                assert isinstance(effect.source, Connection)
+            elif isinstance(effect, Refused) and isinstance(effect.source, Connection):
                 effect.source.send([Say.REFUSED, self._log.epoch, effect.refusals])
+            elif isinstance(effect, (Acked, Refused)):
+                write, log = effect.source, self._log
+                assert isinstance(write, PendingWrite)
+                if write.take(effect):
+                    write.asker.reply(write.request, [log.epoch, log.copies, log.machines, write.outcomes])
             elif isinstance(effect, LookUp):
                 self._lookups.look_up(effect)
             elif isinstance(effect, Loaded):

@@ -1,8 +1,8 @@
 """The command line: `trilogue`, and `python -m trilogue.cluster`.
 
 Here are the commands' names, options and exit codes: 0 fine, 1 the answer is no, 2 wrong usage, 130 interrupted. An error is
-one line on standard error, never a traceback. Slow modules are imported only by the command that needs them. Other packages can
-add commands through the entry-point group `trilogue.commands`; they are not imported for trilogue's own commands.
+one line on standard error, never a traceback. Slow modules are imported only by the command that needs them. Groups of commands
+(`handlers`, `bench`, and those of other packages) come through the entry-point group `trilogue.commands`.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ def up(
 
     with says("starting the system", left), show.progress() as progress:
         outcome = up_down.up(settings, ray_address, timeout, progress)
-    _end(outcome.report, json, lambda _: show.started(outcome), True)
+    end_with(outcome.report, json, lambda _: show.started(outcome), True)
 
 
 @app.command(help="End what `up` started. The data stays. Exit code 0: nothing runs any more.")
@@ -169,7 +169,7 @@ def down(address: Address = None, data: Data = None, json: Json = False) -> None
         ended = up_down.down(address, data, progress)
     said = f"ended; the data is kept in {ended.data}" if ended is not None else "nothing was running"
     report = {"ended": ended is not None, "data": ended.data if ended is not None else None}
-    _end(report, json, lambda _: typer.echo(said), True)
+    end_with(report, json, lambda _: typer.echo(said), True)
 
 
 @app.command(help="Show where everything is and how it is. Exit code 1 unless every partition is open.")
@@ -180,7 +180,7 @@ def status(address: Address = None, data: Data = None, json: Json = False) -> No
 
     with says("asking the actors how they are"):
         found = finish(gather(locate(address, data)))
-    _end(found, json, lambda _: show.status(found, _named(address, data)), healthy(found))
+    end_with(found, json, lambda _: show.status(found, named_by(address, data)), healthy(found))
 
 
 @app.command(help="Show the machines of the system, and what is on each.")
@@ -191,7 +191,7 @@ def nodes(address: Address = None, data: Data = None, json: Json = False) -> Non
 
     with says("asking the actors where they are"):
         found = finish(find(locate(address, data)))
-    _end(found, json, show.nodes, True)
+    end_with(found, json, show.nodes, True)
 
 
 @app.command(
@@ -211,7 +211,7 @@ def drain(
     state = "it goes on being emptied; `trilogue drain --undo` lets it be used again"
     with says(f"emptying {machine}", state), show.progress() as progress:
         found = finish(nodes.drain(locate(address, data), machine, undo=undo, timeout_s=timeout, progress=progress))
-    _end(found, json, lambda _: show.drained(machine, undo, _named(address, data)), True)
+    end_with(found, json, lambda _: show.drained(machine, undo, named_by(address, data)), True)
 
 
 @app.command(help="Send one message, and wait until it is on every store. Exit code 1: it may have been stored.")
@@ -236,7 +236,7 @@ def send(
         ack = finish(talk.send(known, session, text, sender, outbox, timeout))
     where = f" on {ack.machines} machines" if ack.machines > 1 else ""
     said = f"{ack.session} {ack.seq}: stored on {counted(ack.copies, 'store')}{where}"
-    _end(ack._asdict(), json, lambda _: typer.echo(said), True)
+    end_with(ack._asdict(), json, lambda _: typer.echo(said), True)
 
 
 @app.command(help="Print a session's messages: seq, time, sender, text.")
@@ -272,7 +272,7 @@ def trim(
     with says("waiting for the answer", "it may have been done, and doing it again is harmless"):
         first = finish(talk.trim(locate(address, data), session, before))
     report = {"session": session, "before": before, "first_available": first}
-    _end(report, json, lambda _: typer.echo(talk.trimmed(session, first)), True)
+    end_with(report, json, lambda _: typer.echo(talk.trimmed(session, first)), True)
 
 
 @app.command(help="Write histories as Parquet files, sorted by session and seq. A second run adds what is new since the first.")
@@ -296,7 +296,7 @@ def export(
     state = f"the files in {to} are whole, and the same command again adds the rest"
     with says("exporting", state), show.progress() as progress:
         report = finish(exporting.export(locate(address, data), to, chosen, progress))
-    _end(report, json, show.exported, report["ok"])
+    end_with(report, json, show.exported, report["ok"])
 
 
 @app.command(help="Copy everything into an empty directory while the system runs. `trilogue up --data COPY` restores it.")
@@ -312,7 +312,7 @@ def backup(
 
     with says("copying", f"what is in {to} is no backup: remove it"), show.bars() as bars:
         report = finish(copy(locate(address, data), to.absolute(), bars))
-    _end(report, json, show.backed_up, True)
+    end_with(report, json, show.backed_up, True)
 
 
 @app.command(
@@ -334,7 +334,7 @@ def verify(
         _verify_export(address, data, export, json)
     with says("reading the stores", "nothing was changed"), show.bars() as bars:
         report = verify_up_or_down(address, data, bars)
-    _end(report, json, show.verified, report["ok"])
+    end_with(report, json, show.verified, report["ok"])
 
 
 def _verify_export(address: str | None, data: Path | None, export: str, json: bool) -> NoReturn:
@@ -345,7 +345,7 @@ def _verify_export(address: str | None, data: Path | None, export: str, json: bo
     known = locate(address, data)
     with says("comparing the export with the stores", "nothing was changed"), show.bars() as bars:
         report = finish(compare(known, export, bars))
-    _end(report, json, show.compared, report["ok"])
+    end_with(report, json, show.compared, report["ok"])
 
 
 @app.command(
@@ -383,15 +383,15 @@ def rescue(
         report = finish(bring_back(locate(address, data), lost or [], confirm, say, accept_loss=accept_loss))
     if report is None:
         raise Unavailable("nothing was changed")
-    _end(report, json, lambda _: show.rescued(report, _named(address, data)), report["ok"])
+    end_with(report, json, lambda _: show.rescued(report, named_by(address, data)), report["ok"])
 
 
-def _named(address: str | None, data: Path | None) -> tuple[object, ...]:
+def named_by(address: str | None, data: Path | None) -> tuple[object, ...]:
     """How the system was named, for commands to paste."""
     return ("--address", address) if address is not None else ("--data", data) if data is not None else ()
 
 
-def _end(report: dict[str, Any], json: bool, show: Callable[[dict[str, Any]], None], ok: bool) -> NoReturn:
+def end_with(report: dict[str, Any], json: bool, show: Callable[[dict[str, Any]], None], ok: bool) -> NoReturn:
     """Print the report, as JSON or for people, and exit with 0 or 1."""
     if json:
         _print_json(report)
@@ -446,14 +446,15 @@ def run(arguments: list[str]) -> int:
 
 
 def _add_plugins(arguments: list[str]) -> None:
-    """Add the commands of other packages, unless this is a command of trilogue's own: others may be slow to import."""
+    """Add the group of commands that is named, or all of them if no command is: they are slow to import."""
     first = next((word for word in arguments if not word.startswith("-")), None)
     if first is not None and first in {command.callback.__name__ for command in app.registered_commands if command.callback}:
         return
     from importlib.metadata import entry_points
 
     present = {group.name for group in app.registered_groups}
-    for point in entry_points(group=PLUGINS):
+    points = entry_points(group=PLUGINS)
+    for point in points.select(name=first or "") or points:
         if point.name not in present:
             try:
                 app.add_typer(point.load(), name=point.name)

@@ -30,7 +30,16 @@ from trilogue.cluster.launcher import find_running
 from trilogue.cluster.machines import adopt, living_nodes
 from trilogue.cluster.ray_head import AUTO, end_head, head_environment, join, start_head
 from trilogue.cluster.settings import Settings, changes, check_running, settings_of
-from trilogue.cluster.starting import NeedsRescue, answers, check_free, find_alive, note_start, start_lock, start_system
+from trilogue.cluster.starting import (
+    NeedsRescue,
+    answers,
+    check_free,
+    end_workers,
+    find_alive,
+    note_start,
+    start_lock,
+    start_system,
+)
 from trilogue.cluster.terminal import Progress, run, to_paste
 
 
@@ -176,6 +185,7 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
         return None
     if known.ray.session_id:
         progress("ending the actors and Ray")
+        end_workers(known)
         ended = end_head(known.ray, Path(known.data)) > 0
     else:
         progress(f"ending the actors on Ray at {known.ray.address}")

@@ -24,7 +24,8 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import UsageError, WrongCluster, counted
-from trilogue.client.tables import SCHEMA, Columns, PartitionStores, Span, Tables, tables_of
+from trilogue.client.bulk import PartitionStores, Span
+from trilogue.client.tables import SCHEMA, Columns, Tables, tables_of
 from trilogue.cluster.asking import Known, client_of
 from trilogue.cluster.commands.judge import Findings
 from trilogue.cluster.export.exporting import read_manifest, read_ranges
@@ -233,7 +234,7 @@ class _Comparison:
     async def _bounds(self, stores: PartitionStores, file: DataFile, ranges: pa.Table) -> dict[str, Bounds]:
         """{session: its `Bounds`}, for the file's sessions of which the stores do not have every message any more."""
         bounds: dict[str, Bounds] = {}
-        listed = self._tables.sessions(stores, above=file.first_session[:-1])
+        listed = self._tables.sessions(stores, above=file.first_session[:-1], reserved=True)
         there = await anext(listed, None)
         for session, first, last in rows_of(ranges):
             while there is not None and there.session < session:

@@ -31,8 +31,9 @@ from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Run, part_of
 from trilogue.client import Client
+from trilogue.client.bulk import Span, Stretch
 from trilogue.client.discovery import find
-from trilogue.client.tables import SCHEMA, Columns, Span, Stretch, tables_of
+from trilogue.client.tables import SCHEMA, Columns, tables_of
 from trilogue.cluster.export.manifest import RANGES, rows_of
 from trilogue.cluster.terminal import run
 

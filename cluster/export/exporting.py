@@ -28,7 +28,8 @@ from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, UsageEr
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Run
-from trilogue.client.tables import SCHEMA, Columns, PartitionStores, Rows, Span, Tables, tables_of
+from trilogue.client.bulk import PartitionStores, Span
+from trilogue.client.tables import SCHEMA, Columns, Rows, Tables, tables_of
 from trilogue.cluster.asking import Known, client_of
 from trilogue.cluster.export.manifest import (
     MANIFEST,

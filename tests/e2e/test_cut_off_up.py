@@ -32,7 +32,18 @@ class CutOff:
         self.environment = {**kept, "HOME": str(root), MARK: self.mark}
 
     def start(self) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-m", "trilogue.cluster", "up", "--data", str(self.data), "--partitions", "1"]
+        command = [
+            sys.executable,
+            "-m",
+            "trilogue.cluster",
+            "up",
+            "--timeout",
+            str(DEADLINE_S),
+            "--data",
+            str(self.data),
+            "--partitions",
+            "1",
+        ]
         with self.said.open("wb") as sink:
             return subprocess.Popen(command, env=self.environment, stdin=subprocess.DEVNULL, stdout=sink, stderr=sink)
 

@@ -6,6 +6,7 @@
 .venv/bin/python tests/simulation/replay.py 0-5000                  a line for each that breaks a promise
 With --profile NAME the story is of that profile; with --bug NAME a bug of `simulated/bugs.py` is planted first.
 With --real it is a story of the real processes (``real_shells``), and its bugs are those of `real_shells/bugs.py`.
+With --handlers it is one of handlers (``handled``), which is short: all that it has stored is printed.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
+from handled import story as handled
 from real_shells.bugs import REAL_BUGS
 from real_shells.story import plan_of, play
 from simulated.bugs import BUGS, plant
@@ -90,18 +92,29 @@ def replay_real(first: int, last: int | None, bug: str | None, only: set[int] | 
     return bool(outcome.anomalies)
 
 
+def replay_handlers(seed: int) -> bool:
+    """The same for a story of handlers."""
+    story = handled.Story(seed)
+    anomalies = story.play()
+    print(*story.trace(), *(f"ANOMALY {anomaly}" for anomaly in anomalies), sep="\n")
+    return bool(anomalies)
+
+
 def main() -> int:
     """0: every promise held; 1: one was broken."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seed", help="a seed, or FIRST-LAST")
     parser.add_argument("--profile", default="", choices=["", *PROFILES])
     parser.add_argument("--real", action="store_true")
+    parser.add_argument("--handlers", action="store_true")
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
     parser.add_argument("--only", help="numbers of steps, with commas")
     asked = parser.parse_args()
     only = {int(number) for number in asked.only.split(",")} if asked.only is not None else None
     first, _, last = asked.seed.partition("-")
+    if asked.handlers:
+        return int(replay_handlers(int(first)))
     if asked.real:
         return int(replay_real(int(first), int(last) if last else None, asked.bug, only, asked.shrink))
     if asked.bug:

@@ -2,9 +2,10 @@
 
 .venv/bin/python tests/simulation/soak.py                    until Ctrl-C; the first seed follows from the clock
 .venv/bin/python tests/simulation/soak.py --real             those of the real processes (``real_shells``)
+.venv/bin/python tests/simulation/soak.py --handlers         those of handlers (``handled``)
 .venv/bin/python tests/simulation/soak.py --seeds 20000      so many, from seed 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
-Exit code 1: a story broke a promise. Each that did is printed with the command that replays it, and that one which shrinks it.
+Exit code 1: a story broke a promise. Each that did is printed with the command that replays it.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from typing import NamedTuple
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
+from handled import story as handled
 from real_shells.story import play
 from simulated.shrink import anomalies_of
 from simulated.story import Story
@@ -67,6 +69,19 @@ def play_real_chunk(first: int, count: int) -> Played:
     return Played(count, covered, [(outcome.seed, outcome.anomalies[0]) for outcome in outcomes if outcome.anomalies])
 
 
+def play_handlers_chunk(first: int, count: int) -> Played:
+    """As `play_chunk`, of handlers."""
+    played = Played(count, Counter(), [])
+    for seed in range(first, first + count):
+        anomalies, covered = handled.play(seed)
+        played.covered.update(covered)
+        played.failed.extend((seed, anomaly) for anomaly in anomalies[:1])
+    return played
+
+
+KINDS = {"": play_chunk, " --real": play_real_chunk, " --handlers": play_handlers_chunk}
+
+
 def report(seeds: int, covered: Counter[str], failed: int, took_s: float) -> str:
     """The whole account, for people."""
     hours = covered["simulated ms in all"] / 3_600_000
@@ -80,7 +95,7 @@ def report(seeds: int, covered: Counter[str], failed: int, took_s: float) -> str
     return "\n".join(lines)
 
 
-def soak(first: int, seeds: int | None, minutes: float | None, processes: int, real: bool) -> bool:
+def soak(first: int, seeds: int | None, minutes: float | None, processes: int, option: str) -> bool:
     """Play until the seeds or the time are over, or Ctrl-C; whether a promise was broken."""
     began = said = time.monotonic()
     end = began + 60 * minutes if minutes is not None else None
@@ -89,14 +104,13 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, r
     played = failed = 0
     chunks = itertools.count(first, CHUNK) if last is None else iter(range(first, last, CHUNK))
     running: set[Future[Played]] = set()
-    play_some, option = (play_real_chunk, " --real") if real else (play_chunk, "")
     with ProcessPoolExecutor(processes) as pool:
         try:
             while True:
                 while len(running) < 2 * processes and (end is None or time.monotonic() < end):
                     if (at := next(chunks, None)) is None:
                         break
-                    running.add(pool.submit(play_some, at, CHUNK if last is None else min(CHUNK, last - at)))
+                    running.add(pool.submit(KINDS[option], at, CHUNK if last is None else min(CHUNK, last - at)))
                 if not running:
                     break
                 done, running = wait(running, return_when=FIRST_COMPLETED)
@@ -105,8 +119,7 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, r
                     covered.update(one.covered)
                     failed += len(one.failed)
                     for seed, anomaly in one.failed:
-                        again = f"{REPLAY} {seed}{option}"
-                        print(f"seed {seed}: {anomaly}\n    {again}\n    {again} --shrink", flush=True)
+                        print(f"seed {seed}: {anomaly}\n    {REPLAY} {seed}{option}", flush=True)
                 if time.monotonic() - said > SAY_EVERY_S:
                     said = time.monotonic()
                     print(f"{played} stories, {failed} broke a promise, {said - began:.0f} s", flush=True)
@@ -121,7 +134,8 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, r
 def main() -> int:
     """0: every promise held; 1: one was broken."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--real", action="store_true", help="stories of the real processes")
+    for name, what in (("--real", "the real processes"), ("--handlers", "handlers")):
+        parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"stories of {what}")
     parser.add_argument("--seeds", type=int, help="so many stories (default: until Ctrl-C)")
     parser.add_argument("--minutes", type=float)
     parser.add_argument("--first", type=int, help="the first seed")
@@ -129,7 +143,7 @@ def main() -> int:
     asked = parser.parse_args()
     fresh = 0 if asked.seeds is not None else int(time.time()) % 1_000_000 * 1_000
     first = asked.first if asked.first is not None else fresh
-    return int(soak(first, asked.seeds, asked.minutes, asked.processes, asked.real))
+    return int(soak(first, asked.seeds, asked.minutes, asked.processes, asked.option))
 
 
 if __name__ == "__main__":

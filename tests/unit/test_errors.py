@@ -11,7 +11,7 @@ import pytest
 
 from trilogue.actors import wire
 from trilogue.actors.protocol import errors, invariants
-from trilogue.actors.protocol.errors import GivenUp, HistoryTrimmed, TrilogueError, Unsent
+from trilogue.actors.protocol.errors import GivenUp, HistoryTrimmed, NumberTooHigh, TrilogueError, Unsent
 from trilogue.actors.protocol.vocabulary import Code
 
 CLASSES = [kind for _, kind in inspect.getmembers(errors, inspect.isclass) if issubclass(kind, TrilogueError)]
@@ -20,6 +20,8 @@ CLASSES = [kind for _, kind in inspect.getmembers(errors, inspect.isclass) if is
 def example(kind: type[Exception]) -> Exception:
     if kind is Unsent:
         return Unsent(3)
+    if kind is NumberTooHigh:
+        return NumberTooHigh("4 is next", 4)
     if kind is GivenUp:
         return GivenUp("it may have been stored", True)
     if kind is HistoryTrimmed:

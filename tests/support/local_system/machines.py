@@ -119,7 +119,7 @@ class Machines:
             where += [f"--include-dashboard={self._jobs}", "--dashboard-host=0.0.0.0", f"--temp-dir={self.root}/disk/ray"]
         start = [
             "-m", "ray.scripts.scripts", "start", *where, f"--node-ip-address={self.addresses[machine]}", "--num-cpus=1",
-            f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats", *options,
+            f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats", "--include-log-monitor=false", *options,
         ]  # fmt: skip
         for _ in range(RAY_TRIES):
             if machine == 1 and self._redis is not None:

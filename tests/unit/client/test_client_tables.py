@@ -19,7 +19,8 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError
 from trilogue.actors.protocol.messages import RUN, SKIP, Message, Run, Skip, messages_of, pack_records
 from trilogue.actors.protocol.vocabulary import Code, Piece, Say
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
-from trilogue.client.tables import INT64_MAX, SCHEMA, Columns, Page, Span, Window, Windows, page_in, problem_of, tables_of
+from trilogue.client.bulk import Page, Span, Window, Windows, page_in, problem_of
+from trilogue.client.tables import INT64_MAX, SCHEMA, Columns, tables_of
 
 
 def numbers(table: Any) -> list[int]:

@@ -17,7 +17,7 @@ from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.messages import FLOOR, TRIM, Floor, Message, Run, Trim, messages_of
 from trilogue.actors.protocol.submissions import Question
 from trilogue.actors.protocol.vocabulary import Piece
-from trilogue.client.tables import page_in
+from trilogue.client.bulk import page_in
 
 LOTS = 1 << 30
 LOGS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1), st.integers(0, 5)), max_size=25).map(Log)

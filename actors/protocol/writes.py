@@ -1,0 +1,66 @@
+"""Conditional writes: runs whose numbers the writer chooses, under an identity that several writers may share.
+
+The sequencer treats them as any other runs: a number is stored once, for good (G5). So of two writers with the same number, one
+is refused. Rules:
+
+1. Each WRITE is a source of its own: the answers to two writers on one connection are never mixed up.
+2. It has at most one run of a sender in a session, and is answered when all its messages have an outcome.
+3. A run counts as refused if any of its messages is, and as a duplicate if any was stored before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
+from trilogue.actors.protocol.submissions import Acked, Refusal, Refused
+
+SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
+"""Stands for the outbox id in the sender_id of all who write under one name."""
+
+
+class Written(NamedTuple):
+    """What became of a run. With `code` 0 it is stored, and `number` is its first seq. With OUT_OF_ORDER, `number` is the
+    expected n. If the original of a `duplicate` was trimmed, its body may have been another one."""
+
+    code: int
+    number: int
+    duplicate: bool
+
+
+class PendingWrite:
+    """Collects the sequencer's answers to one WRITE. Raises `ProtocolError` if its runs break rule 2."""
+
+    __slots__ = ("_left", "_places", "asker", "outcomes", "request")
+
+    def __init__(self, asker: Any, request: int, runs: list[list[Any]]) -> None:
+        self.asker, self.request = asker, request
+        self.outcomes: list[Any] = [None] * len(runs)  # each has the shape of `Written`
+        self._places = {(run[0], run[1]): k for k, run in enumerate(runs)}
+        self._left = sum([len(run[4]) for run in runs])
+        if not 0 < len(self._places) == len(runs):
+            raise ProtocolError("a WRITE has no run, or two of one sender in one session")
+
+    def take(self, answer: Acked | Refused) -> bool:
+        """Take an answer in; return whether all runs have their outcome now."""
+        self._acked(answer.acks) if isinstance(answer, Acked) else self._refused(answer.refusals)
+        return not self._left
+
+    def _acked(self, acks: Iterable[tuple[str, str, int, int, int, int]]) -> None:
+        outcomes = self.outcomes
+        for session, sender_id, _, messages, first_seq, duplicate in acks:
+            self._left -= messages
+            before = outcomes[at := self._places[session, sender_id]]
+            if before is None:
+                outcomes[at] = 0, first_seq, duplicate
+            elif not before[0]:
+                outcomes[at] = 0, min(first_seq, before[1]), duplicate or before[2]
+
+    def _refused(self, refusals: Iterable[Refusal]) -> None:
+        for one in refusals:
+            self._left -= one.messages
+            before = self.outcomes[at := self._places[one.session, one.sender_id]]
+            if before is None or not before[0]:
+                self.outcomes[at] = one.code, one.expected_n, False

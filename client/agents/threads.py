@@ -1,0 +1,172 @@
+"""An agent's thread: records of any size in one session, written with `Client.write` and read from the newest back. Rules:
+
+1. A writer may append if the thread ends where it has read it, or with a message of its own.
+2. A record is one or more messages in a row. It counts when its last part is stored.
+3. A record may replace all before it. Readers stop there, so a crash before the trim brings nothing back.
+4. A body is the msgpack of `[FORMAT, *Part]`. Messages of other senders are ignored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, NamedTuple, TypeVar
+
+import msgpack
+
+from trilogue.client import Client, ConflictingRetry, HistoryTrimmed, NewerFormat, NumberTooHigh, SyncClient, Unavailable
+from trilogue.client.sync import with_client
+
+Result = TypeVar("Result")
+
+FORMAT = 1
+SENDER = "trilogue-agents"
+PART_BYTES_MAX = 512 * 1024
+PAGE_MESSAGES_MAX = 64
+WRITE_ATTEMPTS_MAX = 3  # each lasts as long as the client waits for an answer
+NEVER_N = 2**62
+
+
+class View(NamedTuple):
+    """Who writes, and up to which number it has read. With `n=None` it builds on nothing, and is never refused."""
+
+    writer: str
+    n: int | None
+
+
+class Part(NamedTuple):
+    """One message of a record."""
+
+    record_id: str
+    writer: str
+    mark: str
+    replaces: bool
+    place: int
+    places: int
+    data: bytes
+
+
+class Record(NamedTuple):
+    """`mark` is the greatest one that was given to `append` up to here: it tells a reader when to stop."""
+
+    seq: int
+    mark: str
+    value: Any
+
+
+class End(NamedTuple):
+    """A thread's last message; `seq` is 0 if none is there."""
+
+    n: int = 0
+    seq: int = 0
+    writer: str = ""
+    mark: str = ""
+
+
+class Thread:
+    """One thread. It remembers only its end, and that may be outdated. Use it in the client's event loop."""
+
+    def __init__(self, client: Client, session: str) -> None:
+        self._client, self._session = client, session
+        self._end: End | None = None
+        self._turn = asyncio.Lock()
+
+    async def read(self, take: Callable[[AsyncIterator[Record]], Awaitable[Result]]) -> tuple[Result, int]:
+        """What `take` makes of the records, the newest first; and the number for a `View`."""
+        while True:
+            end = self._end = await self._find_end()
+            with contextlib.suppress(HistoryTrimmed):  # the thread was replaced meanwhile
+                return await take(self._records(end.seq)), end.n
+
+    async def append(self, value: object, view: View | None, *, mark: str = "", replaces: bool = False) -> None:
+        """Store a record, or raise `ConflictingRetry` (rule 1). Without a view it counts as a record of the last writer."""
+        data = msgpack.packb(value)
+        pieces = [data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)]
+        async with self._turn:
+            while True:
+                end = await self._end_for(view)
+                part = Part(new_id(), (view or end).writer, max(mark, end.mark), replaces, 0, len(pieces), b"")
+                self._end = None
+                with contextlib.suppress(ConflictingRetry):
+                    seqs = [await self._write(end.n + 1 + k, part._replace(place=k, data=one)) for k, one in enumerate(pieces)]
+                    self._end = End(end.n + len(seqs), seqs[-1], part.writer, part.mark)
+                    break
+        if replaces:
+            await self._client.trim(self._session, before=seqs[0])
+
+    async def _end_for(self, view: View | None) -> End:
+        def admits(end: End) -> bool:
+            return view is None or view.n in (None, end.n) or view.writer == end.writer
+
+        end = self._end if self._end and admits(self._end) else await self._find_end()
+        if not admits(end):
+            text = f"another writer has changed {self._session!r} since this one read it"
+            raise ConflictingRetry(f"{text}: this step was not stored. Run the turn again")
+        return end
+
+    async def _write(self, n: int, part: Part) -> int:
+        body = msgpack.packb([FORMAT, *part])
+        for _ in range(WRITE_ATTEMPTS_MAX - 1):
+            with contextlib.suppress(Unavailable):
+                return (await self._client.write(self._session, body, n=n, sender=SENDER)).seq
+        try:
+            return (await self._client.write(self._session, body, n=n, sender=SENDER)).seq
+        except Unavailable as error:
+            text = f"the system does not answer, and this step of {self._session!r} may be stored"
+            raise Unavailable(f"{text}: see `trilogue status`, and read the thread before you repeat it") from error
+
+    async def _find_end(self) -> End:
+        n, seen = 0, 0
+        while (head := (await self._client.heads([self._session]))[self._session]) != seen:
+            with contextlib.suppress(HistoryTrimmed):
+                async for last_n, seq, part in self._parts(head):
+                    return End(last_n, seq, part.writer, part.mark)
+            try:  # all messages are gone, but the numbers go on: a refusal says where
+                await self._client.write(self._session, b"", n=NEVER_N, sender=SENDER)
+            except NumberTooHigh as refusal:
+                n, seen = refusal.expected - 1, head
+        return End(n)
+
+    async def _records(self, head: int) -> AsyncIterator[Record]:
+        record_id, pieces = "", list[bytes]()
+        async for _, seq, part in self._parts(head):
+            if part.record_id != record_id:
+                record_id, pieces = part.record_id, []
+            pieces.append(part.data)
+            if len(pieces) == part.places:
+                yield Record(seq, part.mark, msgpack.unpackb(b"".join(reversed(pieces))))
+                if part.replaces:
+                    return
+
+    async def _parts(self, head: int) -> AsyncIterator[tuple[int, int, Part]]:
+        """Each (n, seq, part) from seq `head` back, in pages that grow. Raises `HistoryTrimmed` if `head` itself is gone."""
+        upto, gone, page_messages = head, 0, 1
+        while upto > gone:
+            after = max(upto - page_messages, gone)
+            try:
+                page = await self._client.history(self._session, after, upto - after)
+            except HistoryTrimmed as trimmed:
+                if (gone := trimmed.first_available - 1) >= head:
+                    raise
+                continue
+            for message in reversed(page):
+                if message.sender == SENDER:
+                    version, *fields = msgpack.unpackb(message.body)
+                    if version != FORMAT:
+                        raise NewerFormat(f"a newer trilogue has written {self._session!r}: upgrade this one")
+                    yield message.n, message.seq, Part(*fields)
+            upto, page_messages = after, min(4 * page_messages, PAGE_MESSAGES_MAX)
+
+
+def new_id() -> str:
+    """A random id of a writer or a record."""
+    return secrets.token_hex(8)
+
+
+async def run_on(client: Client | SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
+    """Run `work` in the client's event loop."""
+    if isinstance(client, SyncClient):
+        return await asyncio.to_thread(with_client, client, work)
+    return await work(client)

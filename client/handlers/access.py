@@ -1,0 +1,105 @@
+"""How workers and operators read and write one partition. Whatever can be asked for many sessions at once, is.
+
+Each call raises `Unavailable` when the system has not answered for a while.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import aclosing
+from typing import Any
+
+from trilogue.actors.protocol.compaction import payload_of_records
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.feeds import in_feed
+from trilogue.actors.protocol.messages import KEYED, RUN, Run, unpack_items
+from trilogue.actors.protocol.vocabulary import Say
+from trilogue.client.bulk import Bulk, Span, Stretch, each
+from trilogue.client.client import Client
+from trilogue.client.handlers.commits import Names
+
+
+class Access:
+    """One partition, through an open client."""
+
+    def __init__(self, client: Client, partition: int) -> None:
+        self.history, self.writes = client._open_history(), client._open_writes()
+        self.links, self.limits = self.history.links, self.history.links.limits
+        self._bulk, self._partition = Bulk(self.history), partition
+
+    async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
+        """The last seq of each session."""
+        return await self.history.heads(sessions)
+
+    async def read(self, spans: Sequence[Span]) -> list[list[Run]]:
+        """The runs that are there of each span, which are of different sessions. After some MiB it stops: then the last span of
+        the result may have only its first runs, and later ones are missing."""
+        found: dict[str, list[Run]] = {span.session: [] for span in spans}
+        room = self.limits.history_bytes_max
+        stores = self._bulk.stores_of(self._partition)
+        async with aclosing(self._bulk.runs(stores, each(spans), passes_over_gone=True)) as pages:
+            async for runs in pages:
+                for run in runs:
+                    found[run.session].append(run)
+                    room -= sum(map(len, run.bodies))
+                if room <= 0:
+                    return [*found.values()][: [*found].index(runs[-1].session) + 1]
+        return [*found.values()]
+
+    async def newest(self, sessions: Sequence[str]) -> list[tuple[int, bytes | None]]:
+        """The last seq of each session, and that message's body; None if there is no such message, or not any more."""
+        heads, bodies = await self.heads(sessions), dict[str, bytes]()
+        wanted = [session for session, head in heads.items() if head]
+        while wanted:
+            found = await self.read([Span(session, heads[session] - 1, heads[session]) for session in wanted])
+            bodies |= {runs[0].session: runs[0].bodies[0] for runs in found if runs}
+            # One that is gone may have been trimmed just now, by the writer of a newer one.
+            now = await self.heads(session for session in wanted[: len(found)] if session not in bodies)
+            wanted = [*(session for session, head in now.items() if head != heads[session]), *wanted[len(found) :]]
+            heads |= now
+        return [(heads[session], bodies.get(session)) for session in sessions]
+
+    async def whole(self, session: str, head: int) -> list[Run]:
+        """All runs that are there of a session, up to `head`."""
+        runs, after = list[Run](), 0
+        while after < head and (more := (await self.read([Span(session, after, head)]))[0]):
+            runs += more
+            after = runs[-1].first_seq + len(runs[-1].bodies) - 1
+        return runs
+
+    async def alarms(self, names: Names, first: int, last: int) -> tuple[int, list[Run]]:
+        """The first of these spans that has alarms, or else the last one; and its alarms."""
+        heads = await self.heads(map(names.alarms, range(first, last + 1)))
+        for span, (session, head) in enumerate(heads.items(), first):
+            if head:
+                return span, await self.whole(session, head)
+        return last, []
+
+    async def committed(self) -> int:
+        """The last committed frame."""
+        return await self._bulk.stores_of(self._partition).committed()
+
+    async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
+        """What the feed had above the frame `above`, up to `upto` or an earlier one: that frame, and the runs."""
+
+        def read(frames: list[bytes]) -> tuple[int, list[Any]]:
+            if not frames:
+                raise Unavailable(f"a store hands out no frame {above + 1}")
+            items = (item for frame in frames for item in unpack_items(payload_of_records(frame)))
+            return above + len(frames), in_feed(item for item in items if item[0] in (RUN, KEYED))
+
+        last = min(upto, above + self.limits.page_messages_max)
+        return await self._bulk.stores_of(self._partition).ask(read, Say.FRAMES, above + 1, last)
+
+    async def named(self, prefix: str) -> AsyncIterator[Stretch]:
+        """The reserved sessions whose names begin so."""
+        async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=True)) as sessions:
+            async for stretch in sessions:
+                if not stretch.session.startswith(prefix):
+                    return
+                yield stretch
+
+
+async def partitions_of(client: Client) -> int:
+    """How many partitions the system has."""
+    return await client._open_history().links.partitions()

@@ -1,0 +1,330 @@
+"""What a handler is given, what it may do, and how that becomes a result for the ``dispatcher``.
+
+A *call* runs a handler with one timer, or with the messages that wait, one after the other. It reaches the world only through
+its `Host`. Rules:
+
+1. After each event the state is packed and unpacked again. So a handler sees the same whether or not there was a crash between
+   two events, and a state that cannot be kept fails at the event that has made it.
+2. Of an event that fails, only the steps count. The events before it count wholly.
+3. A step's result is stored before the handler sees it, together with all events before this one.
+4. A step does not begin if another worker has gone on with the session: that one may know its result.
+5. A call takes no further message after `call_ms`, after a step, or when its commit is half full.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import traceback
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from fnmatch import fnmatchcase
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgpack
+
+from trilogue.actors.protocol.errors import InvalidRange, MessageTooLarge, UsageError
+from trilogue.actors.protocol.ids import check_writable, sender_of
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import Message
+from trilogue.client.handlers.commits import Parked, Timers, check_group, pack, unpack
+from trilogue.client.handlers.dispatcher import Cell, Handle, Result
+from trilogue.client.history import LIMIT_MAX, check_count
+from trilogue.client.outbox import as_bytes
+
+SEND_OVERHEAD_BYTES: Final = 32
+LATER_S_MAX: Final = 100 * 365 * 86_400
+_new = tuple.__new__
+
+
+class Event(NamedTuple):
+    """A message of the session, or one of its timers: then `timer` is that one's name, and `seq` is 0.
+
+    `own`: this handler has sent the message to its own session. `at_us`: when it was stored, or when the timer was due.
+    """
+
+    session: str
+    seq: int
+    sender: str
+    body: bytes
+    own: bool
+    timer: str
+    at_us: int
+
+
+Function = Callable[[Event, "Context"], Awaitable[None] | None]
+
+
+class Handler(NamedTuple):
+    """A function, the sessions that it handles, and the class of their state."""
+
+    pattern: str
+    state: type
+    function: Function
+    is_async: bool
+
+
+class Group:
+    """Handlers that share their workers. `begins_now`: at its first start it passes over the messages that are there."""
+
+    def __init__(self, name: str, *, begins_now: bool = False) -> None:
+        self.name, self.begins_now = check_group(name), begins_now
+        self.handlers: list[Handler] = []
+
+    def add(self, pattern: str, state: type, function: Function) -> None:
+        """Add a handler, in place of one with the same pattern. Raises `UsageError` for a state that cannot be kept."""
+        try:
+            save, load = codec_of(state)
+            load(save(state()))
+        except Exception as error:
+            text = "take dict, a dataclass or a pydantic model, with a default for each field"
+            raise UsageError(f"state={state!r} cannot be kept ({str(error).splitlines()[0]}): {text}") from None
+        is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
+        by_pattern = {one.pattern: one for one in (*self.handlers, Handler(pattern, state, function, is_async))}
+        self.handlers = [*by_pattern.values()]
+
+    @property
+    def patterns(self) -> list[str]:
+        """Those of all handlers."""
+        return [one.pattern for one in self.handlers]
+
+    def handler_of(self, session: str) -> Handler | None:
+        """The first handler whose pattern matches."""
+        return next((one for one in self.handlers if fnmatchcase(session, one.pattern)), None)
+
+
+@cache
+def codec_of(kind: type) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    """How a state of this class is packed, and unpacked. Fields that a packed state lacks get their defaults."""
+    if kind is dict:
+        return pack, unpack
+    from pydantic import TypeAdapter
+    from pydantic_core import to_jsonable_python
+
+    adapter: TypeAdapter[Any] = TypeAdapter(kind)
+
+    def save(state: Any) -> bytes:
+        fields = adapter.dump_python(state, by_alias=True, round_trip=True, warnings="error")
+        packed: bytes = msgpack.packb(fields, default=to_jsonable_python, buf_size=256)
+        return packed
+
+    return save, lambda packed: adapter.validate_python(unpack(packed), strict=False)
+
+
+def state_of(handler: Handler, packed: bytes) -> Any:
+    """The state in a commit; a new one if it has none."""
+    return codec_of(handler.state)[1](packed) if packed else handler.state()
+
+
+class Superseded(BaseException):
+    """Another worker has gone on with this session: nothing more of this call counts. Handlers should let it pass."""
+
+
+class Host(Protocol):
+    """The worker, as a call sees it."""
+
+    limits: Limits
+
+    def now_us(self) -> int:
+        """Unix time."""
+
+    async def is_newest(self, cell: Cell) -> bool:
+        """Whether nobody else has written a commit of the session since this worker."""
+
+    async def work(self, function: Callable[[], Any]) -> Any:
+        """Call a step's function, without holding up other sessions."""
+
+    async def keep(self, cell: Cell, result: Result) -> bool:
+        """Commit the result; whether it counts."""
+
+    async def history(self, session: str, after: int, upto: int) -> list[Message]:
+        """Those of these messages that are there. It waits for as long as the system does not answer."""
+
+
+class Context:
+    """What a handler may do. Its `state`, sends and timers count together when it returns, and not at all if it raises."""
+
+    __slots__ = ("_call", "state")
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self.state: Any = None
+
+    @property
+    def key(self) -> str:
+        """Names this event, and is the same at each attempt: an idempotency key for other systems."""
+        event = self._call.event
+        return f"{self._call.cell.sender[1:]}/{f'{event.timer}@{event.at_us}' if event.timer else event.seq}"
+
+    @property
+    def newer(self) -> bool:
+        """Whether a later message is known to wait already. Those that this handler has sent itself do not count."""
+        cell, seq = self._call.cell, self._call.event.seq or self._call.cursor
+        later = (run for run in reversed(cell.waiting) if run.first_seq + len(run.bodies) - 1 > seq)
+        return any(sender_of(run.sender_id) != cell.sender for run in later)
+
+    def send(self, session: str, body: bytes) -> None:
+        """Send a message when this event is committed. It is stored exactly once, in the order of the calls for that session.
+        Its sender is "@GROUP/SESSION"."""
+        call, body = self._call, as_bytes(body)
+        call.sends.append((check_writable(session), body))
+        call.sends_bytes += len(session.encode()) + len(body) + SEND_OVERHEAD_BYTES
+
+    def later(
+        self, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0, name: str, body: bytes = b""
+    ) -> None:
+        """Call this handler after that time, with ``event.timer == name`` and this body: never earlier by the workers' clocks,
+        and later after an outage. A timer that has this name already is moved."""
+        total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
+        if not 0 <= total_s <= LATER_S_MAX:
+            raise InvalidRange(f"a timer in {total_s} s: give 0 or more, and 100 years at most")
+        timer = self._call.host.now_us() + math.ceil(1e6 * total_s), as_bytes(body)
+        self._call.timers = {**self._call.timers, _check_name("timer", name): timer}
+
+    def cancel(self, name: str) -> bool:
+        """End the timer of this name; return whether there was one."""
+        timers = self._call.timers
+        self._call.timers = {other: timer for other, timer in timers.items() if other != name}
+        return name in timers
+
+    def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
+        """``await ctx.once("charge", pay, ctx.key)``: the result of ``pay(ctx.key)``, which is stored before it is returned.
+
+        The work is done at least once, and never again when its result is stored: each later attempt at this event gets the
+        same one under this name. If the work raises, nothing is stored. A plain function runs in a thread. The result must be
+        made of None, bool, int, float, str, bytes, list and dict. (Restate's `ctx.run`, without a replay of earlier events.)
+        """
+        self._check_async("once")
+        return self._call.step(_check_name("step", name), partial(work, *arguments, **options))
+
+    def history(self, last: int = 100) -> Awaitable[list[Message]]:
+        """``await ctx.history(last=40)``: the session's messages up to this one, the oldest first, as far as they are there."""
+        self._check_async("history")
+        call = self._call
+        upto = call.event.seq or call.cursor
+        return call.host.history(call.cell.session, max(0, upto - check_count("last", last, 1, LIMIT_MAX)), upto)
+
+    def _check_async(self, what: str) -> None:
+        if not self._call.cell.handler.is_async:
+            raise UsageError(f"ctx.{what} has to be awaited: write the handler as `async def`")
+
+
+def _check_name(what: str, name: object) -> str:
+    if not isinstance(name, str) or not 0 < len(name) <= 255:
+        raise UsageError(f"{name!r} cannot name a {what}: give a text of 1 to 255 characters")
+    return name
+
+
+class Call:
+    """One call of a handler. `cursor` is the last message that it has finished; `sends` and `timers` are those of this
+    moment."""
+
+    __slots__ = (
+        "_done_sends", "_done_state", "_done_timers", "_is_over", "_order", "_steps", "cell", "cursor", "event", "host",
+        "sends", "sends_bytes", "timers",
+    )  # fmt: skip
+
+    def __init__(self, order: Handle, host: Host) -> None:
+        commit = order.commit
+        self._order, self.cell, self.host = order, order.cell, host
+        self.cursor, self._done_state, self._done_timers = commit.cursor, commit.state, commit.timers
+        self.timers: Timers = commit.timers
+        self.sends: list[tuple[str, bytes]] = []
+        self.sends_bytes = self._done_sends = 0
+        self._steps: Mapping[str, bytes] = commit.steps
+        self._is_over = False
+
+    async def run(self) -> Result:
+        """Handle the events; whatever the handler raises is in the result. It awaits nothing unless the handler is async."""
+        handler, limits, now_us = self.cell.handler, self.host.limits, self.host.now_us
+        function, context, (save, load) = handler.function, Context(self), codec_of(handler.state)
+        end_us, failure = now_us() + 1000 * limits.call_ms, None
+        try:
+            context.state = state_of(handler, self._done_state)
+            if self._order.timer:
+                context.cancel(self._order.timer)
+            for event in self._events():
+                self.event = event
+                returned = function(event, context)
+                if handler.is_async:
+                    await returned
+                elif returned is not None and inspect.isawaitable(returned):
+                    raise UsageError("the handler has returned something to await: write it as `async def`")
+                state = save(context.state)
+                context.state = load(state)
+                size = len(state) + self.sends_bytes + (len(pack(self.timers)) if self.timers else 0)
+                is_full = 2 * size > limits.commit_bytes_max or 2 * len(self.sends) > limits.commit_sends_max
+                if is_full:
+                    self._check_room(size)
+                self.cursor = event.seq or self.cursor
+                self._done_state, self._done_timers, self._done_sends = state, self.timers, len(self.sends)
+                if is_full or self._steps or now_us() > end_us:
+                    break
+            self._steps = {}
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # also `sys.exit`, or a cancelled task that the handler has awaited
+            timer = self._order.timer
+            failure = Parked(_traceback(error)[-limits.parked_text_max :], now_us(), self.cursor + (not timer), timer)
+        self._is_over = True
+        return self._result(failure)
+
+    async def step(self, name: str, work: Callable[[], Any]) -> Any:
+        """As `Context.once`."""
+        event = self.event
+        if name not in self._steps:
+            if not await self.host.is_newest(self.cell):
+                await self._keep(event)  # this fails, and so tells the dispatcher
+            packed = pack(await self.host.work(work))
+            unpack(packed)
+            self._check_current(event)
+            steps = {name: packed, **self._steps}
+            self._check_room(len(self._done_state) + self.sends_bytes + len(pack((self._done_timers, steps))))
+            self._steps = steps
+            await self._keep(event)
+        return unpack(self._steps[name])
+
+    async def _keep(self, event: Event) -> None:
+        self._check_current(event)
+        if not await self.host.keep(self.cell, self._result()):
+            self._is_over = True
+        self._check_current(event)
+
+    def _check_current(self, event: Event) -> None:
+        """A task that the handler has left behind must not keep steps for another event."""
+        if self._is_over or event is not self.event:
+            raise Superseded
+
+    def _result(self, failure: Parked | None = None) -> Result:
+        sends, self.sends, self._done_sends = self.sends[: self._done_sends], self.sends[self._done_sends :], 0
+        return Result(self.cursor, self._done_state, self._done_timers, self._steps, self._order.timer, sends, failure)
+
+    def _events(self) -> Iterator[Event]:
+        cell, commit, timer, runs = self._order
+        if timer:
+            due_us, body = commit.timers[timer]
+            yield Event(cell.session, 0, cell.sender, body, False, timer, due_us)
+        for first_seq, sender_id, stored_at_us, bodies, _ in runs:
+            sender, seq = sender_of(sender_id), self.cursor + 1
+            own = sender == cell.sender
+            for body in bodies[seq - first_seq :]:
+                yield _new(Event, (cell.session, seq, sender, body, own, "", stored_at_us))
+                seq += 1
+
+    def _check_room(self, size_bytes: int) -> None:
+        limits = self.host.limits
+        if size_bytes > limits.commit_bytes_max:
+            text = f"state, timers, steps and sends take {size_bytes:,} bytes, and {limits.commit_bytes_max:,} fit a commit"
+            raise MessageTooLarge(f"{text}: keep large things in a session, or elsewhere")
+        if len(self.sends) > limits.commit_sends_max:
+            text = f"{len(self.sends):,} sends, and {limits.commit_sends_max:,} fit a commit"
+            raise MessageTooLarge(f"{text}: send the others from a timer")
+
+
+def _traceback(error: BaseException) -> str:
+    """The error with its traceback, from the handler on."""
+    frames = error.__traceback__.tb_next if error.__traceback__ is not None else None
+    text = "".join(traceback.format_exception(type(error), error, frames))
+    if frames is None or frames.tb_frame.f_globals.get("__name__", "").startswith(("msgpack", __package__)):
+        text = f"the state cannot be kept or loaded: {text}" if not isinstance(error, UsageError) else text
+    return text.strip().encode(errors="replace").decode()

@@ -1,0 +1,296 @@
+"""What programs and people do to a group of handlers: begin it, read a state, see what is behind, unpark, remove.
+
+None of it needs a worker. An operator changes a session as a worker does, by the next commit, and then sets an alarm, so that
+whoever works looks at the session. All of it may be done again after a failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from fnmatch import fnmatchcase
+from time import time_ns
+from typing import Any, Literal
+
+from trilogue.actors.asking import ask_until
+from trilogue.actors.protocol.errors import (
+    ConflictingRetry,
+    HistoryTrimmed,
+    NumberTooHigh,
+    SessionParked,
+    Unavailable,
+    UsageError,
+)
+from trilogue.actors.protocol.ids import RESERVED, check_session, partition_of, sender_of
+from trilogue.actors.protocol.vocabulary import Say
+from trilogue.client.bulk import Span
+from trilogue.client.client import Client
+from trilogue.client.handlers.access import Access, partitions_of
+from trilogue.client.handlers.calls import Group, state_of
+from trilogue.client.handlers.commits import (
+    AT_ONCE,
+    CHECKPOINTS,
+    REMOVED,
+    SPAN_US,
+    WRITER,
+    Checkpoint,
+    Commit,
+    Names,
+    Parked,
+    check_group,
+    checkpoint_of,
+    commit_of,
+    pack,
+)
+
+Order = Literal["retry", "skip", "pause", "resume"]
+
+
+def _now_us() -> int:
+    return time_ns() // 1000
+
+
+async def _places(client: Client, group: str) -> list[tuple[Access, Names]]:
+    count = await partitions_of(client)
+    return [(Access(client, number), Names(check_group(group), number, count)) for number in range(count)]
+
+
+async def _place_of(client: Client, group: str, session: str) -> tuple[Access, Names]:
+    count = await partitions_of(client)
+    number = partition_of(check_session(session), count)
+    return Access(client, number), Names(check_group(group), number, count)
+
+
+async def _write(access: Access, session: str, number: int, body: bytes) -> bool:
+    """Write a commit or a checkpoint; whether it counts."""
+    try:
+        await access.writes.write(session, sender_of(WRITER), number, body)
+    except (ConflictingRetry, NumberTooHigh):
+        return False
+    return True
+
+
+async def _note(access: Access, session: str, body: bytes) -> None:
+    await access.writes.write(session, "operator", 1, body, secrets.token_hex(16))
+
+
+# ---------------------------------------------------------------------- a group's beginning and end
+
+
+async def begin_group(client: Client, group: Group) -> None:
+    """Write the group's first checkpoint in each partition that has none."""
+
+    async def begin(access: Access, names: Names) -> None:
+        [(number, body)] = await access.newest([names.checkpoints])
+        if not number or body == REMOVED:
+            frame = await access.committed() if group.begins_now else 0
+            first = Checkpoint(frame, _now_us() // SPAN_US, {}, group.patterns, frame)
+            await _write(access, names.checkpoints, number + 1, pack(first))
+
+    await asyncio.gather(*(begin(*place) for place in await _places(client, group.name)))
+
+
+async def groups(client: Client) -> list[str]:
+    """The names of all groups that have begun, and were not removed."""
+    access = Access(client, 0)
+    sessions = [one.session async for one in access.named(CHECKPOINTS)]
+    there = [session for session, (_, body) in zip(sessions, await access.newest(sessions), strict=True) if body != REMOVED]
+    return sorted(session.removeprefix(CHECKPOINTS).rpartition("~")[0] for session in there)
+
+
+async def remove(client: Client, group: str) -> int:
+    """Delete all states and timers of the group; return of how many sessions. Raises `UsageError` while it has workers."""
+    places, removed = await _places(client, group), 0
+    if any(await asyncio.gather(*(_workers(*place) for place in places))):
+        raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
+    for access, names in reversed(places):  # `groups` names it until all is done
+        removed += await _trim_all(access, names.all_commits)
+        await _trim_all(access, names.all_alarms)
+        heads = await access.heads([names.checkpoints, names.parked])
+        if not await _write(access, names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
+            raise UsageError(f"a worker of {group} has begun meanwhile: stop it, and remove the group again")
+        for session, head in heads.items():
+            await access.history.trim(session, head + 1)
+    return removed
+
+
+async def _trim_all(access: Access, prefix: str) -> int:
+    count, trims = 0, list[tuple[str, int]]()
+
+    async def trim() -> None:
+        await asyncio.gather(*(access.history.trim(*one) for one in trims))
+        trims.clear()
+
+    async for session, first_seq, last_seq in access.named(prefix):
+        if first_seq <= last_seq:
+            count += 1
+            trims.append((session, last_seq + 1))
+        if len(trims) == access.limits.trims_at_once_max:
+            await trim()
+    await trim()
+    return count
+
+
+# ---------------------------------------------------------------------- one session
+
+
+async def state(client: Client, group: Group, session: str, after: int, timeout_s: float | None) -> Any:
+    """As `App.state`."""
+    access, names = await _place_of(client, group.name, session)
+    handler = group.handler_of(session)
+    if handler is None:
+        raise UsageError(f"{group.name} has no handler for session {session!r}: its patterns are {group.patterns}")
+    try:
+        async with asyncio.timeout(timeout_s):
+            commit = await _commit_with(client, access, names.commits(session), after)
+    except TimeoutError:
+        text = f"{group.name} has not handled message {after} of session {session!r} within {timeout_s:g} s"
+        raise Unavailable(f"{text}: does a worker run? `trilogue handlers status` says") from None
+    if commit.cursor < after and commit.parked is not None:
+        why = commit.parked.reason.splitlines()[-1]
+        raise SessionParked(f"{group.name} has parked session {session!r} ({why}): see `trilogue handlers status`")
+    return state_of(handler, commit.state)
+
+
+async def _commit_with(client: Client, access: Access, name: str, seq: int) -> Commit:
+    """The newest commit, as soon as it has the message `seq`, or is parked."""
+    while True:
+        [(number, body)] = await access.newest([name])
+        commit = commit_of(body) if body is not None else Commit(0)
+        if commit.cursor >= seq or commit.parked is not None:
+            return commit
+        with contextlib.suppress(HistoryTrimmed):
+            async with client.subscribe(name, after=number) as messages:
+                async for message in messages:
+                    commit = commit_of(message.body)
+                    if commit.cursor >= seq or commit.parked is not None:
+                        return commit
+
+
+async def order(client: Client, group: str, session: str, what: Order) -> bool:
+    """Retry, skip, pause or resume a session; return whether that has changed it. Raises `UsageError` if it cannot be done."""
+    access, names = await _place_of(client, group, session)
+    name, seen = names.commits(session), list[Parked | None]()
+
+    async def once() -> bool:
+        [(number, body)] = await access.newest([name])
+        if body is None:
+            raise UsageError(f"{group} has handled nothing of session {session!r}: see `trilogue handlers status`")
+        commit = commit_of(body)
+        seen.append(commit.parked)
+        is_same = what == "pause" or commit.parked == seen[0]  # a second try must not skip a second message
+        changed = _changed(commit, what) if is_same else None
+        counts = changed is None or await _write(access, name, number + 1, pack(changed))
+        await _note(access, names.alarms(AT_ONCE), pack((AT_ONCE, session)))
+        if not counts:
+            raise Unavailable(f"a worker was faster each time with session {session!r}: try again")
+        return changed is not None
+
+    has_changed = await ask_until(access.links.deadline(), once)
+    if what == "pause":
+        await _note(access, names.parked, session.encode())
+    return has_changed
+
+
+def _changed(commit: Commit, what: Order) -> Commit | None:
+    parked = commit.parked
+    if what == "pause" or parked is None:
+        return commit.paused(_now_us()) if what == "pause" and parked is None else None
+    if what == "skip" and parked.is_paused:
+        raise UsageError("the session is paused, and nothing has failed that could be skipped: `resume` it")
+    return commit.skipped() if what == "skip" else commit.retried()
+
+
+# ---------------------------------------------------------------------- how a group is
+
+
+async def status(client: Client, group: str) -> dict[str, Any]:
+    """The group as `trilogue handlers status --json` shows it. If it is far behind, the figures of `behind` are not `exact`:
+    there is more."""
+    places = await _places(client, group)
+    workers: dict[str, list[int]] = {}
+    for number, found in enumerate(await asyncio.gather(*(_workers(*place) for place in places))):
+        for name, is_on in found.items():
+            workers.setdefault(name, []).extend([number] * is_on)
+    parts = await asyncio.gather(*(_behind(*place) for place in places))
+    behind = {
+        "sessions": sum(one["sessions"] for one in parts),
+        "messages": sum(one["messages"] for one in parts),
+        "oldest_s": max(one["oldest_s"] for one in parts),
+        "exact": all(one["exact"] for one in parts),
+    }
+    parked = sorted((item for one in parts for item in one["parked"]), key=lambda item: -item["for_s"])
+    return {"group": group, "workers": workers, "behind": behind, "parked": parked}
+
+
+async def _workers(access: Access, names: Names) -> dict[str, bool]:
+    return await access.links.ask(names.partition, lambda said: dict(said.get("workers", {}).get(names.group, {})), Say.STATUS)
+
+
+async def _behind(access: Access, names: Names) -> dict[str, Any]:
+    """What waits in one partition, parked sessions included."""
+    begins_after, exact = await _unfinished(access, names)
+    sessions = [*dict.fromkeys([*begins_after, *await _noted(access, names)])]
+    heads = await access.heads(sessions)
+    found = await _cursors(access, names, sessions)
+    cursors = {session: found[session][0] if session in found else begins_after.get(session) for session in sessions}
+    waiting = {session: heads[session] - at for session, at in cursors.items() if at is not None and at < heads[session]}
+    firsts = [Span(session, heads[session] - count, heads[session] - count + 1) for session, count in waiting.items()]
+    now_us = oldest_us = _now_us()
+    while firsts:
+        read = await access.read(firsts)
+        oldest_us = min([oldest_us, *(runs[0].stored_at_us for runs in read if runs)])
+        del firsts[: len(read)]
+    parked = [
+        {
+            "session": session, "paused": one.is_paused, "seq": one.seq if one.seq > cursor else None,
+            "timer": one.timer or None, "for_s": (now_us - one.since_us) / 1e6, "waiting": waiting.get(session, 0),
+            "reason": one.reason,
+        }
+        for session, (cursor, one) in found.items()
+        if one is not None
+    ]  # fmt: skip
+    oldest_s = (now_us - oldest_us) / 1e6
+    return {"sessions": len(waiting), "messages": sum(waiting.values()), "oldest_s": oldest_s, "exact": exact, "parked": parked}
+
+
+async def _unfinished(access: Access, names: Names) -> tuple[dict[str, int | None], bool]:
+    """The sessions that a new worker would look at, as in `Checkpoint.busy`; and whether these are all."""
+    [(_, body)] = await access.newest([names.checkpoints])
+    checkpoint, upto = checkpoint_of(body, _now_us()), await access.committed()
+    found, frame = dict(checkpoint.busy), checkpoint.frame
+    clock = asyncio.get_running_loop().time
+    end_s = clock() + access.limits.status_ms / 1000
+    while frame < upto and len(found) < access.limits.status_sessions_max and clock() < end_s:
+        frame, runs = await access.frames(frame, upto)
+        for _, session, _, _, first_seq, *_ in runs:
+            is_new = found.get(session) is None and not session.startswith(RESERVED)
+            if is_new and any(fnmatchcase(session, pattern) for pattern in checkpoint.patterns):
+                found[session] = first_seq - 1
+    return found, frame >= upto and body is not None
+
+
+async def _cursors(access: Access, names: Names, sessions: list[str]) -> dict[str, tuple[int, Parked | None]]:
+    """The cursor of each session that has a commit, and why it is parked."""
+    found, step = dict[str, tuple[int, Parked | None]](), access.limits.subscribe_sessions_max
+    for some in (sessions[at : at + step] for at in range(0, len(sessions), step)):
+        for session, (_, body) in zip(some, await access.newest([*map(names.commits, some)]), strict=True):
+            if body is not None:
+                commit = commit_of(body)
+                found[session] = commit.cursor, commit.parked
+    return found
+
+
+async def _noted(access: Access, names: Names) -> dict[str, int]:
+    """The sessions that may be parked, each with the seq of its last note."""
+    runs = await access.whole(names.parked, (await access.heads([names.parked]))[names.parked])
+    return {body.decode(): seq for run in runs for seq, body in enumerate(run.bodies, run.first_seq)}
+
+
+async def forget_unparked(client: Client, group: str) -> None:
+    """Trim the oldest notes of each partition, up to the first one of a session that is still parked."""
+    for access, names in await _places(client, group):
+        if noted := await _noted(access, names):
+            needed = [noted[session] for session, (_, parked) in (await _cursors(access, names, [*noted])).items() if parked]
+            await access.history.trim(names.parked, min(needed, default=max(noted.values()) + 1))

@@ -1,0 +1,361 @@
+"""A worker: follows the feed of every partition, and does what the ``dispatcher`` says where it has the turn. Rules:
+
+1. Handlers run in the worker's event loop: plain ones at once, async ones as tasks.
+2. What it reads is asked for again until the system answers. Sessions that wait for the same kind of read share one.
+3. When it is stopped, it begins no call, and waits `worker_end_ms` for those that have begun, and for their commits and sends.
+4. Any error of its own ends it: the next worker begins with what is stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import math
+import os
+import socket
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from itertools import chain
+from time import time_ns
+from typing import Any, Generic, TypeVar
+
+from trilogue.actors.asking import ask_until
+from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavailable
+from trilogue.actors.protocol.feeds import Seat, Turn
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.messages import Message, unpack_items
+from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.writes import Written
+from trilogue.actors.tasks import Tasks, Timer
+from trilogue.client.bulk import Span
+from trilogue.client.client import Client
+from trilogue.client.handlers.access import Access, partitions_of
+from trilogue.client.handlers.calls import Call, Group
+from trilogue.client.handlers.commits import WRITER, Names
+from trilogue.client.handlers.dispatcher import (
+    NEVER,
+    Cell,
+    Dispatcher,
+    Effect,
+    Handle,
+    Load,
+    LoadAlarms,
+    LoadCheckpoint,
+    Read,
+    Rest,
+    Result,
+    Resume,
+    Trim,
+    Write,
+)
+from trilogue.client.handlers.operating import begin_group
+from trilogue.client.sync import new_loop
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+
+class Worker:
+    """One worker of a group, in the event loop of its open client."""
+
+    def __init__(self, group: Group, client: Client, seat: Seat) -> None:
+        self.group, self.client, self.seat = group, client, seat
+        self.tasks = Tasks(lambda _, error: self.stop(error))
+        self.stopped = asyncio.Event()
+        self._error: BaseException | None = None
+
+    async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
+        """Work until `stop` is called, or an operator stops the group. All that is stored after `on_ready` will be handled."""
+        await begin_group(self.client, self.group)
+        count = await partitions_of(self.client)
+        partitions = [_Partition(self, Names(self.group.name, number, count)) for number in range(count)]
+        try:
+            on_ready()
+            await self.stopped.wait()
+            if self._error is None:
+                await asyncio.gather(*(one.finish() for one in partitions))
+        finally:
+            for one in partitions:
+                one.end()
+            await self.tasks.end(ClientClosed("the worker has ended"))
+        if self._error is not None:
+            raise self._error
+
+    def stop(self, error: BaseException | None = None) -> None:
+        """Let `run` return, or raise the error."""
+        self._error = self._error or error
+        self.stopped.set()
+
+
+class _Together(Generic[T]):
+    """Does `work` with all that waits, then with all that has come meanwhile. `work` returns how many it has done."""
+
+    def __init__(self, tasks: Tasks, work: Callable[[list[T]], Awaitable[int]], at_once_max: int) -> None:
+        self._tasks, self._work, self._at_once_max = tasks, work, at_once_max
+        self._waiting: list[T] = []
+
+    def add(self, item: T) -> None:
+        if not self._waiting:
+            self._tasks.spawn(self._run(), "trilogue-reads")
+        self._waiting.append(item)
+
+    async def _run(self) -> None:
+        while self._waiting:
+            done = await _insist(lambda: self._work(self._waiting[: self._at_once_max]))
+            del self._waiting[:done]
+
+
+async def _insist(once: Callable[[], Awaitable[T]]) -> T:
+    return await ask_until(math.inf, once, lambda error: logger.info("a worker waits: %s", error))
+
+
+class _Partition:
+    """One partition of a worker: the dispatcher's shell, and the `Host` of its calls."""
+
+    def __init__(self, worker: Worker, names: Names) -> None:
+        self._worker, self._names, self._tasks = worker, names, worker.tasks
+        self._access = Access(worker.client, names.partition)
+        self.limits = limits = self._access.limits
+        self._dispatcher = Dispatcher(names, worker.group.patterns, worker.group.handler_of, limits)
+        self._loop = asyncio.get_running_loop()
+        self._effects: deque[Effect] = deque()
+        self._is_due = self._has_ended = self._has_warned = False
+        self._progress = asyncio.Event()  # set whenever all effects are carried out
+        self._timer = Timer(self._soon)
+        self._calls = asyncio.Semaphore(limits.calls_at_once_max)
+        self._loads = _Together(self._tasks, self._load, limits.records_sessions_max)
+        self._reads = _Together(self._tasks, self._read, limits.records_sessions_max)
+        self._trims = _Together(self._tasks, self._trim, limits.trims_at_once_max)
+        self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
+
+    async def finish(self) -> None:
+        """Begin no call any more, and wait for those that have begun."""
+        self._now().turn(False)
+        await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
+
+    def end(self) -> None:
+        """Carry nothing out any more."""
+        self._has_ended = True
+        self._timer.stop()
+
+    async def _until(self, is_so: Callable[[], bool], ms: int) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ms / 1000):
+                while not is_so():
+                    self._progress.clear()
+                    await self._progress.wait()
+
+    # ------------------------------------------------------------------ the feed
+
+    async def _follow(self) -> None:
+        dispatcher, limits = self._dispatcher, self.limits
+        while True:
+            if dispatcher.is_on and dispatcher.wants_above is None:
+                await self._until(lambda: dispatcher.wants_above is not None, limits.feed_tick_ms)
+            above = dispatcher.wants_above
+            turn, upto, pages = await _insist(partial(self._ask_feed, above))
+            if turn == Turn.END or self._worker.stopped.is_set():
+                self._worker.stop()
+                return
+            self._now().turn(turn == Turn.ON)
+            if above is None or turn == Turn.OFF:
+                continue
+            if pages is None:
+                upto, runs = await _insist(partial(self._access.frames, above, upto))
+                self._now().news(above, upto, runs, are_old=True)
+            else:
+                dispatcher.news(above, upto, chain.from_iterable(map(unpack_items, pages)))
+                self._carry_out()
+                await asyncio.sleep(0)  # the commits leave first
+
+    async def _ask_feed(self, above: int | None) -> Any:
+        link, seat = self._access.links.link(self._names.partition), self._worker.seat
+        if link.connection is None and (seat.place - link.partition) % seat.places and not self._dispatcher.is_on:
+            await link.readable(self._access.links.deadline())
+            await asyncio.sleep(self.limits.look_ms / 1000)  # a new SessionActor hears first from who has had the turn
+        return await link.poll(self.limits.feed_wait_ms, Say.FEED, above, *seat)
+
+    # ------------------------------------------------------------------ effects
+
+    def _now(self) -> Dispatcher:
+        """The dispatcher, ready for an event. What it decides is carried out soon."""
+        if not self._is_due:
+            self._soon()
+        return self._dispatcher
+
+    def _soon(self) -> None:
+        self._dispatcher.now_us = self.now_us()
+        self._is_due = True
+        self._loop.call_soon(self._carry_out)
+
+    def _carry_out(self) -> None:
+        if not self._is_due or self._has_ended:
+            return
+        dispatcher, effects, clock = self._dispatcher, self._effects, self._loop.time
+        self._is_due = False
+        end_s = clock() + self.limits.worker_turn_ms / 1000
+        try:
+            dispatcher.tick()
+            while effects or dispatcher.effects:
+                effects.extendleft(reversed(dispatcher.effects))  # first what follows from the last one
+                dispatcher.effects.clear()
+                self._do(effects.popleft())
+                if clock() > end_s:
+                    self._soon()
+                    return
+        except Exception as error:
+            self._worker.stop(error)
+        self._progress.set()
+        if (due_us := dispatcher.due_us) != NEVER:
+            self._timer.after(max(0, due_us - dispatcher.now_us) / 1e6 + 0.001)
+
+    def _do(self, effect: Effect) -> None:
+        if isinstance(effect, Write):
+            session, names = effect.session, self._names
+            partition = names.partition if effect.sender_id == WRITER else partition_of(session, names.partitions)
+            self._access.writes.post(partition, *effect[:4], partial(self._written, effect))
+        elif isinstance(effect, Handle):
+            if effect.cell.handler.is_async:
+                self._tasks.spawn(self._call(effect), "trilogue-handler")
+            else:
+                self._call_at_once(effect)
+        elif isinstance(effect, Load):
+            self._loads.add(effect)
+        elif isinstance(effect, Read):
+            self._reads.add(effect)
+        elif isinstance(effect, Trim):
+            self._trims.add(effect)
+        elif isinstance(effect, Resume):
+            if not effect.waiter.done():
+                effect.waiter.set_result(effect.is_stored)
+        else:
+            self._tasks.spawn(self._answer(effect), "trilogue-answer")
+
+    def _written(self, write: Write, outcome: Written | TrilogueError) -> None:
+        try:
+            if isinstance(outcome, TrilogueError) and not isinstance(outcome, Unavailable):
+                raise outcome
+            self._now().written(write, outcome if isinstance(outcome, Written) else None)
+        except Exception as error:
+            self._worker.stop(error)
+
+    async def _answer(self, effect: Rest | LoadCheckpoint | LoadAlarms) -> None:
+        if isinstance(effect, Rest):
+            await asyncio.sleep(effect.ms / 1000)
+            self._now().rested(effect.cell)
+        elif isinstance(effect, LoadCheckpoint):
+            [newest] = await _insist(partial(self._access.newest, [effect.session]))
+            self._now().checkpoint_loaded(effect, *newest)
+        else:
+            found = await _insist(partial(self._access.alarms, self._names, *effect))
+            self._now().alarms_loaded(effect, *found)
+
+    async def _load(self, loads: list[Load]) -> int:
+        heads = await self._access.heads(one.cell.session for one in loads if one.with_head)
+        newest = await self._access.newest([one.cell.name for one in loads])
+        for (cell, _), (number, body) in zip(loads, newest, strict=True):
+            self._now().loaded(cell, number, body, heads.get(cell.session, 0))
+        return len(loads)
+
+    async def _read(self, reads: list[Read]) -> int:
+        found = await self._access.read([Span(one.cell.session, one.after, one.upto) for one in reads])
+        for asked, runs in zip(reads, found, strict=False):
+            self._now().read(asked, runs)
+        return len(found)
+
+    async def _trim(self, trims: list[Trim]) -> int:
+        await asyncio.gather(*(self._access.history.trim(*one) for one in trims), return_exceptions=True)
+        return len(trims)
+
+    # ------------------------------------------------------------------ calls
+
+    async def _call(self, order: Handle) -> None:
+        async with self._calls:
+            result = await Call(order, self).run()
+        if not self._has_ended:
+            self._handled(self._now(), order.cell, result)
+
+    def _call_at_once(self, order: Handle) -> None:
+        """Without a task, which would take as long as all the rest of a commit."""
+        began_s = self._loop.time()
+        try:
+            Call(order, self).run().send(None)
+        except StopIteration as end:
+            self._handled(self._dispatcher, order.cell, end.value)
+        else:
+            violated("the call of a plain handler has waited for something")
+        if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000 and not self._has_warned:
+            self._has_warned = True
+            text = "%s has held up its worker for %.1f s: make the handler async, and do slow work in ctx.once"
+            logger.warning(text, order.cell.sender, took_s)
+
+    def _handled(self, dispatcher: Dispatcher, cell: Cell, result: Result) -> None:
+        if (failure := result.failure) is not None and cell.commit is not None:
+            what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
+            logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", cell.sender, what, failure.reason)
+        dispatcher.handled(cell, result)
+
+    def now_us(self) -> int:
+        return time_ns() // 1000
+
+    async def is_newest(self, cell: Cell) -> bool:
+        return (await _insist(partial(self._access.heads, [cell.name])))[cell.name] <= cell.number
+
+    async def work(self, function: Callable[[], Any]) -> Any:
+        result = function() if inspect.iscoroutinefunction(function) else await asyncio.to_thread(function)
+        return await result if inspect.isawaitable(result) else result
+
+    async def keep(self, cell: Cell, result: Result) -> bool:
+        stored: asyncio.Future[bool] = self._loop.create_future()
+        self._now().handled(cell, result._replace(waiter=stored))
+        return await stored
+
+    async def history(self, session: str, after: int, upto: int) -> list[Message]:
+        return await _insist(partial(self._access.history.left, session, after, upto))
+
+
+class WorkerThread:
+    """A worker with a client and a thread of its own. `ready` is done when it works, `ended` when it does not any more; both
+    have its error."""
+
+    def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
+        """`client` is not open yet."""
+        self.ready: Future[None] = Future()
+        self.ended: Future[None] = Future()
+        self._loop = new_loop()
+        self._worker = Worker(group, client, Seat(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places))
+        threading.Thread(target=self._run, name="trilogue-worker", daemon=True).start()
+
+    def stop(self) -> None:
+        """Let it end after its commits. Returns at once."""
+        with contextlib.suppress(RuntimeError):  # it has ended
+            self._loop.call_soon_threadsafe(self._worker.stop)
+
+    def wait(self) -> None:
+        """Wait until it has ended. Raises its error."""
+        self.ended.result()
+
+    def _run(self) -> None:
+        self._loop.set_default_executor(ThreadPoolExecutor(DEFAULT_LIMITS.worker_threads_max, "trilogue-step"))
+        try:
+            with contextlib.closing(self._loop):  # it waits for no step that still runs in a thread
+                self._loop.run_until_complete(self._work())
+        except BaseException as error:
+            if not self.ready.done():
+                self.ready.set_exception(error)
+            else:
+                logger.exception("a worker of %s has ended", self._worker.group.name)
+            self.ended.set_exception(error)
+        else:
+            self.ended.set_result(None)
+
+    async def _work(self) -> None:
+        async with self._worker.client:
+            await self._worker.run(partial(self.ready.set_result, None))

@@ -1,0 +1,203 @@
+"""`trilogue handlers …`: run a group of handlers, see how it is, and help its sessions on."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import os
+import sys
+import textwrap
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+import typer
+
+from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.client import Client
+from trilogue.client.handlers import operating
+from trilogue.client.handlers.calls import Group
+from trilogue.cluster.app import App, start_workers
+from trilogue.cluster.asking import Known, check_answers, client_of, locate, stop_workers
+from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by
+from trilogue.cluster.commands.show import PROBLEMS_SHOWN, Named, Paper
+from trilogue.cluster.terminal import run as finish
+from trilogue.cluster.terminal import says, to_paste
+
+app = typer.Typer(help="Run a group of handlers, see how it is, and help its sessions on.", no_args_is_help=True)
+
+GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name that its App has.")]
+ORDERS: Final[dict[operating.Order, tuple[str, str, str]]] = {
+    "retry": ("Let parked sessions try again.", "tries again", "is not parked"),
+    "skip": ("Let parked sessions go on without the message or timer that has failed.", "goes on", "is not parked"),
+    "pause": ("Handle nothing of these sessions until `resume`; messages are still stored.", "is paused", "waits already"),
+    "resume": ("Let paused sessions go on.", "goes on", "is not paused"),
+}
+"""{command: (its help, what it says if it has changed a session, and if not)}"""
+
+
+@app.command(help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
+def run(
+    target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")],
+    workers: Annotated[int, typer.Option(metavar="N", help="So many Ray actors; 0: this process works itself.")] = 0,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    group, known = _group_in(target), locate(address, data)
+    finish(check_answers(known))
+    logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
+    with says(f"running {group.name}", "its workers have ended"), start_workers(group, known, workers, {}) as running:
+        where = f"in {counted(workers, 'Ray actor')}" if workers else "in this process"
+        typer.echo(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C ends it")
+        running.wait()
+    typer.echo(f"{group.name} was stopped, or other workers have replaced these")
+
+
+def _group_in(target: str) -> Group:
+    module, _, name = target.partition(":")
+    module = module.removesuffix(".py")
+    sys.path.insert(0, os.getcwd())
+    try:
+        found = getattr(importlib.import_module(module or "?"), name or "app", None)
+    except ModuleNotFoundError as error:
+        raise UsageError(f"{target} cannot be imported ({error}): write MODULE:APP, in the folder of MODULE.py") from None
+    if not isinstance(found, App):
+        raise UsageError(f"{module} has no App named {name or 'app'!r}: write MODULE:APP")
+    return found.group
+
+
+@app.command(
+    help="Show what is behind, and what is parked and why. Exit code 1: a handler has failed, or a group has no worker."
+)
+def status(
+    group: Annotated[str | None, typer.Argument(metavar="[GROUP]", help="Only this group.")] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    async def gather() -> list[dict[str, Any]]:
+        async with client_of(locate(address, data)) as client:
+            return [await operating.status(client, name) for name in await _groups(client, group)]
+
+    with says("asking how the handlers are"):
+        groups = finish(gather())
+    is_fine = all(one["workers"] and all(parked["paused"] for parked in one["parked"]) for one in groups)
+    end_with({"groups": groups}, json, lambda _: _show(groups, named_by(address, data)), is_fine)
+
+
+async def _groups(client: Client, only: str | None) -> list[str]:
+    """All groups, or this one. Raises `UsageError` if it is not there."""
+    groups = await operating.groups(client)
+    if only is not None and only not in groups:
+        raise UsageError(f"there is no group {only!r}; these are: {', '.join(groups) or 'none'}")
+    return groups if only is None else [only]
+
+
+def _add_order(what: operating.Order) -> None:
+    help_text, changed, same = ORDERS[what]
+
+    @app.command(what, help=help_text)
+    def order(
+        group: GroupName,
+        sessions: Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="The sessions' ids.")] = None,
+        everything: Annotated[bool, typer.Option("--all", help="All that wait for this (not for `pause`).")] = False,
+        address: Address = None,
+        data: Data = None,
+        json: Json = False,
+    ) -> None:
+        if bool(sessions) == everything or (everything and what == "pause"):
+            raise UsageError("name the sessions" + ("" if what == "pause" else ", or say --all"))
+        with says("changing the sessions", "see `trilogue handlers status`, and name the session again if it is behind"):
+            done = finish(_order(locate(address, data), group, sessions or (), what))
+        said = "\n".join(f"{session} {changed if is_changed else same}" for session, is_changed in done.items())
+        end_with({"group": group, "changed": done}, json, lambda _: typer.echo(said or "no session waits for that"), True)
+
+
+for _what in ORDERS:
+    _add_order(_what)
+
+
+async def _order(known: Known, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
+    async with client_of(known) as client:
+        await _groups(client, group)
+        if not sessions:
+            parked = (await operating.status(client, group))["parked"]
+            sessions = [one["session"] for one in parked if one["paused"] == (what == "resume")]
+        done = {session: await operating.order(client, group, session, what) for session in dict.fromkeys(sessions)}
+        await operating.forget_unparked(client, group)
+        return done
+
+
+@app.command(help="End the group's workers after their commits, wherever they run. Its states and timers stay.")
+def stop(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
+    async def stop_all(known: Known) -> list[str]:
+        async with client_of(known) as client:
+            await _groups(client, group)
+        return await stop_workers(known, group)
+
+    with says("stopping the workers", "the same command again goes on"):
+        stopped = finish(stop_all(locate(address, data)))
+    said = f"{group}: {counted(len(stopped), 'worker')} ended" if stopped else f"{group} had no worker"
+    end_with({"group": group, "stopped": stopped}, json, lambda _: typer.echo(said), True)
+
+
+@app.command(help="Delete the states and timers of a group that is stopped, so that it can begin anew. Messages stay.")
+def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
+    async def delete() -> int:
+        async with client_of(locate(address, data)) as client:
+            await _groups(client, group)
+            return await operating.remove(client, group)
+
+    with says("deleting the states", "some are deleted: run the same command again before the group starts"):
+        sessions = finish(delete())
+    said = f"{group} is removed, with the states of {counted(sessions, 'session')}"
+    end_with({"group": group, "sessions": sessions}, json, lambda _: typer.echo(said), True)
+
+
+# ---------------------------------------------------------------------- for people
+
+
+def _show(groups: list[dict[str, Any]], named: Named) -> None:
+    say = Paper().write_line
+    if not groups:
+        say("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
+    for one in groups:
+        say(one["group"], "bold")
+        for worker, partitions in one["workers"].items():
+            has = f"partition{'s' * (len(partitions) > 1)} {', '.join(map(str, partitions))}" if partitions else "a spare"
+            say(f"  worker  {worker}: {has}")
+        if not one["workers"]:
+            say(f"  worker  none: start some with `{to_paste('handlers', 'run', *named)} MODULE:APP`", "red")
+        say(f"  behind  {_behind_in_words(one['behind'])}")
+        for parked in one["parked"][:PROBLEMS_SHOWN]:
+            for line, style in _parked_in_words(one["group"], parked, named):
+                say(line, style)
+        if (more := len(one["parked"]) - PROBLEMS_SHOWN) > 0:
+            say(f"  parked  {more:,} more: --json lists them; `{to_paste('handlers', 'retry', *named, one['group'], '--all')}`")
+
+
+def _behind_in_words(behind: dict[str, Any]) -> str:
+    if not behind["messages"]:
+        return "nothing" if behind["exact"] else "not known: too much was stored since the last checkpoint"
+    much = f"{counted(behind['messages'], 'message')} in {counted(behind['sessions'], 'session')}"
+    return f"{'' if behind['exact'] else 'at least '}{much}; the oldest came {_duration(behind['oldest_s'])} ago"
+
+
+def _parked_in_words(group: str, parked: dict[str, Any], named: Named) -> list[tuple[str, str | None]]:
+    session = parked["session"] if parked["session"].isprintable() else repr(parked["session"])
+    since = f"for {_duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
+    retry, skip, resume = (to_paste("handlers", what, *named, group, parked["session"]) for what in ("retry", "skip", "resume"))
+    if parked["paused"]:
+        return [(f"  paused  {session} {since}: `{resume}`", "yellow")]
+    at = f" at timer {parked['timer']!r}" if parked["timer"] else f" at message {parked['seq']}" if parked["seq"] else ""
+    return [
+        (f"  parked  {session}{at}, {since}", "red"),
+        (textwrap.indent(parked["reason"], " " * 12), "dim"),
+        (f"          mend it, then `{retry}`; or `{skip}`", None),
+    ]
+
+
+def _duration(seconds: float) -> str:
+    for unit, size in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{max(seconds, 0):.1f} s"

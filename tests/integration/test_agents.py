@@ -1,0 +1,413 @@
+"""LangGraph and the OpenAI Agents SDK keep their threads in real processes. Only the model is scripted.
+
+The libraries take seconds to import, so the tests import them: collecting this file costs nothing.
+"""
+
+import asyncio
+import operator
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Annotated, Any, TypedDict
+from uuid import uuid4
+
+import pytest
+
+from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
+from trilogue.client import Client, ConflictingRetry, SyncClient, Unavailable, UsageError
+from trilogue.client.agents.openai import TrilogueSession
+
+PROGRAMS = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs" / "agents.md").read_text(), re.DOTALL)
+LARGE = "x" * 1_300_000
+DURABILITIES = pytest.mark.parametrize("durability", ["sync", "async", "exit"])
+
+
+@pytest.fixture(scope="module")
+def bare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BareSystem]:
+    with serving(tmp_path_factory.mktemp("agents")) as system:
+        yield system
+
+
+@pytest.fixture
+def client(bare: BareSystem) -> Iterator[SyncClient]:
+    with SyncClient("test", address=",".join(bare.addresses), token=TOKEN, connect_timeout_s=PATIENCE_S) as opened:
+        yield opened
+
+
+@pytest.fixture
+def name() -> str:
+    return uuid4().hex
+
+
+@pytest.fixture
+def thread(name: str) -> Any:
+    return {"configurable": {"thread_id": name}}
+
+
+@pytest.fixture
+def seqs_read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    seqs, history = list[int](), Client.history
+
+    async def noting(*arguments: Any) -> Any:
+        messages = await history(*arguments)
+        seqs.extend(message.seq for message in messages)
+        return messages
+
+    monkeypatch.setattr(Client, "history", noting)
+    return seqs
+
+
+def stored(client: SyncClient, session: str) -> bytes:
+    return b"".join(message.body for message in client.history(session, last=1000))
+
+
+# ------------------------------------------------------------------ LangGraph
+
+
+class State(TypedDict):
+    said: Annotated[list[str], operator.add]
+
+
+def state_of_deltas() -> Any:
+    from langgraph.channels import DeltaChannel
+
+    class Deltas(TypedDict):
+        said: Annotated[list[str], DeltaChannel(lambda old, writes: sum(writes, old), snapshot_frequency=5)]
+
+    return Deltas
+
+
+def saver_on(client: Client | SyncClient) -> Any:
+    from trilogue.client.agents.langgraph import TrilogueSaver
+
+    return TrilogueSaver(client)
+
+
+def graph_of(saver: Any, *branches: Callable[[], str], state: Any = State) -> Any:
+    """The branches run in parallel, and each says one thing."""
+    from langgraph.graph import START, StateGraph
+
+    builder = StateGraph(state)
+    for k, branch in enumerate(branches or [lambda: "ok"]):
+        builder.add_node(f"branch-{k}", lambda _, branch=branch: {"said": [branch()]}).add_edge(START, f"branch-{k}")
+    return builder.compile(checkpointer=saver)
+
+
+def nested(*branches: Callable[[], str]) -> Callable[[], str]:
+    subgraph = graph_of(None, *branches)
+    return lambda: "+".join(subgraph.invoke({"said": []})["said"])
+
+
+def ask() -> str:
+    from langgraph.types import interrupt
+
+    return str(interrupt("well?"))
+
+
+def resume(answer: str) -> Any:
+    from langgraph.types import Command
+
+    return Command(resume=answer)
+
+
+def apart(call: Callable[..., Any], *arguments: Any) -> str:
+    """Call it outside of the graph that is running."""
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(call, *arguments).result()
+    return "outdated"
+
+
+def test_saver_passes_the_conformance_suite(bare: BareSystem) -> None:
+    from langgraph.checkpoint.conformance import checkpointer_test, validate
+
+    @checkpointer_test(name="trilogue")
+    async def saver() -> Any:
+        async with bare.client("test") as client:
+            yield saver_on(client)
+
+    results = asyncio.run(validate(saver)).results
+    print({name: f"{one.tests_passed}/{one.tests_passed + one.tests_failed}" for name, one in results.items()})
+    assert [failure for one in results.values() for failure in one.failures] == []
+    assert {name for name, one in results.items() if not one.passed} == {"delete_for_runs"}
+
+
+@DURABILITIES
+@pytest.mark.parametrize("kind", ["invoke", "ainvoke", "ainvoke with a SyncClient"])
+def test_another_saver_resumes_parallel_branches_and_repeats_none(
+    bare: BareSystem, client: SyncClient, thread: Any, kind: str, durability: str
+) -> None:
+    branches = ["outer"].pop, nested(["inner"].pop, ask), nested(["beside"].pop)  # a second pop would fail
+
+    async def turn(given: Any) -> Any:
+        async with bare.client("test") as own:
+            graph = graph_of(saver_on(own if kind == "ainvoke" else client), *branches)
+            if kind == "invoke":
+                return graph.invoke(given, thread, durability=durability)
+            return await graph.ainvoke(given, thread, durability=durability)
+
+    assert "__interrupt__" in asyncio.run(turn({"said": ["hi"]}))
+    assert asyncio.run(turn(resume("yes"))) == {"said": ["hi", "outer", "inner+yes", "beside"]}
+    assert [*thread["configurable"]] == ["thread_id"]
+
+
+@DURABILITIES
+@pytest.mark.parametrize("deltas", [False, True])
+def test_savers_take_turns_and_prune_keeps_the_state(
+    client: SyncClient, thread: Any, name: str, deltas: bool, durability: str
+) -> None:
+    graphs = [graph_of(saver_on(client), nested(), state=state_of_deltas() if deltas else State) for _ in range(2)]
+    for k in range(4):
+        graphs[k % 2].invoke({"said": [str(k)]}, thread, durability=durability)
+    before = len(stored(client, f"langgraph/{name}"))
+    saver_on(client).prune([name])
+    assert len(stored(client, f"langgraph/{name}")) < before
+    assert "".join(graphs[0].invoke({"said": ["4"]}, thread)["said"]) == "0ok1ok2ok3ok4ok"
+
+
+def test_delta_channel_that_has_lost_its_beginning_says_so(client: SyncClient, thread: Any, name: str) -> None:
+    graph = graph_of(saver_on(client), state=state_of_deltas())
+    graph.invoke({"said": ["1"]}, thread)
+    head = client.heads([f"langgraph/{name}"])[f"langgraph/{name}"]
+    graph.invoke({"said": ["2"]}, thread)
+    client.trim(f"langgraph/{name}", before=head + 1)
+    with pytest.raises(UsageError, match="has lost checkpoints"):
+        graph.get_state(thread)
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("earlier_turns", [0, 1])
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_graph_is_refused_after_a_second_writer(
+    client: SyncClient, thread: Any, name: str, shared: bool, earlier_turns: int, durability: str
+) -> None:
+    saver = saver_on(client)
+    other = graph_of(saver if shared else saver_on(client))
+    for _ in range(earlier_turns):
+        other.invoke({"said": ["earlier"]}, thread)
+
+    def overtake() -> None:
+        while True:
+            try:
+                return other.invoke({"said": ["second"]}, thread)
+            except ConflictingRetry:  # the first run still had writes on their way
+                continue
+
+    with pytest.raises(ConflictingRetry, match="Run the turn again"):
+        graph_of(saver, nested(lambda: apart(overtake))).invoke({"said": ["first"]}, thread, durability=durability)
+    assert b"outdated" not in stored(client, f"langgraph/{name}")
+    assert graph_of(saver).invoke({"said": ["again"]}, thread)["said"][-4:] == ["second", "ok", "again", "ok"]
+
+
+@DURABILITIES
+def test_second_writer_that_answers_the_same_interrupt_is_refused(
+    client: SyncClient, thread: Any, name: str, durability: str
+) -> None:
+    graph, slow = graph_of(saver_on(client), nested(ask)), saver_on(client)
+    graph.invoke({"said": []}, thread)
+    get = slow.aget_tuple
+
+    async def overtaken(config: Any) -> Any:
+        slow.aget_tuple, saved = get, await get(config)
+        apart(graph.invoke, resume("yes"), thread)
+        return saved
+
+    slow.aget_tuple = overtaken
+    with pytest.raises(ConflictingRetry):
+        asyncio.run(graph_of(slow, nested(ask)).ainvoke(resume("outdated"), thread, durability=durability))
+    assert b"outdated" not in stored(client, f"langgraph/{name}")
+    assert graph.get_state(thread).values == {"said": ["yes"]}
+
+
+def test_sync_call_in_the_loop_of_a_client_says_what_to_do(bare: BareSystem, thread: Any) -> None:
+    async def call() -> None:
+        async with bare.client("test") as client:
+            await (saver := saver_on(client)).aget_tuple(thread)
+            saver.get_tuple(thread)
+
+    with pytest.raises(UsageError, match="give it a SyncClient"):
+        asyncio.run(call())
+
+
+def test_reader_does_not_disturb_a_run(client: SyncClient, thread: Any) -> None:
+    graph: Any = graph_of(saver_on(client), lambda: apart(graph.get_state, thread) and "ok")
+    assert graph.invoke({"said": []}, thread) == {"said": ["ok"]}
+
+
+def test_thread_goes_on_from_an_old_checkpoint_on_purpose(client: SyncClient) -> None:
+    graph, thread = graph_of(saver_on(client), nested()), {"configurable": {"thread_id": uuid4()}}
+    graph.invoke({"said": ["hi"]}, thread)
+    old = [*graph.get_state_history(thread)][1].config
+    assert graph.invoke(None, old) == {"said": ["hi", "ok"]}
+    graph.invoke(None, graph.update_state(old, {"said": ["edit"]}))
+    assert graph.get_state(thread).values == {"said": ["hi", "edit", "ok"]}
+
+
+def test_writes_that_were_stored_before_their_checkpoint_are_found(client: SyncClient, thread: Any, name: str) -> None:
+    saver = saver_on(client)
+    saver.put_writes({"configurable": {"thread_id": name, "checkpoint_id": "2"}}, [("said", "early")], "task")
+    saver.put(saver.put(thread, {"id": "1"}, {}, {}), {"id": "2"}, {}, {})
+    assert saver.get_tuple(thread).pending_writes == [("task", "said", "early")]
+
+
+def test_new_saver_reads_only_the_end_of_a_thread(client: SyncClient, thread: Any, seqs_read: list[int]) -> None:
+    for _ in range(10):
+        seqs_read.clear()
+        graph_of(saver_on(client), nested()).invoke({"said": ["hi"]}, thread)
+    assert min(seqs_read) > max(seqs_read) / 2
+
+
+def test_large_thread_is_deleted_from_the_stores_and_used_again(client: SyncClient, thread: Any, name: str) -> None:
+    graph = graph_of(saver_on(client))
+    graph.invoke({"said": [LARGE]}, thread, durability="exit")
+    assert graph.get_state(thread).values == {"said": [LARGE, "ok"]}
+    saver_on(client).delete_thread(name)
+    assert b"xxx" not in stored(client, f"langgraph/{name}")
+    assert graph.invoke({"said": ["new"]}, thread) == {"said": ["new", "ok"]}
+
+
+# ------------------------------------------------------------------ the Agents SDK
+
+
+def items(*texts: str) -> list[Any]:
+    return [{"role": "user", "content": text} for text in texts]
+
+
+def texts_of(given: Any) -> list[str]:
+    return [one["content"] if one["role"] == "user" else one["content"][0]["text"] for one in given]
+
+
+def held(session: TrilogueSession, limit: int | None = None) -> list[str]:
+    return texts_of(asyncio.run(session.get_items(limit)))
+
+
+async def turn(session: TrilogueSession, text: str, meanwhile: Any = None, streamed: bool = False) -> list[str]:
+    """The model answers in capitals. Returns what it was shown."""
+    from agents import Agent, RunConfig, Runner
+    from agents.testing import ModelStep, ScriptedModel, assistant_message
+
+    async def answer(_: Any) -> Any:
+        if meanwhile:
+            await meanwhile
+        return [assistant_message(text.upper(), item_id=uuid4().hex)]
+
+    model = ScriptedModel([ModelStep.respond(answer)])
+    agent, config = Agent(name="echo", model=model), RunConfig(tracing_disabled=True)
+    if streamed:
+        async for _ in Runner.run_streamed(agent, text, session=session, run_config=config).stream_events():
+            pass
+    else:
+        await Runner.run(agent, text, session=session, run_config=config)
+    return texts_of(model.calls[0].input)
+
+
+def test_runners_take_turns_and_the_model_sees_all(client: SyncClient, name: str) -> None:
+    one, other = TrilogueSession(name, client), TrilogueSession(name, client)
+    asyncio.run(turn(one, "a"))
+    asyncio.run(turn(other, "b"))
+    assert asyncio.run(turn(one, "c")) == [*"aAbBc"]
+
+
+@pytest.mark.parametrize("streamed", [False, True])
+def test_runner_is_refused_after_a_second_writer(client: SyncClient, name: str, streamed: bool) -> None:
+    one, other = TrilogueSession(name, client), TrilogueSession(name, client)
+    with pytest.raises(ConflictingRetry):
+        asyncio.run(turn(one, "a", turn(other, "b"), streamed))
+    assert asyncio.run(turn(one, "c")) == [*"abBc"]
+
+
+def test_each_second_writer_of_a_race_is_refused_even_with_equal_items(bare: BareSystem, name: str) -> None:
+    async def race() -> None:
+        async with bare.client("one") as one, bare.client("other") as other:
+            sessions = [TrilogueSession(name, client) for client in (one, other) * 3]
+            await asyncio.gather(*(session.get_items() for session in sessions))
+            outcomes = await asyncio.gather(*(session.add_items(items("a")) for session in sessions), return_exceptions=True)
+            assert [type(outcome) for outcome in outcomes if outcome] == [ConflictingRetry] * 5
+            assert await sessions[0].get_items() == items("a")
+
+    asyncio.run(race())
+
+
+@pytest.mark.parametrize("cache_bytes_max", [0, 1000])
+def test_reader_sees_what_another_one_pops_and_clears(client: SyncClient, name: str, cache_bytes_max: int) -> None:
+    writer, reader = TrilogueSession(name, client), TrilogueSession(name, client, cache_bytes_max=cache_bytes_max)
+    asyncio.run(writer.add_items(items("secret", "b", "c")))
+    assert held(reader) == ["secret", "b", "c"]
+    asyncio.run(writer.add_items(items("d")))
+    assert [asyncio.run(writer.pop_item()) for _ in range(2)] == items("d", "c")
+    assert [held(reader, limit) for limit in (None, 0, 1, 9)] == [["secret", "b"], [], ["b"], ["secret", "b"]]
+    asyncio.run(writer.clear_session())
+    assert b"secret" not in stored(client, f"openai/{name}")
+    assert (held(reader), asyncio.run(reader.pop_item())) == ([], None)
+
+
+def test_session_reads_only_what_is_new_or_asked_for(client: SyncClient, name: str, seqs_read: list[int]) -> None:
+    session = TrilogueSession(name, client)
+    for k in range(20):
+        seqs_read.clear()
+        assert len(held(session)) == k
+        asyncio.run(session.add_items(items(str(k))))
+    assert held(TrilogueSession(name, client), 2) == ["18", "19"]
+    assert min(seqs_read) > 10
+
+
+def test_thread_goes_on_after_a_stray_message_and_after_all_has_expired(client: SyncClient, name: str) -> None:
+    session = TrilogueSession(name, client)
+    asyncio.run(session.add_items(items("a")))
+    stray = client.send(f"openai/{name}", b"stray")
+    assert held(session) == ["a"]
+    client.trim(stray.session, before=stray.seq + 1)
+    assert held(session) == []
+    asyncio.run(session.add_items(items("b")))
+    assert held(session) == ["b"]
+
+
+def test_write_whose_answer_is_lost_is_stored_once(client: SyncClient, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    session, write = TrilogueSession(name, client), Client.write
+
+    async def lossy(*arguments: Any, **named: Any) -> Any:
+        if not (ack := await write(*arguments, **named)).duplicate:
+            raise Unavailable("the answer is lost")
+        return ack
+
+    monkeypatch.setattr(Client, "write", lossy)
+    asyncio.run(session.add_items(items(LARGE)))
+    assert held(session) == [LARGE]
+
+
+def test_large_value_that_is_cut_off_never_appears(client: SyncClient, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    session, write = TrilogueSession(name, client), Client.write
+    asyncio.run(session.add_items(items("a")))
+
+    async def cut_off(*arguments: Any, n: int, sender: str) -> Any:
+        if n > 3:
+            raise Unavailable("nobody answers")
+        return await write(*arguments, n=n, sender=sender)
+
+    monkeypatch.setattr(Client, "write", cut_off)
+    with pytest.raises(Unavailable):
+        asyncio.run(session.add_items(items("lost", LARGE)))
+    monkeypatch.undo()
+    asyncio.run(session.add_items(items("b")))
+    assert held(session) == ["a", "b"]
+
+
+# ------------------------------------------------------------------ the document
+
+
+@pytest.mark.parametrize(("k", "printed"), [*zip(range(len(PROGRAMS)), ["{'items': ['tea', 'milk']}", "4 items"], strict=True)])
+def test_program_of_the_document_runs_as_pasted(bare: BareSystem, tmp_path: Path, k: int, printed: str) -> None:
+    (token := tmp_path / "token").touch(0o600)
+    token.write_text(TOKEN)
+    env = {**os.environ, "TRILOGUE_ADDRESS": ",".join(bare.addresses), "TRILOGUE_TOKEN_FILE": str(token)}
+    command = [sys.executable, "-c", PROGRAMS[k]]
+    done = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert (done.returncode, done.stdout.strip(), done.stderr) == (0, printed, "")
+
+
+def test_client_imports_none_of_these_libraries() -> None:
+    code = "import sys, trilogue.client; assert not {'agents', 'openai', 'langgraph', 'langchain_core'} & set(sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=PATIENCE_S)

@@ -1,0 +1,251 @@
+"""One seed, one story: messages come, workers die, stand still and are doubled, and in the end all must be handled once."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from random import Random
+from typing import Any
+
+import msgpack
+
+from diary import DOINGS, Diary, anomalies_of
+from handled.world import BEGIN_US, Worker, World
+from trilogue.actors.protocol.feeds import Seat
+from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import FLOOR, RUN, Floor, Run, messages_of
+from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, Names, commit_of, pack
+
+GROUP = "g"
+SESSIONS = ("a-1", "a-1", "a-1", "a-2", "b-1")
+STEPS_MAX = 20_000
+LONGEST_S = 1_500
+FAULTS = {
+    "message": 22, "kill": 5, "rival": 2, "stand_still": 3, "go_on": 3, "take_over": 2, "wait": 10, "wrong_clock": 1,
+    "pause": 1, "unpark": 1, "expire": 1,
+}  # fmt: skip
+ROOMY = Limits(commits_kept_max=3, call_tries_max=2)
+TIGHT = Limits(
+    commits_kept_max=1, commit_targets_max=2, busy_sessions_max=1, busy_bytes_max=600, idle_sessions_max=1, feed_bytes_max=600,
+    page_messages_max=2, call_ms=1, call_tries_max=2,
+)  # fmt: skip
+
+
+class Endless(Exception):
+    """The workers do not come to rest."""
+
+
+class Story:
+    """`play` it once."""
+
+    def __init__(self, seed: int) -> None:
+        self.dice = dice = Random(seed)
+        self.world = World(dice, dice.choice((ROOMY, TIGHT)), dice.choice((1, 1, 1, 2)))
+        self._diary = Diary(dice, longest_s=LONGEST_S)
+        self._doings = dice.sample([*DOINGS, b"poison", b"timer", b"send"], dice.randint(1, 4))
+        self._workers: list[Worker] = []
+        self._patterns = ["a-*"] if dice.random() < 0.1 else ["a-*", "b-*"]  # the code may get its second handler later
+        self._count = 0
+        self._happened: list[str] = []
+        self._begins: dict[str, int] = {}
+
+    def play(self) -> list[str]:
+        """Every anomaly."""
+        world, dice = self.world, self.dice
+        try:
+            self._begin()
+            for what in dice.choices([*FAULTS], [*FAULTS.values()], k=dice.randint(6, 26)):
+                world.covered[f"fault: {what}"] += 1
+                self._happened.append(f"after frames {[len(one.records) for one in world.partitions]}: {what}")
+                getattr(self, what)()
+                for _ in range(dice.choice((0, 4, 8, 16, 32)) + dice.randrange(6)):
+                    if world.pool:
+                        world.step()
+            self._come_to_rest()
+            if any(worker.held is not None for worker in self._workers):
+                for worker in self._workers:
+                    self.go_on(worker)
+                self._come_to_rest()
+        except (Endless, InvariantBroken) as error:
+            return [f"{type(error).__name__}: {error}"]
+        finally:
+            world.end()
+        world.covered["simulated ms in all"] = (world.now_us - BEGIN_US) // 1000
+        return self._judge()
+
+    def trace(self) -> Iterator[str]:
+        """What has happened, and what was stored."""
+        yield from self._happened
+        for number, one in enumerate(self.world.partitions):
+            for index, record in ((index, record) for index, frame in enumerate(one.records, 1) for record in frame):
+                said = record
+                if record[0] == RUN:
+                    is_packed = record[1].startswith("$") and "/parked/" not in record[1]
+                    said = record[1], record[4], [*map(msgpack.unpackb, record[7])] if is_packed else record[7]
+                yield f"partition {number}, frame {index}: {said}"
+
+    def _begin(self) -> None:
+        """Some groups begin "now", when messages are there already."""
+        if self.dice.random() < 0.2:
+            for _ in range(3):
+                self.message()
+            self._drain()
+            self._begins = {session: len(messages) for session, messages in self._messages().items()}
+            for number, one in enumerate(self.world.partitions):
+                first = Checkpoint(len(one.records), self.world.now_us // SPAN_US, {}, self._patterns, len(one.records))
+                self.world.spawn(self._insist(self._names(number).checkpoints, pack(first), WRITER))
+            self._drain()
+        self._start(GROUP)
+
+    def _start(self, group_in_feed: str) -> None:
+        group = Group(GROUP)
+        for pattern in self._patterns:
+            group.add(pattern, dict, self._diary.handle)
+        self._count += 1
+        self._workers.append(Worker(self.world, group, Seat(group_in_feed, f"w{self._count}", self._count % 2, 2)))
+
+    def _names(self, number: int) -> Names:
+        return Names(GROUP, number, len(self.world.partitions))
+
+    def _names_of(self, session: str) -> Names:
+        return self._names(self.world.partitions.index(self.world.home_of(session)))
+
+    async def _insist(self, session: str, body: bytes, sender_id: str = "") -> None:
+        self._count += 1
+        sender_id = sender_id or f"user/{self._count:032x}"
+        while await self.world.write(session, sender_id, 1, [body]) is None:
+            pass
+
+    # ------------------------------------------------------------------ what happens
+
+    def message(self) -> None:
+        self.world.spawn(self._insist(self.dice.choice(SESSIONS), self.dice.choice(self._doings)))
+
+    def kill(self, worker: Worker | None = None) -> None:
+        worker = worker or self.dice.choice(self._workers)
+        self._workers.remove(worker)
+        worker.held = []
+        for one in self.world.partitions:
+            one.tell(one.feeds.lost(worker.seat.worker, self.world.now_us // 1000))
+        if all(one.held is not None for one in self._workers):
+            self._start(GROUP)
+
+    def rival(self) -> None:
+        """One that gets a feed of its own, and so believes that it has everything."""
+        if len(self._workers) < 3:
+            self._start(f"rival-{self._count}")
+
+    def stand_still(self) -> None:
+        if len(self._workers) < 3 and (worker := self.dice.choice(self._workers)).held is None:
+            worker.held = []
+            self._start(GROUP)
+
+    def go_on(self, worker: Worker | None = None) -> None:
+        worker = worker or self.dice.choice(self._workers)
+        self.world.pool += worker.held or ()
+        worker.held = None
+
+    def take_over(self) -> None:
+        self.dice.choice(self.world.partitions).take_over()
+
+    def wait(self, seconds: float = 0) -> None:
+        self.world.now_us += round(1e6 * (seconds or self.dice.choice((1.1, 1.1, 4, 300, 700))))
+        for one in self.world.partitions:
+            one.tell(one.feeds.tick(self.world.now_us // 1000))
+        for worker in self._workers:
+            for shell in worker.shells if worker.held is None else ():
+                shell.happen()
+
+    def wrong_clock(self) -> None:
+        self.dice.choice(self._workers).wrong_us = self.dice.choice((-700, 0, 700)) * 1_000_000
+
+    def pause(self) -> None:
+        self.world.spawn(self._operate(self.dice.choice(SESSIONS), pauses=True))
+
+    def unpark(self) -> None:
+        """The operator knows of parked sessions only by their notes."""
+        for number, one in enumerate(self.world.partitions):
+            name = self._names(number).parked
+            for session in sorted({body for frame in one.records for run in frame if run[1] == name for body in run[7]}):
+                self.world.spawn(self._operate(session.decode(), pauses=False))
+
+    async def _operate(self, session: str, *, pauses: bool) -> None:
+        names = self._names_of(session)
+        name = names.commits(session)
+        [(number, body)] = await self.world.home_of(name).newest([name])
+        if body is None or ((commit := commit_of(body)).parked is None) != pauses:
+            return
+        changed = commit.paused(0) if pauses else commit.skipped() if "poison" in commit.parked.reason else commit.retried()
+        await self.world.write(name, WRITER, number + 1, [pack(changed)])
+        await self._insist(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
+        if pauses:
+            await self._insist(names.parked, session.encode())
+
+    def expire(self) -> None:
+        """Retention removes old frames, long after all in them was handled. Workers that stand still have seen nothing."""
+        self._come_to_rest()
+        one = self.dice.choice(self.world.partitions)
+        if one.records:
+            self.world.spawn(one.note(Floor(FLOOR, self.dice.randint(len(one.records) // 2 + 1, len(one.records)), 0)))
+
+    # ------------------------------------------------------------------ the end
+
+    def _drain(self) -> None:
+        for _ in range(STEPS_MAX):
+            if not self.world.pool:
+                return
+            self.world.step()
+        raise Endless("something is done again and again")
+
+    def _come_to_rest(self) -> None:
+        if len(self._patterns) == 1:
+            self._patterns = ["a-*", "b-*"]
+            for worker in [*self._workers]:
+                self.kill(worker)
+        is_still = any(worker.held is not None for worker in self._workers)
+        for _ in range(40):
+            before = self.world.covered["Handle"] + self.world.covered["Load"]
+            for seconds in (*[6, 6] * is_still, LONGEST_S + 1_400):
+                self._drain()
+                self.wait(seconds)
+            self.unpark()
+            self._drain()
+            if before == self.world.covered["Handle"] + self.world.covered["Load"]:
+                return
+        raise Endless("sessions are parked again and again")
+
+    def _messages(self) -> dict[str, list[Any]]:
+        """All that was ever stored."""
+        found: dict[str, list[Any]] = {}
+        for record in (record for one in self.world.partitions for frame in one.records for record in frame):
+            if record[0] == RUN:
+                found.setdefault(record[1], []).extend(messages_of(Run(*record)))
+        return found
+
+    def _judge(self) -> list[str]:
+        """A state may begin anew only after retention has removed its last commit."""
+        messages, expired = self._messages(), set[tuple[str, int]]()
+        for one in self.world.partitions:
+            floor = max((record[1] for frame in one.records for record in frame if record[0] == FLOOR), default=0)
+            expired |= {(record[1], record[4]) for frame in one.records[:floor] for record in frame if record[0] == RUN}
+        diaries, found = {}, []
+        for session in dict.fromkeys(SESSIONS):
+            whole, last = [], []
+            for commit in messages.get(self._names_of(session).commits(session), ()):
+                state = msgpack.unpackb(commit.body)[1]
+                entries = msgpack.unpackb(state)["entries"] if state else []
+                goes_on = entries[: len(last)] == last
+                if not goes_on and (commit.session, commit.seq - 1) not in expired:
+                    found.append(f"state: commit {commit.seq} of {session} does not follow the one before")
+                whole += entries[len(last) * goes_on :]
+                last = entries
+            diaries[session] = whole
+        return found + anomalies_of(GROUP, diaries, messages, self._diary.steps, self._begins)
+
+
+def play(seed: int) -> tuple[list[str], Counter[str]]:
+    """The story's anomalies, and what has happened in it."""
+    story = Story(seed)
+    return story.play(), story.world.covered

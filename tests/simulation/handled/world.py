@@ -1,0 +1,264 @@
+"""Partitions and workers in one thread. Whatever may happen next is in one pool, and dice choose: so anything may overtake
+anything, and a worker may die or stand still between any two steps.
+
+The log's own replication is not played here (``simulated`` and ``real_shells`` do that): a frame is committed when its turn
+comes, and a takeover keeps some of the frames that were on their way.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
+from random import Random
+from typing import Any
+
+from indexed_log import Log
+from trilogue.actors.protocol import submissions
+from trilogue.actors.protocol.feeds import Fed, Feeds, Seat, Turn, in_feed
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.protocol.messages import GONE, RUN, TRIM, Gone, Run, Trim, Unnumbered, unpack_items
+from trilogue.actors.protocol.sequencer import Sequencer
+from trilogue.actors.protocol.writes import PendingWrite, Written
+from trilogue.client.bulk import Span
+from trilogue.client.handlers import dispatcher as rules
+from trilogue.client.handlers.access import Access
+from trilogue.client.handlers.calls import Call, Group
+from trilogue.client.handlers.commits import Names
+
+BEGIN_US = 1_766_000_000_000_000
+
+
+class Answer:
+    """What a coroutine waits for. One that is made with a value lets others have a turn first."""
+
+    def __init__(self, *value: Any) -> None:
+        self.value, self.wake = value, lambda: None
+
+    def set(self, value: Any) -> None:
+        if not self.value:
+            self.value = (value,)
+            self.wake()
+
+    def __await__(self) -> Generator[Answer, None, Any]:
+        yield self
+        return self.value[0]
+
+
+class World:
+    """The pool, the time, and the partitions."""
+
+    def __init__(self, dice: Random, limits: Limits, partitions: int) -> None:
+        self.dice, self.limits, self.now_us = dice, limits, BEGIN_US
+        self.pool: list[tuple[Worker | None, Coroutine[Any, Any, Any]]] = []
+        self._all: list[Coroutine[Any, Any, Any]] = []
+        self.covered: Counter[str] = Counter()
+        self.partitions = [Partition(self, number, partitions) for number in range(partitions)]
+
+    def spawn(self, work: Coroutine[Any, Any, Any], owner: Worker | None = None) -> None:
+        self._all.append(work)
+        self.pool.append((owner, work))
+
+    def end(self) -> None:
+        for work in self._all:
+            work.close()
+
+    def step(self) -> None:
+        """One coroutine goes on until it waits."""
+        owner, work = one = self.pool.pop(int(self.dice.random() * len(self.pool)))
+        self.now_us += 100
+        if owner is not None and owner.held is not None:
+            owner.held.append(one)
+            return
+        try:
+            answer = work.send(None)
+        except StopIteration:
+            return
+        answer.wake = lambda: self.pool.append(one)
+        if answer.value:
+            self.pool.append(one)
+
+    def home_of(self, session: str) -> Partition:
+        return self.partitions[partition_of(session, len(self.partitions))]
+
+    async def write(self, session: str, sender_id: str, n: int, bodies: list[bytes]) -> Written | None:
+        """As a client: it is sent again when no answer comes, or it gives up. What it has sent arrives also after its death."""
+        while True:
+            answer = Answer()
+            self.spawn(self.home_of(session).write([session, sender_id, n, [0] * len(bodies), bodies], answer))
+            outcome = await answer
+            if outcome is not None and self.dice.random() < 0.97:
+                self.covered[f"written: code {int(outcome[0])}{', duplicate' * outcome[2]}"] += 1
+                return Written(*outcome)
+            if self.dice.random() < 0.3:
+                return None
+
+
+class Partition(Access):
+    """A SessionActor and its store; and how they are read."""
+
+    def __init__(self, world: World, number: int, partitions: int) -> None:
+        self._world, self._place = world, (number, partitions)
+        self.records: list[list[Any]] = []  # of each committed frame
+        self._log = Log([])
+        self._log.frames.clear()
+        self._index = self._log.keeper().of(0)
+        self._proposed: list[list[Any]] = []
+        self._unanswered: list[Answer] = []
+        self.take_over()
+
+    def take_over(self) -> None:
+        """Another SessionActor has the partition: some frames that were on their way count, and nobody gets an answer."""
+        for records in self._proposed[: self._world.dice.randint(0, len(self._proposed))]:
+            self._store(records)
+        for answer in self._unanswered:
+            answer.set(None)
+        self._proposed, self._unanswered = [], []
+        self._sequencer = Sequencer(*self._place, self._world.limits, len(self.records))
+        self.feeds = Feeds(self._place[0], self._world.limits)
+
+    def _store(self, records: list[Any]) -> None:
+        self.records.append(records)
+        self._log.append(records)
+        self._index.catch_up(len(self.records), self._log.frame)
+
+    async def write(self, run: list[Any], answer: Answer) -> None:
+        self._unanswered.append(answer)
+        self._do(self._sequencer.submit(PendingWrite(answer, 0, [run]), [run], self._world.now_us))
+
+    async def note(self, record: Unnumbered) -> None:
+        self._do(self._sequencer.handle(submissions.Noted(None, record)))
+
+    def _do(self, effects: Iterable[Any]) -> None:
+        sequencer, index = self._sequencer, self._index
+        for effect in effects:
+            if isinstance(effect, (submissions.Acked, submissions.Refused)):
+                if effect.source.take(effect):
+                    effect.source.asker.set(effect.source.outcomes[0])
+            elif isinstance(effect, submissions.LookUp):
+                told = [submissions.Told(*state) for state in index.states(effect.asked, 64, MIB)[2]]
+                self._do(sequencer.handle(submissions.LookedUp(effect.asked, told, self._world.now_us)))
+            elif isinstance(effect, submissions.Recall):
+                retry = effect.retry
+                found = index.recall(retry.session, retry.sender_id, retry.first_n, retry.last_n, self._log.read)
+                first = index.first_available(retry.session)  # what is trimmed is compacted at once
+                found = [one if one.first_seq >= first else Gone(GONE, *one[1:6], len(one.bodies), []) for one in found]
+                self._do(sequencer.handle(submissions.Recalled(retry, found)))
+        if sequencer.waiting:
+            self._proposed.append(sequencer.cut_frame(len(self.records) + len(self._proposed) + 1))
+            self._world.spawn(self._commit(sequencer))
+
+    async def _commit(self, sequencer: Sequencer) -> None:
+        if sequencer is self._sequencer:
+            self._store(self._proposed.pop(0))
+            self._do(sequencer.committed(len(self.records)))
+            if self.feeds.groups:
+                runs = [record for record in self.records[-1] if record[0] == RUN]
+                self.tell(self.feeds.committed(len(self.records), runs, self._world.now_us // 1000))
+
+    def feed(self, seat: Seat, above: int | None) -> Answer:
+        self._unanswered.append(answer := Answer())
+        request = len(self._unanswered) - 1
+        self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), self._world.now_us // 1000))
+        return answer
+
+    def tell(self, answers: list[Fed]) -> None:
+        for fed in answers:
+            self._unanswered[fed.request].set(fed)
+
+    async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
+        asked = [submissions.Question(session, [], []) for session in sessions]
+        states = self._index.states(asked, 0, MIB)[2]
+        return await Answer({one.session: state[0] for one, state in zip(asked, states, strict=True)}) if asked else {}
+
+    async def read(self, spans: Sequence[Span]) -> list[list[Run]]:
+        session, after, upto = spans[0]
+        after = max(after, self._index.first_available(session) - 1)
+        return await Answer([self._index.runs(session, after, upto - after, 400, self._log.read) if after < upto else []])
+
+    async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
+        upto = self._world.dice.randint(above + 1, upto)
+        return await Answer((upto, in_feed(one for records in self.records[above:upto] for one in records if one[0] == RUN)))
+
+
+class Worker:
+    """A worker's process. While it stands still, and when it is dead, its steps gather in `held`."""
+
+    def __init__(self, world: World, group: Group, seat: Seat) -> None:
+        self.world, self.seat, self.wrong_us = world, seat, 0
+        self.held: list[Any] | None = None
+        self.shells = [Shell(self, group, number) for number in range(len(world.partitions))]
+
+
+class Shell:
+    """Carries out what one dispatcher says; the host of its calls."""
+
+    def __init__(self, worker: Worker, group: Group, number: int) -> None:
+        self._worker, self._world, self.limits = worker, worker.world, worker.world.limits
+        self._home, self._names = self._world.partitions[number], Names(group.name, number, len(self._world.partitions))
+        self._dispatcher = rules.Dispatcher(self._names, group.patterns, group.handler_of, self.limits)
+        self._room = Answer()
+        self._world.spawn(self._follow(), worker)
+
+    def happen(self, event: Callable[..., None] = lambda: None, *arguments: Any, **options: Any) -> None:
+        dispatcher = self._dispatcher
+        dispatcher.now_us = self.now_us()
+        event(*arguments, **options)
+        dispatcher.tick()
+        for effect in dispatcher.effects:
+            self._world.covered[type(effect).__name__] += 1
+            self._world.spawn(self._do(effect), self._worker)
+        dispatcher.effects.clear()
+        if dispatcher.wants_above is not None:
+            self._room.set(None)
+
+    async def _follow(self) -> None:
+        dispatcher = self._dispatcher
+        while True:
+            while dispatcher.is_on and dispatcher.wants_above is None:
+                self._room = Answer()
+                await self._room
+            above = dispatcher.wants_above
+            if (fed := await self._home.feed(self._worker.seat, above)) is None:
+                continue
+            self.happen(dispatcher.turn, fed.turn == Turn.ON)
+            if above is not None and fed.pages is None:
+                self.happen(dispatcher.news, above, *await self._home.frames(above, fed.upto), are_old=True)
+            elif above is not None and fed.turn == Turn.ON:
+                self.happen(dispatcher.news, above, fed.upto, [run for page in fed.pages for run in unpack_items(page)])
+
+    async def _do(self, effect: rules.Effect) -> None:
+        dispatcher, home = self._dispatcher, self._home
+        match effect:
+            case rules.Write():
+                self.happen(dispatcher.written, effect, await self._world.write(*effect[:4]))
+            case rules.Handle():
+                self.happen(dispatcher.handled, effect.cell, await Call(effect, self).run())
+            case rules.Load(cell, with_head):
+                head = (await home.heads([cell.session]))[cell.session] if with_head else 0
+                self.happen(dispatcher.loaded, cell, *(await self._world.home_of(cell.name).newest([cell.name]))[0], head)
+            case rules.Read(cell, after, upto):
+                self.happen(dispatcher.read, effect, *await home.read([Span(cell.session, after, upto)]))
+            case rules.Resume(waiter, is_stored):
+                waiter.set(is_stored)
+            case rules.Rest(cell, _):
+                self.happen(dispatcher.rested, cell)
+            case rules.Trim(session, before):
+                await self._world.home_of(session).note(Trim(TRIM, session, before, 0))
+            case rules.LoadCheckpoint(session):
+                self.happen(dispatcher.checkpoint_loaded, effect, *(await home.newest([session]))[0])
+            case rules.LoadAlarms(first, last):
+                self.happen(dispatcher.alarms_loaded, effect, *await home.alarms(self._names, first, last))
+
+    def now_us(self) -> int:
+        return self._world.now_us + self._worker.wrong_us
+
+    async def is_newest(self, cell: rules.Cell) -> bool:
+        return (await self._home.heads([cell.name]))[cell.name] <= cell.number
+
+    async def work(self, function: Callable[[], Any]) -> Any:
+        return await Answer(function())
+
+    async def keep(self, cell: rules.Cell, result: rules.Result) -> bool:
+        self.happen(self._dispatcher.handled, cell, result._replace(waiter=(stored := Answer())))
+        return await stored

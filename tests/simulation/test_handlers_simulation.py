@@ -1,0 +1,21 @@
+"""Handlers in the simulation: no story breaks a promise, and each rule that is left out is noticed."""
+
+from __future__ import annotations
+
+import pytest
+from handled.bugs import BUGS, first_anomaly
+from handled.story import FAULTS
+from soak import play_handlers_chunk
+
+MET = ["Read", "Rest", "Trim", "Resume", "written: code 20", "written: code 0, duplicate"]
+
+
+def test_each_message_timer_and_send_counts_once_and_no_step_changes() -> None:
+    played = play_handlers_chunk(0, 400)
+    assert played.failed == []
+    assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MET) if not played.covered[name]] == []
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_a_rule_that_is_left_out_is_noticed(name: str) -> None:
+    assert first_anomaly(BUGS[name]) is not None

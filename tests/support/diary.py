@@ -1,0 +1,86 @@
+"""A wayward handler that writes all that it does into its state, and the judge of what has come of it.
+
+It throws dice: so two attempts at one event differ, and it shows which one has counted. The judge knows only the diaries, the
+stored messages, and which results of steps the handler has seen.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from random import Random
+from typing import Any
+
+DOINGS = (b"plain", b"send", b"self", b"timer", b"cancel", b"steps", b"flaky")
+"""What a message may ask for. One that says b"poison" always fails."""
+TARGETS = ("out-1", "out-2", "out-3")
+
+
+class Diary:
+    """Its entries are [seq or the timer's name, mark, sends, {timer: mark or None}]."""
+
+    def __init__(self, dice: Random, longest_s: float) -> None:
+        self._dice, self._longest_s = dice, longest_s
+        self.steps: list[tuple[str, str]] = []
+
+    def saw(self, step: str, result: str) -> None:
+        self.steps.append((step, result))
+
+    def _mark(self) -> str:
+        return f"{self._dice.getrandbits(40):x}"
+
+    async def handle(self, event: Any, ctx: Any) -> None:
+        dice, sends, timers = self._dice, [], {}
+        mark = event.body.decode() if event.timer else self._mark()
+        doing = (b"plain", b"send", b"steps")[int(mark, 16) % 3] if event.timer else event.body
+        ctx.state.setdefault("entries", []).append([event.timer or event.seq, mark, sends, timers])
+        if doing in (b"send", b"steps", b"poison", b"flaky"):
+            sends += [[dice.choice(TARGETS), self._mark()] for _ in range(dice.randint(1, 2))]
+        elif doing == b"self":
+            sends.append([event.session, self._mark()])
+        elif doing == b"timer":
+            timers[name := dice.choice("xy")] = mark
+            ctx.later(self._longest_s * dice.choice((0, 0.001, dice.random())), name=name, body=mark.encode())
+        elif doing == b"cancel":
+            timers["x"] = None
+            ctx.cancel("x")
+        for target, text in sends:
+            ctx.send(target, text.encode())
+        for name in "ab" if doing == b"steps" else ():
+            self.saw(f"{ctx.key} {name}", await ctx.once(name, self._mark))
+        if doing == b"poison" or (doing == b"flaky" and dice.random() < 0.3):
+            raise ValueError(doing.decode())
+
+
+def anomalies_of(
+    group: str,
+    diaries: Mapping[str, Sequence[Any]],
+    messages: Mapping[str, Sequence[Any]],
+    steps: Iterable[Sequence[str]],
+    begins: Mapping[str, int] | None = None,
+) -> list[str]:
+    """What is wrong when all should be handled. `begins`: so many messages of a session came before the group."""
+    found: list[str] = []
+    sent, arrived = defaultdict(list), defaultdict(list)
+    for session, entries in diaries.items():
+        seqs = [entry[0] for entry in entries if isinstance(entry[0], int)]
+        wanted = [one.seq for one in messages.get(session, ())[(begins or {}).get(session, 0) :] if one.body != b"poison"]
+        if seqs != wanted:
+            found.append(f"state: {session} has the messages {wanted}, and has handled {seqs}")
+        waiting: dict[str, str | None] = {}
+        for what, mark, sends, timers in entries:
+            if isinstance(what, str) and waiting.pop(what, None) != mark:
+                found.append(f"timer: {what} of {session} has rung, and was not set")
+            waiting |= timers
+            for target, text in sends:
+                sent[f"@{group}/{session}", target].append(text)
+        found += [f"timer: {name} of {session} has not rung" for name, mark in waiting.items() if mark is not None]
+    for target in (*diaries, *TARGETS):
+        for one in messages.get(target, ()):
+            if one.sender.startswith("@"):
+                arrived[one.sender, target].append(one.body.decode())
+    for way in sorted(sent.keys() | arrived.keys()):
+        if sent[way] != arrived[way]:
+            found.append(f"sends: {way[0]} has sent {sent[way]} to {way[1]}, and {arrived[way]} are there")
+    results: dict[str, str] = {}
+    return found + [f"steps: {step} has changed" for step, result in steps if results.setdefault(step, result) != result]

@@ -5,7 +5,8 @@ The *tail* is the frames at the end of the log that may be committed or not. Rul
 1. Each attempt has a new writer UUID and a new epoch, above all that the record and the stores have seen. It is never resumed.
 2. It goes on only if no store that it can reach has heard the present writer lately: so a spare never replaces a living one.
    Each store says how long that writer may be silent: longer than `writer_silent_ms` if its signs came late (``silence``). It
-   waits as long for a store that does not answer: a machine without power closes no connection.
+   waits as long for a store that does not answer: a machine without power closes no connection. If that store is on the
+   writer's machine, the wait has begun with the writer's silence.
 3. First it writes its epoch into the register, by compare-and-set; then it fences the members of the last range.
 4. It takes the tail of the certain member whose last frame has the highest (epoch, index); one certain answer is enough. A
    member is certain if it answers under the incarnation that the record names. One that has raised it since cannot tell what it
@@ -123,6 +124,7 @@ class Takeover:
         self._wish, self._limits = wish, limits
         self._phase = _Phase.READ
         self._up: dict[str, Member] = {}
+        self._machines: dict[str, str] = {}  # where each of them is
         self._version = 0
         self._record: PartitionRecord | None = None
         self._heard: dict[str, Heard] = {}
@@ -168,8 +170,8 @@ class Takeover:
     def handle(self, event: object) -> list[Effect]:
         """Decide on one event."""
         match event:
-            case StoreUp(member):
-                self._up[member.key] = member
+            case StoreUp(member, machine):
+                self._up[member.key], self._machines[member.key] = member, machine
                 return self._on_up(member)
             case StoreLost(store):
                 self._up.pop(store, None)
@@ -258,10 +260,14 @@ class Takeover:
         heard = [self._heard[key] for key in reachable if key in self._heard]
         if not heard or any(map(self._hears, heard)):
             return []
-        waited = self._now_ms - self._since_ms >= self._limits.writer_silent_ms
+        silent, since_ms = [key for key in reachable if key not in self._heard], self._since_ms
+        machine = self._record.address.rpartition(":")[0]
+        if machine and silent == [key for key in reachable if self._machines[key] == machine]:
+            since_ms = min(since_ms, self._now_ms - min(one.silent_ms for one in heard))
+        waited = self._now_ms - since_ms >= self._limits.writer_silent_ms
         if sum((2 * len(heard) > len(self._members), len(heard) == len(reachable), waited)) < 2:
             return []
-        self._silent = {key: self._since_ms for key in reachable if key not in self._heard}
+        self._silent = dict.fromkeys(silent, since_ms)
         self.epoch = max(self._record.epoch, *(heard.epoch for heard in self._heard.values())) + 1
         self._enter(_Phase.CLAIM)
         claim = PartitionRecord(self.epoch, self._writer, self._address, self._record.ranges)

@@ -149,6 +149,16 @@ def test_claim_waits_as_long_as_a_writer_may_be_silent_for_a_member_that_says_no
     assert [type(effect) for effect in attempt.ticked(1)] == [CompareAndSet]
 
 
+@pytest.mark.parametrize(("machines", "claims"), [("abh", True), ("abc", False), ("hhh", False)])
+def test_claim_does_not_wait_a_second_time_for_the_silent_machine_of_the_writer_g11(machines: str, claims: bool) -> None:
+    attempt = Attempt()
+    for member, machine in zip(ABC, machines, strict=True):
+        attempt.machine.handle(StoreUp(member, machine))
+    attempt.read()
+    assert attempt.heard(A, SILENT_MS) == []
+    assert [type(effect) for effect in attempt.heard(B, SILENT_MS)] == [CompareAndSet] * claims
+
+
 def test_claim_waits_a_while_for_most_members_to_be_there() -> None:
     attempt = Attempt()
     attempt.up(A)

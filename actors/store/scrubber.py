@@ -18,7 +18,8 @@ from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.holdings import PartitionState
 from trilogue.actors.protocol.limits import Limits
 
-FRAME_COST_BYTES = 4096
+FRAME_COST_BYTES = 48 * 1024
+"""Each frame is one read of the disk itself. At 4 KiB, a log of single messages kept the reader's thread busy half the time."""
 BATCH_BYTES = 256 * 1024
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]

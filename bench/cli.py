@@ -197,6 +197,26 @@ def export(
     _run("export", **locals())
 
 
+@app.command(
+    help="""What handlers cost, beside plain sends: rate, latency, a killed worker, a restart, memory, and an idle group.
+
+    Each session's state is compared with the messages that were sent to it.
+    """
+)
+def handlers(
+    messages: Messages = 500_000,
+    sessions: Sessions = 64,
+    probes: Annotated[int, _count("How many single messages are timed, in each of three ways.", 100_000, 2)] = 2_000,
+    kills: Annotated[int, _count("How many workers are killed, one after another.", limits.KILLS_MAX)] = 5,
+    seconds: Annotated[int, _count("For how long the idle group is measured.")] = 10,
+    seed: Seed = 1,
+    data: Data = None,
+    json: Json = None,
+    plot: Plot = None,
+) -> None:
+    _run("handlers", **locals())
+
+
 @app.command(help="What a system costs that nobody uses: its actors' processor time, beside that of as many empty Ray actors.")
 def idle(
     seconds: Annotated[int, _count("For how long it is measured.")] = 60,

@@ -66,6 +66,10 @@ QUIET_S: Final = 3.0
 QUIET_CORES: Final = 0.05  # an actor that uses less is idle
 IDLE_TIMEOUT_S: Final = 600.0
 
+# handlers
+SLOW_MESSAGES: Final = 1_000  # of half a second each: more than the probes beside them take
+PROBES_BEFORE_A_KILL: Final = 200
+
 # the floor
 FLOOR_PART_S: Final = 0.5
 FLOOR_ALONE_S: Final = 1.0

@@ -12,6 +12,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +24,7 @@ from rich.text import Text
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.bench import limits, plots
+from trilogue.bench import handled, limits, plots
 from trilogue.bench.failover import BEFORE_MS, STEP_MS, Faults, felt
 from trilogue.bench.floor import MESSAGE_BYTES, RATE_FRAME_BYTES, measure_floor
 from trilogue.bench.judge import Verdict
@@ -45,7 +46,7 @@ from trilogue.bench.system import (
     standing_system,
 )
 from trilogue.bench.worker import Worker
-from trilogue.bench.workload import at_random, in_rounds, over_partitions, read_conversation, said_by
+from trilogue.bench.workload import at_random, evenly, in_rounds, over_partitions, read_conversation, said_by
 from trilogue.client.paths import whole_path
 
 BODY_BYTES: Final = 256
@@ -433,21 +434,9 @@ def idle(bench: Bench, *, seconds: int, after: int) -> Outcome:
     with bench.system() as system:
         run = measure(system, bench.progress, settings, send_all, at_random(20_000, 64, BODY_BYTES, bench.seed))
         pids = {name: int(one["pid"]) for name, one in system.status()["actors"].items()}
-        import ray
-
-        remote: Any = ray.remote(num_cpus=0)(Empty)
-        empty = [remote.remote() for _ in pids]
-        groups = list(pids.values()), ray.get([actor.pid.remote() for actor in empty])
-        _wait(bench.progress, after, "letting the system come to rest")
-        began, before = time.monotonic(), [cpu_s_of(of_it) for of_it in groups]
-        _wait(bench.progress, seconds, "measuring the system at rest")
-        passed_s, used = time.monotonic() - began, [cpu_s_of(of_it) for of_it in groups]
-        if pids != {name: int(one["pid"]) for name, one in system.status()["actors"].items()} or None in (*before, *used):
-            raise Unavailable("an actor was replaced meanwhile: the system was not at rest; measure again")
-        del empty
-    actors_percent, empty_percent = (
-        round(100 * ((now or 0.0) - (then or 0.0)) / passed_s, 2) for then, now in zip(before, used, strict=True)
-    )
+        with _empty_actors(len(pids)) as empty:
+            _wait(bench.progress, after, "letting the system come to rest")
+            actors_percent, empty_percent = _percents(bench.progress, seconds, [[*pids.values()], empty])
     result = run.result("idle", actors=len(pids), actors_percent=actors_percent, empty_percent=empty_percent)
     more = f"{actors_percent - empty_percent:.1f} % of a core more than as many empty Ray actors"
     rest = f"of a core, all {len(pids)} actors; as many empty ones: {empty_percent:.2f} %; for {seconds} s"
@@ -455,6 +444,93 @@ def idle(bench: Bench, *, seconds: int, after: int) -> Outcome:
         result=result, answer=f"{len(pids)} idle actors use {more}", read=f"{counted(result.messages, 'message')} read back",
         rows=[("at rest", f"{actors_percent:.2f} %", rest)], examples=run.report.verdict.examples,
     )  # fmt: skip
+
+
+def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: int, seconds: int) -> Outcome:
+    """The same load without a group of handlers, and with one: a worker, and its neighbour."""
+    warm_up, progress = _warm_up_of(messages), bench.progress
+    settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "workers": 2, "seed": bench.seed}
+    plain, load = (evenly(warm_up + messages, sessions, BODY_BYTES, bench.seed, name) for name in ("plain/", handled.PREFIX))
+    with bench.system() as system:
+        target = system.target
+        waits_ns = {"plain": carry_out(progress, handled.plain_waits, target, probes // 2)}
+        with handled.app.start(workers=2):
+            waits_ns["handled"], waits_ns["beside"] = carry_out(progress, handled.handled_waits, target, probes)
+            stalls_ns = carry_out(progress, handled.stalls, target, kills)
+            idle_percent = _idle_group(system, progress, seconds)
+            run = measure(system, progress, settings, handled.pour, load, warm_up)
+        began_s = time.monotonic()
+        with handled.app.start(workers=2):
+            carry_out(progress, handled.first_handled, target)
+            restart_s = time.monotonic() - began_s
+        _until_idle(system, progress)
+        idle_percent["system_alone"] = _percents(progress, seconds, [[*chain(*target.pids.values())]])[0]
+        waits_ns["plain"] += carry_out(progress, handled.plain_waits, target, probes // 2)
+        sent = carry_out(progress, send_all, target, plain, warm_up=warm_up, is_read_back=False)
+    run.report.verdict.add(sent.verdict)
+    curves = {name: np.array(waits) for name, waits in waits_ns.items()}
+    result = run.result(
+        "handlers", plain_per_s=round(sent.messages / sent.seconds, 1), commits=run.report.commits,
+        one_ms={name: Latency.of(waits) for name, waits in curves.items()}, stall_ms=Latency.of(np.array(stalls_ns)),
+        restart_s=round(restart_s, 2), memory_mib=run.report.memory_mib, idle_percent=idle_percent,
+    )  # fmt: skip
+    return _handlers_outcome(result, run.report.verdict, curves)
+
+
+def _idle_group(system: System, progress: Progress, seconds: int) -> dict[str, float]:
+    """How much of a core two idle workers use, two empty Ray actors, and the SessionActors and stores meanwhile."""
+    with _empty_actors(2) as empty:
+        workers = carry_out(progress, handled.first_handled, system.target)
+        _until_idle(system, progress)
+        used = _percents(progress, seconds, [workers, empty, [*chain(*system.target.pids.values())]])
+    return dict(zip(("workers", "empty", "system"), used, strict=True))
+
+
+def _handlers_outcome(result: Result, verdict: Verdict, curves: Mapping[str, Any]) -> Outcome:
+    own = result.own
+    plain, one, beside = (own["one_ms"][name] for name in ("plain", "handled", "beside"))
+    stall, idle, memory = own["stall_ms"], own["idle_percent"], own["memory_mib"]
+    system = f"the system {idle['system']:.1f} %, without them {idle['system_alone']:.1f} %"
+    rows = [
+        ("plain", f"{own['plain_per_s']:,.0f} messages/s", "the same load, while no worker runs"),
+        ("one message", f"{one.p50:.2f} ms p50", f"until a reader has its commit: {one.p50 / plain.p50:.2f} × a plain send"),
+        ("in trouble", f"{beside.p99:.2f} ms p99", f"beside a parked and a slow session; {one.p99:.2f} without them"),
+        ("a kill", f"{stall.p50:.0f} ms p50", f"longest {stall.max:.0f}; until the neighbour has handled a later message"),
+        ("restart", f"{own['restart_s']:.1f} s", "from `app.start` of two new actors to the first commit"),
+        (
+            "memory",
+            f"{max(memory):.0f} MiB",
+            f"the worker's, at most; {max(memory[: len(memory) // 2 + 1]):.0f} in the first half",
+        ),
+        ("idle", f"{idle['workers']:.1f} %", f"of a core, two workers; two empty actors {idle['empty']:.1f} %; {system}"),
+    ]
+    names = {"plain": "a plain send", "handled": "handled", "beside": "handled, beside a parked and a slow session"}
+    share = result.messages_per_s / own["plain_per_s"]
+    return Outcome(
+        result=result, rows=rows, examples=verdict.examples, span=f"in {counted(own['commits'], 'commit')}",
+        answer=f"{result.messages_per_s:,.0f} messages/s handled, {share:.2f} × plain sends",
+        read="all states read back", panels=[plots.percentiles({names[name]: waits for name, waits in curves.items()})],
+    )  # fmt: skip
+
+
+@contextlib.contextmanager
+def _empty_actors(count: int) -> Iterator[list[int]]:
+    """The processes of so many Ray actors that do nothing."""
+    import ray
+
+    remote: Any = ray.remote(num_cpus=0)(Empty)
+    empty = [remote.remote() for _ in range(count)]
+    yield ray.get([actor.pid.remote() for actor in empty])
+
+
+def _percents(progress: Progress, seconds: int, groups: Sequence[Sequence[int]]) -> list[float]:
+    """How much of a core each group of processes uses from now on. Raises `Unavailable` if one of them ends."""
+    began, before = time.monotonic(), [cpu_s_of(pids) for pids in groups]
+    _wait(progress, seconds, "measuring the system at rest")
+    passed_s, used = time.monotonic() - began, [cpu_s_of(pids) for pids in groups]
+    if None in (*before, *used):
+        raise Unavailable("an actor was replaced meanwhile: the system was not at rest; measure again")
+    return [round(100 * ((now or 0.0) - (then or 0.0)) / passed_s, 2) for then, now in zip(before, used, strict=True)]
 
 
 def _wait(progress: Progress, seconds: int, what: str) -> None:

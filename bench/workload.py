@@ -100,6 +100,12 @@ def at_random(messages: int, sessions: int, body_bytes: int, seed: int, prefix: 
     return Workload(names_of(sessions, prefix), order, Noise(body_bytes, seed))
 
 
+def evenly(messages: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
+    """As `at_random`, but all sessions get the same number of messages."""
+    order = np.random.default_rng(abs(seed)).permutation(messages) % sessions
+    return Workload(names_of(sessions, prefix), order, Noise(body_bytes, seed))
+
+
 def in_rounds(each: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
     """Each session gets `each` messages, but never two in a row: 10,000 sessions take turns, then the next ones."""
     firsts = range(0, sessions, limits.ROUND_SESSIONS)

@@ -18,6 +18,7 @@ from trilogue.client.handlers.worker import WorkerThread
 from trilogue.client.history import SEQ_MAX, check_count
 from trilogue.client.sync import with_client
 from trilogue.cluster.asking import Known
+from trilogue.cluster.launcher import join_system
 
 Handler = TypeVar("Handler", bound=Function)
 
@@ -126,9 +127,10 @@ def start_workers(group: Group, known: Known | None, workers: int, ray_options: 
     if not group.handlers:
         raise UsageError(f'{group.name} has no handler: add one with @app.on("PATTERN")')
     if check_count("workers", workers, 0, WORKERS_MAX):
-        from trilogue.cluster.worker_actors import start_actors
+        join_system(known)
+        from trilogue.cluster.worker_actors import start_actors  # it imports Ray: not before the join
 
-        return Workers(start_actors(group, known, workers, ray_options))
+        return Workers(start_actors(group, workers, ray_options))
     if ray_options:
         raise UsageError(f"{', '.join(ray_options)}: options are for Ray actors, so give workers=1 or more")
     thread = WorkerThread(group, Client(address=",".join(known.addresses), token=known.token) if known else Client())

@@ -20,18 +20,19 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.wire import join_address
 from trilogue.client import process
 from trilogue.client.discovery import SUPERVISORS, Found, forget, namespace_of, remember
-from trilogue.cluster.asking import Known, wait_for
+from trilogue.cluster.asking import Known, locate, wait_for
 from trilogue.cluster.files import (
     Desired,
     RayRun,
     RunFile,
     find_run_file,
     make_directory,
+    read_record,
     remove_run_files,
     store_name,
 )
 from trilogue.cluster.machines import adopt, living_nodes
-from trilogue.cluster.ray_head import join, keep_logs, start_private
+from trilogue.cluster.ray_head import head_environment, join, keep_logs, start_private
 from trilogue.cluster.settings import (
     KeepBytes,
     KeepFor,
@@ -249,6 +250,26 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
             desired.record.cluster, desired.data, token_file, desired.started_by, ray_run, actors=dict(where["actors"])
         )
     return Cluster(desired, known, created=False, owns_ray=False)
+
+
+def join_system(known: Known | None) -> None:
+    """Connect this process to the Ray of this system, or of the last `up`, unless it has a Ray. Raises `LaunchError`."""
+    if _is_connected():
+        return
+    known = known or locate(None, None)
+    record = read_record(Path(known.run.data)) if known.run is not None else None
+    if known.run is None or record is None:
+        raise LaunchError("workers on Ray are started from a machine of the system: run this there, or give workers=0")
+    ray_run = known.run.ray
+    if ray_run.temp_dir and not ray_run.session_id:
+        raise LaunchError("the Ray of this system belongs to the program that has launched it: give workers=0")
+    if ray_run.session_id and "ray" in sys.modules:  # Ray reads how to connect when it is imported
+        raise LaunchError(
+            "this program has imported Ray, and cannot join that of `trilogue up` any more: import it inside the handlers, or "
+            "start them with `trilogue handlers run MODULE:APP --workers N`"
+        )
+    join(ray_run.address, head_environment(Path(ray_run.token_file)) if ray_run.session_id else None)
+    remember(Found(known.addresses, known.token, "the run file"), record.namespace)
 
 
 def _run_file_of(desired: Desired) -> RunFile | None:

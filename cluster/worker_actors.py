@@ -14,7 +14,6 @@ import logging
 import math
 import secrets
 import time
-from pathlib import Path
 from typing import Any, Final
 
 import ray
@@ -24,10 +23,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.discovery import SUPERVISORS, own_namespace
 from trilogue.client.handlers.calls import Group
 from trilogue.cluster.actor_classes import WORKER_OPTIONS, Worker
-from trilogue.cluster.asking import Known, locate
-from trilogue.cluster.files import read_record
 from trilogue.cluster.machines import free_resources
-from trilogue.cluster.ray_head import head_environment, join
 
 logger = logging.getLogger(__name__)
 
@@ -82,11 +78,13 @@ class WorkerActor:
             ray.kill(self._handle, no_restart=True)
 
 
-def start_actors(group: Group, known: Known | None, count: int, options: dict[str, Any]) -> list[WorkerActor]:
-    """Start so many workers in place of the group's former ones."""
+def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[WorkerActor]:
+    """Start so many workers in place of the group's former ones, on the Ray that this process is connected to."""
     if fixed := FIXED_OPTIONS & options.keys():
         raise UsageError(f"{', '.join(sorted(fixed))}: trilogue sets that itself, so leave it out")
-    namespace = _join(known)
+    namespace = own_namespace()
+    if not any(_exists(name, namespace) for name in SUPERVISORS):
+        raise LaunchError("no trilogue system runs on this program's Ray: call launch() first, or give workers=0")
     former, started = actors_of(namespace, group.name), list[WorkerActor]()
     remote: Any = ray.remote(num_cpus=0)(Worker)
     for place in range(count):
@@ -139,17 +137,3 @@ def _is_free(options: dict[str, Any]) -> bool:
     asked = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
     asked |= options.get("resources") or {}
     return any(all(free.get(what, 0) >= (much or 0) for what, much in asked.items()) for free in free_resources().values())
-
-
-def _join(known: Known | None) -> str:
-    """Connect this process to the system's Ray, unless it has a Ray; return the system's namespace there."""
-    if ray.is_initialized():
-        if not any(_exists(name, own_namespace()) for name in SUPERVISORS):
-            raise LaunchError("no trilogue system runs on this program's Ray: call launch() first, or give workers=0")
-        return own_namespace()
-    run = (known or locate(None, None)).run
-    record = read_record(Path(run.data)) if run is not None else None
-    if run is None or record is None:
-        raise LaunchError("workers on Ray are started from a machine of the system: run this there, or give workers=0")
-    join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
-    return record.namespace

@@ -16,6 +16,7 @@ from __future__ import annotations
 import inspect
 import math
 import traceback
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from functools import cache, partial
@@ -103,9 +104,12 @@ def codec_of(kind: type) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]
 
     adapter: TypeAdapter[Any] = TypeAdapter(kind)
 
+    def plain(value: Any) -> Any:
+        return [*value] if isinstance(value, set | frozenset | deque) else to_jsonable_python(value)
+
     def save(state: Any) -> bytes:
         fields = adapter.dump_python(state, by_alias=True, round_trip=True, warnings="error")
-        packed: bytes = msgpack.packb(fields, default=to_jsonable_python, buf_size=256)
+        packed: bytes = msgpack.packb(fields, default=plain, buf_size=256)
         return packed
 
     return save, lambda packed: adapter.validate_python(unpack(packed), strict=False)

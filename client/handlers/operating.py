@@ -102,7 +102,7 @@ async def groups(client: Client) -> list[str]:
 async def remove(client: Client, group: str) -> int:
     """Delete all states and timers of the group; return of how many sessions. Raises `UsageError` while it has workers."""
     places, removed = await _places(client, group), 0
-    if any(await asyncio.gather(*(_workers(*place) for place in places))):
+    if any(await asyncio.gather(*(workers_of(*place) for place in places))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
     for access, names in reversed(places):  # `groups` names it until all is done
         removed += await _trim_all(access, names.all_commits)
@@ -210,7 +210,7 @@ async def status(client: Client, group: str) -> dict[str, Any]:
     there is more."""
     places = await _places(client, group)
     workers: dict[str, list[int]] = {}
-    for number, found in enumerate(await asyncio.gather(*(_workers(*place) for place in places))):
+    for number, found in enumerate(await asyncio.gather(*(workers_of(*place) for place in places))):
         for name, is_on in found.items():
             workers.setdefault(name, []).extend([number] * is_on)
     parts = await asyncio.gather(*(_behind(*place) for place in places))
@@ -224,7 +224,8 @@ async def status(client: Client, group: str) -> dict[str, Any]:
     return {"group": group, "workers": workers, "behind": behind, "parked": parked}
 
 
-async def _workers(access: Access, names: Names) -> dict[str, bool]:
+async def workers_of(access: Access, names: Names) -> dict[str, bool]:
+    """The group's workers that follow the partition, and whether each has the turn."""
     return await access.links.ask(names.partition, lambda said: dict(said.get("workers", {}).get(names.group, {})), Say.STATUS)
 
 

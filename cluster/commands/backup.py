@@ -72,7 +72,7 @@ async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
     member = Member(ONLY, identity.store, journal.incarnation)
     await _found_register(directory, record, status, member)
     write_whole(to / "token", known.token.encode() + b"\n", mode=0o600)
-    write_record(to, record._replace(places=None, urls=(), drained=(), on=(), cpus=0, memory=MEMORY_DEFAULT))
+    write_record(to, record._replace(places=None, urls=(), drained=(), gone=(), on=(), cpus=0, memory=MEMORY_DEFAULT))
     return {"to": str(to), "partitions": copied, "bytes": journal.bytes_written}
 
 

@@ -20,6 +20,7 @@ from trilogue.cluster.app import App, start_workers
 from trilogue.cluster.asking import Known, check_answers, client_of, locate, stop_workers
 from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by
 from trilogue.cluster.commands.show import PROBLEMS_SHOWN, Named, Paper
+from trilogue.cluster.launcher import join_system
 from trilogue.cluster.terminal import run as finish
 from trilogue.cluster.terminal import says, to_paste
 
@@ -28,22 +29,26 @@ app = typer.Typer(help="Run a group of handlers, see how it is, and help its ses
 GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name that its App has.")]
 ORDERS: Final[dict[operating.Order, tuple[str, str, str]]] = {
     "retry": ("Let parked sessions try again.", "tries again", "is not parked"),
-    "skip": ("Let parked sessions go on without the message or timer that has failed.", "goes on", "is not parked"),
-    "pause": ("Handle nothing of these sessions until `resume`; messages are still stored.", "is paused", "waits already"),
+    "skip": ("Let parked sessions go on without what has failed.", "goes on", "is not parked"),
+    "pause": ("Handle nothing of these sessions until `resume`. Messages are still stored.", "is paused", "waits already"),
     "resume": ("Let paused sessions go on.", "goes on", "is not paused"),
 }
 """{command: (its help, what it says if it has changed a session, and if not)}"""
 
 
-@app.command(help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
+@app.command(help="Run the handlers of an App. They end at Ctrl-C, or when they are stopped or replaced.")
 def run(
     target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")],
     workers: Annotated[int, typer.Option(metavar="N", help="So many Ray actors; 0: this process works itself.")] = 0,
     address: Address = None,
     data: Data = None,
 ) -> None:
-    group, known = _group_in(target), locate(address, data)
+    known = locate(address, data)
     finish(check_answers(known))
+    sys.path.insert(0, os.getcwd())
+    if workers > 0:
+        join_system(known)  # before the module may import Ray
+    group = _group_in(target)
     logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
     with says(f"running {group.name}", "its workers have ended"), start_workers(group, known, workers, {}) as running:
         where = f"in {counted(workers, 'Ray actor')}" if workers else "in this process"
@@ -55,7 +60,6 @@ def run(
 def _group_in(target: str) -> Group:
     module, _, name = target.partition(":")
     module = module.removesuffix(".py")
-    sys.path.insert(0, os.getcwd())
     try:
         found = getattr(importlib.import_module(module or "?"), name or "app", None)
     except ModuleNotFoundError as error:
@@ -140,7 +144,7 @@ def stop(group: GroupName, address: Address = None, data: Data = None, json: Jso
     end_with({"group": group, "stopped": stopped}, json, lambda _: typer.echo(said), True)
 
 
-@app.command(help="Delete the states and timers of a group that is stopped, so that it can begin anew. Messages stay.")
+@app.command(help="Delete the states and timers of a stopped group. It can begin anew then: messages stay.")
 def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
     async def delete() -> int:
         async with client_of(locate(address, data)) as client:

@@ -43,6 +43,8 @@ MALFORMED: list[list[Any]] = [
     [Say.ACCEPT, 1, 1, "k", HUGE, "p", [1, b"", False]], [Say.FOUND, 1], [Say.FOUND, 1, 1, 5], [Say.FOUND, 1, 1, {"s": 5}],
     [Say.CHARTER, 1, 1], [Say.LACKS, 1], [Say.LACKS, 1, "0"], [Say.OUTLINE, 1, 0, 5],
     [Say.HEARTBEAT], [Say.HEARTBEAT, 0, 1, "w", 1], [Say.HEARTBEAT, -1, 1, "w", True],
+    [Say.WRITE, 1], [Say.WRITE, 1, []], [Say.WRITE, 1, [5]], [Say.WRITE, 1, [["s", "a", 1, [1], [b""]]] * 2],
+    [Say.FEED, 1], [Say.FEED, 1, 0, "g", "w", 0, 0], [Say.FEED, 1, "0", "g", "w", 0, 1], [Say.DISMISS, 1, 5],
 ]  # fmt: skip
 
 

@@ -89,7 +89,8 @@ class LocalSystem:
 
     def try_up(self, *options: str) -> subprocess.CompletedProcess[str]:
         """As `up`, whatever its exit code is: what it leaves running is this system's."""
-        done = self.run("up", "--partitions", str(self.partitions), *self._up_options, *options, timeout_s=UP_TIMEOUT_S)
+        usual = "--partitions", str(self.partitions), "--timeout", str(COMMAND_TIMEOUT_S)
+        done = self.run("up", *usual, *self._up_options, *options, timeout_s=UP_TIMEOUT_S)
         if (self.data / "run.json").exists():
             self._sessions.add(self.run_file()["ray"]["session_id"])
         return done

@@ -1,0 +1,70 @@
+"""`trilogue handlers`, as an operator types it."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+from local_system.waiting import eventually
+
+SHOP = """
+from trilogue.cluster import App
+app = App("billing")
+
+@app.on("order-*")
+def add(event, ctx):
+    ctx.state["sum"] = ctx.state.get("sum", 0) + int(event.body)
+    ctx.send("sums", b"sum=%d" % ctx.state["sum"])
+"""
+
+
+def test_a_group_is_run_helped_on_stopped_removed_and_ended_with_its_system() -> None:
+    def said(*words: str, code: int = 0) -> str:
+        done = system.run(*words)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    def run(*options: str) -> subprocess.Popen[str]:
+        command = [Path(sys.executable).with_name("trilogue"), "handlers", "run", "shop:app", *options]
+        running.append(subprocess.Popen(command, cwd=system.root, env=system.environment, stdout=subprocess.PIPE, text=True))
+        assert running[-1].stdout.readline().startswith("billing handles order-*")
+        return running[-1]
+
+    def parked() -> Any:
+        return json.loads(system.run("handlers", "status", "--json").stdout)["groups"][0]["parked"]
+
+    running: list[subprocess.Popen[str]] = []
+    with LocalSystem(1) as system:
+        try:
+            (system.root / "shop.py").write_text(SHOP)
+            assert "write MODULE:APP" in said("handlers", "run", "nowhere:app", code=2)
+            for text in ("3", "four", "5"):
+                said("send", "order-1", text)
+            here = run()
+            eventually(parked, COMMAND_TIMEOUT_S, "order-1 is parked")
+            status = said("handlers", "status", code=1)
+            assert all(part in status for part in ("order-1 at message 2", "2 messages in 1 session", "int(event.body)"))
+            assert "these are: billing" in said("handlers", "skip", "biling", "order-1", code=2)
+            assert said("handlers", "skip", "billing", "--all") == "order-1 goes on\n"
+            eventually(lambda: "sum=8" in said("tail", "sums"), COMMAND_TIMEOUT_S, "it goes on")
+            assert said("handlers", "stop", "billing") == "billing: 1 worker ended\n"
+            assert here.wait(COMMAND_TIMEOUT_S) == 0
+            assert json.loads(said("handlers", "remove", "billing", "--json"))["sessions"] == 1
+            interrupted = run("--workers", "1")
+            eventually(lambda: said("tail", "sums").count("sum=3") == 2, COMMAND_TIMEOUT_S, "it begins anew")
+            interrupted.send_signal(signal.SIGINT)
+            assert interrupted.wait(COMMAND_TIMEOUT_S) == 130
+            assert "worker  none" in said("handlers", "status", code=1)
+            last = run()
+            system.verify()
+            system.down()
+            assert last.wait(COMMAND_TIMEOUT_S) == 0
+        finally:
+            for process in running:
+                process.kill()
+                process.communicate()

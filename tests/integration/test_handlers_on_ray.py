@@ -1,0 +1,69 @@
+"""Workers as Ray actors: Ray restarts them, others replace them, and nothing is counted twice."""
+
+from __future__ import annotations
+
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from local_system.waiting import eventually
+from trilogue.client import LaunchError, SyncClient
+from trilogue.client.handlers import operating
+from trilogue.client.sync import with_client
+from trilogue.cluster import App
+
+DEADLINE_S = 600.0
+
+
+def counter(code: str) -> App:
+    app = App("on-ray")
+
+    @app.on("on-ray-*")
+    async def count(event: Any, ctx: Any) -> None:
+        import ray
+
+        one = await ctx.once("task", ray.put, 1)  # a step may return what Ray will have
+        ctx.state.update(count=ctx.state.get("count", 0) + one, code=code, colour=os.environ.get("COLOUR"))
+
+    return app
+
+
+def test_workers_are_restarted_after_a_kill_and_replaced_by_new_code_that_needs_what_they_hold_g5(system: Any) -> None:
+    old, new, sessions = counter("old"), counter("new"), [f"on-ray-{k}" for k in range(8)]
+
+    def workers() -> set[str]:
+        return set(with_client(client, lambda one: operating.status(one, "on-ray"))["workers"])
+
+    def states() -> list[Any]:
+        acks = [client.send(session, b"") for session in sessions]
+        return [old.state(client, ack.session, after=ack, timeout_s=DEADLINE_S) for ack in acks]
+
+    with SyncClient("alice") as client, ThreadPoolExecutor(1) as thread, old.start(workers=2, num_cpus=1) as first:
+        waiting = thread.submit(first.wait)
+        assert states() == [{"count": 1, "code": "old", "colour": None}] * 8
+        killed = min(workers())
+        os.kill(int(killed.rpartition(":")[2]), signal.SIGKILL)
+        assert {state["count"] for state in states()} == {2}
+        eventually(lambda: len(workers() - {killed}) == 2, DEADLINE_S, "Ray restarts it")
+        assert not waiting.done()
+        with new.start(workers=1, num_cpus=1, runtime_env={"env_vars": {"COLOUR": "blue"}}):
+            waiting.result(DEADLINE_S)
+            with pytest.raises(LaunchError, match="cannot start"):
+                unloadable().start(workers=1)
+            assert states() == [{"count": 3, "code": "new", "colour": "blue"}] * 8
+        eventually(lambda: not workers(), DEADLINE_S, "they have ended")
+
+
+def unloadable() -> App:
+    """Code that needs a module which no node has."""
+
+    class Missing:
+        def __reduce__(self) -> Any:
+            return __import__, ("a_module_that_is_not_there",)
+
+    app, missing = App("on-ray"), Missing()
+    app.on("on-ray-*")(lambda event, ctx: missing)
+    return app

@@ -166,6 +166,8 @@ class Supervisor:
             await asyncio.sleep(until_beat_s(limits.supervisor_ping_ms / 2000))
             self._look_who_leads()
             self._handle(Tick(self._now_ms()))
+            if self._register.charter != self._told_charter:  # a takeover with the old one may wait 2 s for a lost machine
+                self._tell_all()
 
     # ------------------------------------------------------------------ who leads
 
@@ -226,8 +228,7 @@ class Supervisor:
             if self._leads and self._is_current.is_set():
                 if self._desired.host not in LOOPBACK:  # nobody could be reached from another machine
                     await self._look_at_machines()
-                told = self._told_leaving, self._told_retired, self._told_charter
-                if (self._leaving_stores, self._retired_stores, self._register.charter) != told:
+                if (self._leaving_stores, self._retired_stores) != (self._told_leaving, self._told_retired):
                     self._tell_all()
                 if self._places != self._told_places:
                     self._told_places = self._places

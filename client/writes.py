@@ -2,8 +2,7 @@
 
 1. All that is posted for a partition in one turn of the event loop goes out in one WRITE, as far as it fits, in its order.
 2. A WRITE is repeated until its deadline, as any question. That is harmless: a number is stored once.
-3. The system takes any body for a retry of a message that was trimmed. So `write` believes a duplicate only when it has read
-   it.
+3. If the first message of a number was trimmed, the system answers "duplicate" to any body. So `write` reads what is stored.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import signal
+import threading
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from types import TracebackType
@@ -52,8 +54,14 @@ class App:
         return add
 
     def run(self, workers: int = 0, **ray_options: Any) -> None:
-        """As `start`, and wait until Ctrl-C, or until the workers are stopped or replaced. They end after their commits."""
-        with contextlib.suppress(KeyboardInterrupt), self.start(workers, **ray_options) as running:
+        """As `start`, and wait until Ctrl-C or SIGTERM, or until the workers are stopped or replaced."""
+        with (
+            contextlib.suppress(KeyboardInterrupt),
+            self.start(workers, **ray_options) as running,
+            contextlib.ExitStack() as ends,
+        ):
+            if threading.current_thread() is threading.main_thread():
+                ends.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
             running.wait()
 
     def start(self, workers: int = 0, **ray_options: Any) -> Workers:

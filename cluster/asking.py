@@ -131,12 +131,14 @@ async def ask(address: str, token: str, say: Say, *items: Any, timeout_ms: int =
             raise Unavailable(refusal.text) from None
 
 
-async def ask_all(addresses: Iterable[str], token: str, say: Say) -> dict[str, Any]:
+async def ask_all(
+    addresses: Iterable[str], token: str, say: Say, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
+) -> dict[str, Any]:
     """The same question to all at once: {address: the answer, or the `TrilogueError` that came instead}."""
 
     async def one(address: str) -> Any:
         try:
-            return await ask(address, token, say)
+            return await ask(address, token, say, timeout_ms=timeout_ms)
         except TrilogueError as error:
             return error
 
@@ -186,15 +188,18 @@ async def stop_workers(known: Known, group: str | None = None) -> list[str]:
     `Unavailable` if some do not."""
     limits, clock, stopped = DEFAULT_LIMITS, asyncio.get_running_loop().time, set[str]()
     routes = filter(is_answer, (await ask_all(known.addresses, known.token, Say.WHERE)).values())
-    writers = {address for route in routes for _, address in route.get("writers", {}).values()}
+    by_epoch = sorted((*writer, number) for route in routes for number, writer in route.get("writers", {}).items())
+    writers = {number: address for _, address, number in by_epoch}.values()
     deadline = clock() + (limits.worker_end_ms + limits.feed_silent_ms) / 1000
     while True:
         left: set[str] = set()
-        for address, status in (await ask_all(writers, known.token, Say.STATUS)).items():
-            for name, workers in status.get("workers", {}).items() if is_answer(status) else ():
+        for address, status in (await ask_all(writers, known.token, Say.STATUS, limits.request_timeout_ms)).items():
+            if not is_answer(status):
+                raise Unavailable(f"a SessionActor cannot be asked for its workers: {status}")
+            for name, workers in status.get("workers", {}).items():
                 if group in (None, name):
                     left.update(workers)
-                    await ask(address, known.token, Say.DISMISS, name, timeout_ms=limits.request_timeout_ms)
+                    await ask(address, known.token, Say.DISMISS, name, False, timeout_ms=limits.request_timeout_ms)
         if not left:
             return sorted(stopped)
         if clock() > deadline:

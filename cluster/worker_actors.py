@@ -2,8 +2,8 @@
 
 1. An actor is named `worker/GROUP/PLACE/ID`, in the system's namespace. There is no coordinator: Ray restarts it, and meanwhile
    the SessionActors give its partitions to its neighbour.
-2. Former actors are replaced one by one. The new one starts first, so code that cannot start replaces nothing. But if Ray has
-   not got free what the new one asks for, the former one ends first: it may hold the GPU.
+2. Former actors are replaced one by one. The new one starts first, so code that cannot start replaces nothing. But if it needs
+   a GPU, say, and all are in use, the former one ends first.
 3. An actor that is told to stop, and does not, is killed.
 """
 
@@ -14,6 +14,7 @@ import logging
 import math
 import secrets
 import time
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import ray
@@ -87,22 +88,23 @@ def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[Work
         raise LaunchError("no trilogue system runs on this program's Ray: call launch() first, or give workers=0")
     former, started = actors_of(namespace, group.name), list[WorkerActor]()
     remote: Any = ray.remote(num_cpus=0)(Worker)
-    for place in range(count):
-        leaving, former = former[:1], former[1:]
-        if not _is_free(options):
-            _end(leaving)
-        name = f"{PREFIX}{group.name}/{place}/{secrets.token_hex(4)}"
-        handle = remote.options(**WORKER_OPTIONS | options, name=name, namespace=namespace).remote(
-            group, namespace, place, count
-        )
-        started.append(WorkerActor(handle, name, namespace))
-        try:
+    listed: Any = ray.nodes
+    fits_at_all = _fits(options, [node["Resources"] for node in listed() if node["Alive"]])
+    try:
+        for place in range(count):
+            name, leaving = f"{PREFIX}{group.name}/{place}/{secrets.token_hex(4)}", former[place : place + 1]
+            create = remote.options(**WORKER_OPTIONS | options, name=name, namespace=namespace).remote
+            fits_now = _fits(options, free_resources().values())
+            started.append(WorkerActor(create(group, namespace, place, count), name, namespace))
+            if not fits_now and fits_at_all:
+                _end(leaving)
             started[-1].until_ready()
-        except BaseException:
-            started[-1].kill()
-            raise
-        _end(leaving)
-    _end(former)
+            _end(leaving)
+    except BaseException:
+        for one in started[min(place, len(former)) :]:  # those that have replaced a former one go on
+            one.kill()
+        raise
+    _end(former[count:])
     return started
 
 
@@ -132,8 +134,8 @@ def _exists(name: str, namespace: str) -> bool:
     return True
 
 
-def _is_free(options: dict[str, Any]) -> bool:
-    """Whether some node has free what these options reserve."""
+def _fits(options: dict[str, Any], nodes: Iterable[Mapping[str, float]]) -> bool:
+    """Whether one of these nodes has what these options reserve."""
     asked = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
     asked |= options.get("resources") or {}
-    return any(all(free.get(what, 0) >= (much or 0) for what, much in asked.items()) for free in free_resources().values())
+    return any(all(free.get(what, 0) >= (much or 0) for what, much in asked.items()) for free in nodes)

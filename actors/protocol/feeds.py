@@ -2,8 +2,8 @@
 
 Pure. Whose turn it is decides only who does the work. Two workers at once do it twice, and harm nothing. Rules:
 
-1. It is the turn of the first worker from the partition's own place on. So the partitions are shared out evenly, and those of a
-   worker that is gone go to its neighbour at once. Workers with the same place share its partitions.
+1. Partition p goes to the worker with the place p modulo the number of places; if that one is gone, to the next one, at once.
+   Workers with the same place share its partitions.
 2. A worker that has not asked again `feed_silent_ms` after an answer is passed over. Whoever has lost the turn hears that
    before it gets the turn back: what it has in memory is old.
 3. A request is answered when there are runs above the frame that it names, or when the turn changes; after `feed_wait_ms` in
@@ -117,10 +117,10 @@ class Feeds:
             self._bytes = 0
         return self.tick(now_ms)
 
-    def dismiss(self, group: str, now_ms: int) -> list[Fed]:
-        """Tell the group's present workers to end."""
+    def dismiss(self, group: str, only: Hashable | None, now_ms: int) -> list[Fed]:
+        """Tell the group's present workers to end, or only this one."""
         for one in self.groups.get(group, {}).values():
-            one.ends = True
+            one.ends |= only in (None, one.source)
         return self.tick(now_ms)
 
     def tick(self, now_ms: int) -> list[Fed]:

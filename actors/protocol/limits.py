@@ -219,7 +219,7 @@ class Limits:
     operator_ms: int = 300  # so long a busy session rests, so that an operator's commit can come first
     worker_turn_ms: int = 5  # after so long a worker lets its event loop do other things
     worker_end_ms: int = 10_000  # so long a worker that is stopped waits for its calls and commits
-    worker_threads_max: int = 64  # for steps that are plain functions; of the whole worker
+    step_threads_max: int = 256  # for steps that are plain functions
     status_sessions_max: int = 50_000  # `handlers status` reads no further when it has met so many sessions,
     status_ms: int = 3_000  # or after so long
 

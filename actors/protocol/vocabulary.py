@@ -95,7 +95,7 @@ class Say(IntEnum):
     # [id, above or None, group, worker, place, places] -> [turn, upto, [packed [Run …] …] or None]: what was committed above
     # that frame, when it is this worker's turn (``feeds``)
     FEED = 92
-    # [id, group] -> None: tell the group's workers to end
+    # [id, group, alone] -> None: the group's workers are to end; if `alone`, only the one that asks
     DISMISS = 93
 
     # ---------------------------------------------------------------- a SessionActor to a store: writing

@@ -345,8 +345,8 @@ class SessionActor:
             case Say.FEED, [int() | None as above, str(group), str(worker), int(place), int(places)] if places > 0:
                 seat = Seat(group, worker, place, places)
                 self._feed(self._feeds.ask(connection, request, seat, above, self._log.committed, self._now_ms()))
-            case Say.DISMISS, [str(group)]:
-                self._feed(self._feeds.dismiss(group, self._now_ms()))
+            case Say.DISMISS, [str(group), bool(alone)]:
+                self._feed(self._feeds.dismiss(group, connection if alone else None, self._now_ms()))
                 connection.reply(request, None)
             case _:
                 self._reads.on_request(connection, say, request, arguments)

@@ -13,11 +13,13 @@ its `Host`. Rules:
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import math
 import traceback
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextvars import ContextVar
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -26,6 +28,7 @@ import msgpack
 
 from trilogue.actors.protocol.errors import InvalidRange, MessageTooLarge, UsageError
 from trilogue.actors.protocol.ids import check_writable, sender_of
+from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.handlers.commits import Parked, Timers, check_group, pack, unpack
@@ -36,6 +39,7 @@ from trilogue.client.outbox import as_bytes
 SEND_OVERHEAD_BYTES: Final = 32
 LATER_S_MAX: Final = 100 * 365 * 86_400
 _new = tuple.__new__
+_in_step = ContextVar("in_step", default=False)
 
 
 class Event(NamedTuple):
@@ -74,6 +78,8 @@ class Group:
 
     def add(self, pattern: str, state: type, function: Function) -> None:
         """Add a handler, in place of one with the same pattern. Raises `UsageError` for a state that cannot be kept."""
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise UsageError(f"the handler of {pattern!r} has a `yield`, and so would never run: use ctx.send")
         try:
             save, load = codec_of(state)
             load(save(state()))
@@ -105,14 +111,16 @@ def codec_of(kind: type) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]
     adapter: TypeAdapter[Any] = TypeAdapter(kind)
 
     def plain(value: Any) -> Any:
+        if hasattr(value, "get_secret_value"):  # pydantic would keep its stars
+            return value.get_secret_value()
         return [*value] if isinstance(value, set | frozenset | deque) else to_jsonable_python(value)
 
     def save(state: Any) -> bytes:
-        fields = adapter.dump_python(state, by_alias=True, round_trip=True, warnings="error")
+        fields = adapter.dump_python(state, by_alias=False, round_trip=True, warnings="error")
         packed: bytes = msgpack.packb(fields, default=plain, buf_size=256)
         return packed
 
-    return save, lambda packed: adapter.validate_python(unpack(packed), strict=False)
+    return save, lambda packed: adapter.validate_python(unpack(packed), strict=False, by_alias=False, by_name=True)
 
 
 def state_of(handler: Handler, packed: bytes) -> Any:
@@ -170,6 +178,7 @@ class Context:
     def send(self, session: str, body: bytes) -> None:
         """Send a message when this event is committed. It is stored exactly once, in the order of the calls for that session.
         Its sender is "@GROUP/SESSION"."""
+        self._check_counts("send")
         call, body = self._call, as_bytes(body)
         call.sends.append((check_writable(session), body))
         call.sends_bytes += len(session.encode()) + len(body) + SEND_OVERHEAD_BYTES
@@ -179,6 +188,7 @@ class Context:
     ) -> None:
         """Call this handler after that time, with ``event.timer == name`` and this body: never earlier by the workers' clocks,
         and later after an outage. A timer that has this name already is moved."""
+        self._check_counts("later")
         total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
         if not 0 <= total_s <= LATER_S_MAX:
             raise InvalidRange(f"a timer in {total_s} s: give 0 or more, and 100 years at most")
@@ -187,6 +197,7 @@ class Context:
 
     def cancel(self, name: str) -> bool:
         """End the timer of this name; return whether there was one."""
+        self._check_counts("cancel")
         timers = self._call.timers
         self._call.timers = {other: timer for other, timer in timers.items() if other != name}
         return name in timers
@@ -208,6 +219,12 @@ class Context:
         upto = call.event.seq or call.cursor
         return call.host.history(call.cell.session, max(0, upto - check_count("last", last, 1, LIMIT_MAX)), upto)
 
+    def _check_counts(self, what: str) -> None:
+        if _in_step.get():
+            raise UsageError(f"ctx.{what} in a step would be lost when that is not done again: call it after `await ctx.once`")
+        if self._call.is_over:
+            raise UsageError(f"ctx.{what} comes after its handler has ended: await all tasks that use ctx")
+
     def _check_async(self, what: str) -> None:
         if not self._call.cell.handler.is_async:
             raise UsageError(f"ctx.{what} has to be awaited: write the handler as `async def`")
@@ -224,8 +241,20 @@ class Call:
     moment."""
 
     __slots__ = (
-        "_done_sends", "_done_state", "_done_timers", "_is_over", "_order", "_steps", "cell", "cursor", "event", "host",
-        "sends", "sends_bytes", "timers",
+        "_done_sends",
+        "_done_state",
+        "_done_timers",
+        "_order",
+        "_steps",
+        "_stored",
+        "cell",
+        "cursor",
+        "event",
+        "host",
+        "is_over",
+        "sends",
+        "sends_bytes",
+        "timers",
     )  # fmt: skip
 
     def __init__(self, order: Handle, host: Host) -> None:
@@ -236,7 +265,8 @@ class Call:
         self.sends: list[tuple[str, bytes]] = []
         self.sends_bytes = self._done_sends = 0
         self._steps: Mapping[str, bytes] = commit.steps
-        self._is_over = False
+        self._stored: Collection[str] = commit.steps
+        self.is_over = False
 
     async def run(self) -> Result:
         """Handle the events; whatever the handler raises is in the result. It awaits nothing unless the handler is async."""
@@ -265,12 +295,12 @@ class Call:
                 if is_full or self._steps or now_us() > end_us:
                     break
             self._steps = {}
-        except GeneratorExit:
+        except (GeneratorExit, InvariantBroken):
             raise
         except BaseException as error:  # also `sys.exit`, or a cancelled task that the handler has awaited
             timer = self._order.timer
             failure = Parked(_traceback(error)[-limits.parked_text_max :], now_us(), self.cursor + (not timer), timer)
-        self._is_over = True
+        self.is_over = True
         return self._result(failure)
 
     async def step(self, name: str, work: Callable[[], Any]) -> Any:
@@ -279,24 +309,31 @@ class Call:
         if name not in self._steps:
             if not await self.host.is_newest(self.cell):
                 await self._keep(event)  # this fails, and so tells the dispatcher
-            packed = pack(await self.host.work(work))
+            outside = _in_step.set(True)
+            try:
+                packed = pack(await self.host.work(work))
+            finally:
+                with contextlib.suppress(ValueError):  # the call was dropped, and is collected elsewhere
+                    _in_step.reset(outside)
             unpack(packed)
             self._check_current(event)
             steps = {name: packed, **self._steps}
             self._check_room(len(self._done_state) + self.sends_bytes + len(pack((self._done_timers, steps))))
             self._steps = steps
+        if name not in self._stored:  # also if a former wait for that was cancelled
             await self._keep(event)
+            self._stored = {*self._stored, name}
         return unpack(self._steps[name])
 
     async def _keep(self, event: Event) -> None:
         self._check_current(event)
         if not await self.host.keep(self.cell, self._result()):
-            self._is_over = True
+            self.is_over = True
         self._check_current(event)
 
     def _check_current(self, event: Event) -> None:
         """A task that the handler has left behind must not keep steps for another event."""
-        if self._is_over or event is not self.event:
+        if self.is_over or event is not self.event:
             raise Superseded
 
     def _result(self, failure: Parked | None = None) -> Result:
@@ -311,6 +348,7 @@ class Call:
         for first_seq, sender_id, stored_at_us, bodies, _ in runs:
             sender, seq = sender_of(sender_id), self.cursor + 1
             own = sender == cell.sender
+            require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")
             for body in bodies[seq - first_seq :]:
                 yield _new(Event, (cell.session, seq, sender, body, own, "", stored_at_us))
                 seq += 1

@@ -114,9 +114,10 @@ def commit_of(body: bytes) -> Commit:
 
 
 class Checkpoint(NamedTuple):
-    """All messages up to `frame` that match `patterns` are handled, and all alarms in these frames from before `span` have
-    rung, but for the sessions in `busy`. Each of these comes with the seq before the first message that was seen of it, if
-    any."""
+    """Up to `frame`, all messages of sessions that match `patterns` are handled. Alarms of spans before `span` have rung.
+
+    Neither holds for the sessions in `busy`. Each of these comes with the seq before the first message that was seen of it.
+    """
 
     frame: int
     span: int

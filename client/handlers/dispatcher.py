@@ -40,7 +40,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.backoff import retry_after_s
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, sender_id_of
-from trilogue.actors.protocol.invariants import require
+from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.vocabulary import Code
 from trilogue.actors.protocol.writes import Written
@@ -481,11 +481,12 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ commits and sends
 
-    def handled(self, cell: Cell, result: Result) -> None:
-        """A call has ended, or wants a step to be kept."""
+    def handled(self, cell: Cell, result: Result | None) -> None:
+        """A call has ended, or wants a step to be kept. None: it has not begun, since the turn was over by then."""
         require(cell.is_called, "only a handler that was called has a result")
-        cell.is_called = result.waiter is not None
-        cell.results.append(result)
+        cell.is_called = result is not None and result.waiter is not None
+        if result is not None:
+            cell.results.append(result)
         self._go_on(cell)
 
     def _take_result(self, cell: Cell, result: Result) -> None:
@@ -561,8 +562,8 @@ class Dispatcher:
         if outcome is None:
             self.effects.append(write)
             return
-        commit = cell.commit
-        assert commit is not None
+        if (commit := cell.commit) is None:
+            violated("a send has left before its commit")
         if outcome.code != Code.OK:
             cell.unsent, cell.refused = [*cell.unsent, write.what], True
         if cell.awaited == 1 and cell.refused and not self._tries_again(cell):

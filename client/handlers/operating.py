@@ -75,6 +75,10 @@ async def _note(access: Access, session: str, body: bytes) -> None:
     await access.writes.write(session, "operator", 1, body, secrets.token_hex(16))
 
 
+async def _wake(access: Access, names: Names, session: str) -> None:
+    await _note(access, names.alarms(AT_ONCE), pack((AT_ONCE, session)))
+
+
 # ---------------------------------------------------------------------- a group's beginning and end
 
 
@@ -89,6 +93,11 @@ async def begin_group(client: Client, group: Group) -> None:
             await _write(access, names.checkpoints, number + 1, pack(first))
 
     await asyncio.gather(*(begin(*place) for place in await _places(client, group.name)))
+
+
+async def has_retention(client: Client) -> bool:
+    """Whether the system removes old messages by itself."""
+    return await Access(client, 0).links.ask(0, lambda said: bool(said["keep_s"] or said["keep_bytes"]), Say.STATUS)
 
 
 async def groups(client: Client) -> list[str]:
@@ -175,14 +184,13 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
 
     async def once() -> bool:
         [(number, body)] = await access.newest([name])
-        if body is None:
-            raise UsageError(f"{group} has handled nothing of session {session!r}: see `trilogue handlers status`")
-        commit = commit_of(body)
+        commit = commit_of(body) if body is not None else await _beginning(access, names, session)
+        head = (await access.heads([session]))[session]
         seen.append(commit.parked)
         is_same = what == "pause" or commit.parked == seen[0]  # a second try must not skip a second message
-        changed = _changed(commit, what) if is_same else None
+        changed = _changed(commit, what, head) if is_same else None
         counts = changed is None or await _write(access, name, number + 1, pack(changed))
-        await _note(access, names.alarms(AT_ONCE), pack((AT_ONCE, session)))
+        await _wake(access, names, session)
         if not counts:
             raise Unavailable(f"a worker was faster each time with session {session!r}: try again")
         return changed is not None
@@ -193,12 +201,22 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
     return has_changed
 
 
-def _changed(commit: Commit, what: Order) -> Commit | None:
+async def _beginning(access: Access, names: Names, session: str) -> Commit:
+    """Where a session begins that has no commit yet."""
+    begins_after = (await _unfinished(access, names))[0].get(session)
+    if begins_after is None:
+        raise UsageError(f"{names.group} knows no message of session {session!r}: see `trilogue handlers status`")
+    return Commit(begins_after)
+
+
+def _changed(commit: Commit, what: Order, head: int) -> Commit | None:
     parked = commit.parked
     if what == "pause" or parked is None:
         return commit.paused(_now_us()) if what == "pause" and parked is None else None
     if what == "skip" and parked.is_paused:
-        raise UsageError("the session is paused, and nothing has failed that could be skipped: `resume` it")
+        if head <= commit.cursor:
+            raise UsageError("the session is paused, and no message waits that could be skipped: `resume` it")
+        commit = commit._replace(parked=parked._replace(seq=commit.cursor + 1))
     return commit.skipped() if what == "skip" else commit.retried()
 
 
@@ -217,7 +235,7 @@ async def status(client: Client, group: str) -> dict[str, Any]:
     behind = {
         "sessions": sum(one["sessions"] for one in parts),
         "messages": sum(one["messages"] for one in parts),
-        "oldest_s": max(one["oldest_s"] for one in parts),
+        **dict(zip(("oldest_s", "oldest"), max(one["oldest"] for one in parts), strict=True)),
         "exact": all(one["exact"] for one in parts),
     }
     parked = sorted((item for one in parts for item in one["parked"]), key=lambda item: -item["for_s"])
@@ -238,10 +256,10 @@ async def _behind(access: Access, names: Names) -> dict[str, Any]:
     cursors = {session: found[session][0] if session in found else begins_after.get(session) for session in sessions}
     waiting = {session: heads[session] - at for session, at in cursors.items() if at is not None and at < heads[session]}
     firsts = [Span(session, heads[session] - count, heads[session] - count + 1) for session, count in waiting.items()]
-    now_us = oldest_us = _now_us()
+    now_us, oldest = _now_us(), (0.0, "")
     while firsts:
         read = await access.read(firsts)
-        oldest_us = min([oldest_us, *(runs[0].stored_at_us for runs in read if runs)])
+        oldest = max([oldest, *(((now_us - runs[0].stored_at_us) / 1e6, runs[0].session) for runs in read if runs)])
         del firsts[: len(read)]
     parked = [
         {
@@ -252,8 +270,7 @@ async def _behind(access: Access, names: Names) -> dict[str, Any]:
         for session, (cursor, one) in found.items()
         if one is not None
     ]  # fmt: skip
-    oldest_s = (now_us - oldest_us) / 1e6
-    return {"sessions": len(waiting), "messages": sum(waiting.values()), "oldest_s": oldest_s, "exact": exact, "parked": parked}
+    return {"sessions": len(waiting), "messages": sum(waiting.values()), "oldest": oldest, "exact": exact, "parked": parked}
 
 
 async def _unfinished(access: Access, names: Names) -> tuple[dict[str, int | None], bool]:
@@ -294,4 +311,7 @@ async def forget_unparked(client: Client, group: str) -> None:
     for access, names in await _places(client, group):
         if noted := await _noted(access, names):
             needed = [noted[session] for session, (_, parked) in (await _cursors(access, names, [*noted])).items() if parked]
-            await access.history.trim(names.parked, min(needed, default=max(noted.values()) + 1))
+            before = min(needed, default=max(noted.values()) + 1)
+            for session in [session for session, seq in noted.items() if seq < before]:
+                await _wake(access, names, session)  # an order may have been interrupted before its alarm
+            await access.history.trim(names.parked, before)

@@ -18,7 +18,8 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
+from contextvars import copy_context
 from functools import partial
 from itertools import chain
 from time import time_ns
@@ -29,7 +30,6 @@ from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavail
 from trilogue.actors.protocol.feeds import Seat, Turn
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import violated
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Message, unpack_items
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.protocol.writes import Written
@@ -55,7 +55,7 @@ from trilogue.client.handlers.dispatcher import (
     Trim,
     Write,
 )
-from trilogue.client.handlers.operating import begin_group
+from trilogue.client.handlers.operating import begin_group, has_retention
 from trilogue.client.sync import new_loop
 
 logger = logging.getLogger(__name__)
@@ -74,6 +74,10 @@ class Worker:
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
         """Work until `stop` is called, or an operator stops the group. All that is stored after `on_ready` will be handled."""
         await begin_group(self.client, self.group)
+        if await has_retention(self.client):
+            logger.warning(
+                "this system removes old messages: %s loses the states and timers of their sessions", self.group.name
+            )
         count = await partitions_of(self.client)
         partitions = [_Partition(self, Names(self.group.name, number, count)) for number in range(count)]
         try:
@@ -84,7 +88,8 @@ class Worker:
         finally:
             for one in partitions:
                 one.end()
-            await self.tasks.end(ClientClosed("the worker has ended"))
+            ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has ended")))
+            await asyncio.wait([ending], timeout=partitions[0].limits.settle_ms / 1000)  # a handler may ignore its cancellation
         if self._error is not None:
             raise self._error
 
@@ -125,18 +130,22 @@ class _Partition:
         self.limits = limits = self._access.limits
         self._dispatcher = Dispatcher(names, worker.group.patterns, worker.group.handler_of, limits)
         self._loop = asyncio.get_running_loop()
+        self._context = copy_context()  # no call inherits the context variables of another one
         self._effects: deque[Effect] = deque()
         self._is_due = self._has_ended = self._has_warned = False
         self._progress = asyncio.Event()  # set whenever all effects are carried out
         self._timer = Timer(self._soon)
         self._calls = asyncio.Semaphore(limits.calls_at_once_max)
+        self._threads = asyncio.Semaphore(limits.step_threads_max)
         self._loads = _Together(self._tasks, self._load, limits.records_sessions_max)
         self._reads = _Together(self._tasks, self._read, limits.records_sessions_max)
         self._trims = _Together(self._tasks, self._trim, limits.trims_at_once_max)
         self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
 
     async def finish(self) -> None:
-        """Begin no call any more, and wait for those that have begun."""
+        """Give the turn away, and wait for the calls that have begun."""
+        leave = partial(self._access.links.ask, self._names.partition, lambda _: None, Say.DISMISS, self._names.group, True)
+        self._tasks.spawn(_insist(leave), "trilogue-leave")
         self._now().turn(False)
         await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
 
@@ -179,7 +188,7 @@ class _Partition:
         link, seat = self._access.links.link(self._names.partition), self._worker.seat
         if link.connection is None and (seat.place - link.partition) % seat.places and not self._dispatcher.is_on:
             await link.readable(self._access.links.deadline())
-            await asyncio.sleep(self.limits.look_ms / 1000)  # a new SessionActor hears first from who has had the turn
+            await asyncio.sleep(self.limits.look_ms / 1000)  # after a failover, let the worker that had the turn ask first
         return await link.poll(self.limits.feed_wait_ms, Say.FEED, above, *seat)
 
     # ------------------------------------------------------------------ effects
@@ -193,7 +202,7 @@ class _Partition:
     def _soon(self) -> None:
         self._dispatcher.now_us = self.now_us()
         self._is_due = True
-        self._loop.call_soon(self._carry_out)
+        self._loop.call_soon(self._carry_out, context=self._context)
 
     def _carry_out(self) -> None:
         if not self._is_due or self._has_ended:
@@ -278,7 +287,7 @@ class _Partition:
 
     async def _call(self, order: Handle) -> None:
         async with self._calls:
-            result = await Call(order, self).run()
+            result = await Call(order, self).run() if self._dispatcher.is_on else None
         if not self._has_ended:
             self._handled(self._now(), order.cell, result)
 
@@ -296,8 +305,8 @@ class _Partition:
             text = "%s has held up its worker for %.1f s: make the handler async, and do slow work in ctx.once"
             logger.warning(text, order.cell.sender, took_s)
 
-    def _handled(self, dispatcher: Dispatcher, cell: Cell, result: Result) -> None:
-        if (failure := result.failure) is not None and cell.commit is not None:
+    def _handled(self, dispatcher: Dispatcher, cell: Cell, result: Result | None) -> None:
+        if result is not None and (failure := result.failure) is not None and cell.commit is not None:
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
             logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", cell.sender, what, failure.reason)
         dispatcher.handled(cell, result)
@@ -309,8 +318,26 @@ class _Partition:
         return (await _insist(partial(self._access.heads, [cell.name])))[cell.name] <= cell.number
 
     async def work(self, function: Callable[[], Any]) -> Any:
-        result = function() if inspect.iscoroutinefunction(function) else await asyncio.to_thread(function)
+        result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function)
         return await result if inspect.isawaitable(result) else result
+
+    async def _in_thread(self, function: Callable[[], Any]) -> Any:
+        """Not `asyncio.to_thread`: a step that hangs there keeps the program from ending, and a `StopIteration` is lost."""
+        outcome: Future[tuple[Any, BaseException | None]] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                outcome.set_result((function(), None))
+            except BaseException as error:
+                outcome.set_result((None, error))
+
+        async with self._threads:
+            threading.Thread(target=copy_context().run, args=(run,), name="trilogue-step", daemon=True).start()
+            result, error = await asyncio.wrap_future(outcome)
+        if error is not None:
+            raise error
+        return result
 
     async def keep(self, cell: Cell, result: Result) -> bool:
         stored: asyncio.Future[bool] = self._loop.create_future()
@@ -343,10 +370,12 @@ class WorkerThread:
         self.ended.result()
 
     def _run(self) -> None:
-        self._loop.set_default_executor(ThreadPoolExecutor(DEFAULT_LIMITS.worker_threads_max, "trilogue-step"))
+        work = self._loop.create_task(self._work())
         try:
-            with contextlib.closing(self._loop):  # it waits for no step that still runs in a thread
-                self._loop.run_until_complete(self._work())
+            with contextlib.closing(self._loop):
+                while not work.done():
+                    with contextlib.suppress(SystemExit, KeyboardInterrupt):  # of a handler's task: that handler gets it, too
+                        self._loop.run_until_complete(work)
         except BaseException as error:
             if not self.ready.done():
                 self.ready.set_exception(error)

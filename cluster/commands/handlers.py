@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import logging
 import os
@@ -12,8 +13,9 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError, counted
 from trilogue.client import Client
+from trilogue.client.discovery import own_namespace
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Group
 from trilogue.cluster.app import App, start_workers
@@ -133,15 +135,24 @@ async def _order(known: Known, group: str, sessions: Sequence[str], what: operat
 
 @app.command(help="End the group's workers after their commits, wherever they run. Its states and timers stay.")
 def stop(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
-    async def stop_all(known: Known) -> list[str]:
+    async def check() -> None:
         async with client_of(known) as client:
             await _groups(client, group)
-        return await stop_workers(known, group)
 
+    known, stopped = locate(address, data), set[str]()
     with says("stopping the workers", "the same command again goes on"):
-        stopped = finish(stop_all(locate(address, data)))
-    said = f"{group}: {counted(len(stopped), 'worker')} ended" if stopped else f"{group} had no worker"
-    end_with({"group": group, "stopped": stopped}, json, lambda _: typer.echo(said), True)
+        finish(check())
+        with contextlib.suppress(Unavailable):
+            stopped.update(finish(stop_workers(known, group)))
+        with contextlib.suppress(LaunchError):  # actors that hang, or that Ray is restarting just now
+            join_system(known)
+            from trilogue.cluster.worker_actors import actors_of
+
+            for actor in actors_of(own_namespace(), group):
+                actor.kill()
+        stopped.update(finish(stop_workers(known, group)))
+    said = f"{group}: {counted(len(stopped), 'worker')} ended" if stopped else f"{group} has no worker"
+    end_with({"group": group, "stopped": sorted(stopped)}, json, lambda _: typer.echo(said), True)
 
 
 @app.command(help="Delete the states and timers of a stopped group. It can begin anew then: messages stay.")
@@ -183,7 +194,8 @@ def _behind_in_words(behind: dict[str, Any]) -> str:
     if not behind["messages"]:
         return "nothing" if behind["exact"] else "not known: too much was stored since the last checkpoint"
     much = f"{counted(behind['messages'], 'message')} in {counted(behind['sessions'], 'session')}"
-    return f"{'' if behind['exact'] else 'at least '}{much}; the oldest came {_duration(behind['oldest_s'])} ago"
+    oldest = f"; the oldest came {_duration(behind['oldest_s'])} ago, to {behind['oldest']!r}" if behind["oldest"] else ""
+    return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
 
 
 def _parked_in_words(group: str, parked: dict[str, Any], named: Named) -> list[tuple[str, str | None]]:

@@ -14,13 +14,16 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 900.0
-TEXT = (ROOT / "README.md").read_text() + (ROOT / "docs" / "guide.md").read_text()
+TEXT = "".join((ROOT / name).read_text() for name in ("README.md", "docs/guide.md", "docs/handlers.md"))
 BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 PROGRAMS = [text for language, text in BLOCKS if language == "python"]
 WHILE_UP, EMBEDDED = PROGRAMS[0], PROGRAMS[1:]
 SAID = {
     "chat-data": ["1. alice: is anybody here?", "2. bob: I am!"],
-    "order-data": ["order-7 is done"],
+    "order-data": ["order-7: please pay\nOrder(receipt='paid as billing/order-7/2')\n"],
+    "counter-data": ["ann {'count': 1}\nbob {'count': 1}\nann {'count': 2}\n"],
+    "tools-data": ["Yes: rain in Oslo.\n"],
+    "write-data": ["3 of 5 could take 30\n['refused', 'stored']\n"],
     "news-data": ["the news begin with story 4\n4 story 4\n5 story 5\n"],
     "table-data": ["ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"],
     "agent-data": ["I remember 0 messages\nI remember 2 messages\n"],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from handled.bugs import BUGS, first_anomaly
-from handled.story import FAULTS
+from handled.story import FAULTS, play
 from soak import play_handlers_chunk
 
 MET = ["Read", "Rest", "Trim", "Resume", "written: code 20", "written: code 0, duplicate"]
@@ -18,4 +18,6 @@ def test_each_message_timer_and_send_counts_once_and_no_step_changes() -> None:
 
 @pytest.mark.parametrize("name", BUGS)
 def test_a_rule_that_is_left_out_is_noticed(name: str) -> None:
-    assert first_anomaly(BUGS[name]) is not None
+    found = first_anomaly(BUGS[name])
+    assert found is not None
+    assert play(found[0])[0] == [], "the same story holds without the bug"

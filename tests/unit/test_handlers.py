@@ -6,6 +6,7 @@ import asyncio
 import datetime
 import sys
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import pydantic
@@ -17,6 +18,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.client import InvalidRange, SessionParked, Unavailable, UsageError
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.access import Access
+from trilogue.client.handlers.calls import codec_of
 from trilogue.client.handlers.commits import Names
 from trilogue.client.tables import tables_of
 from trilogue.cluster import App, Context, Event
@@ -141,6 +143,7 @@ async def test_wrong_use_is_refused_with_what_to_do(system: System) -> None:
     for wrong in (
         lambda: App("a/b"), lambda: App("g", begin="last"), lambda: App("g").on(note), lambda: App("g").start(),
         lambda: app_of(state=datetime.date), lambda: app_of().start(num_gpus=1), lambda: app_of().start(-1),
+        lambda: app_of(lambda event, ctx: (yield)),
     ):  # fmt: skip
         with pytest.raises(UsageError):
             wrong()
@@ -268,6 +271,10 @@ async def test_a_message_that_always_fails_parks_its_session_alone_until_it_is_s
     assert await system.bodies("out") == [b"a", b"other", b"b"]
 
 
+async def step(work: Any, event: Event, ctx: Context) -> None:
+    await ctx.once("x", work, ctx)
+
+
 async def cancelled(event: Event, ctx: Context) -> None:
     raise asyncio.CancelledError
 
@@ -284,6 +291,8 @@ async def cancelled(event: Event, ctx: Context) -> None:
         (lambda event, ctx: ctx.once("x", print), dict, "async def"),
         (lambda event, ctx: sys.exit(3), dict, "SystemExit: 3"),
         (cancelled, dict, "CancelledError"),
+        (partial(step, lambda ctx: next(iter(()))), dict, "StopIteration"),
+        (partial(step, lambda ctx: ctx.send("out", b"")), dict, "call it after `await ctx.once`"),
     ],
 )
 @in_system
@@ -377,3 +386,42 @@ async def test_a_group_that_was_removed_begins_anew(system: System) -> None:
     async with system.working(app):
         assert await handled(system, app, b"b") == {"seen": [1, 2]}
     assert await system.bodies("out") == [b"a", b"a", b"b"]
+
+
+@in_system
+async def test_a_worker_that_is_stopped_in_a_slow_call_gives_its_partitions_away_at_once(system: System) -> None:
+    async def slow(event: Event, ctx: Context) -> None:
+        await asyncio.sleep(int(event.body))
+
+    async def others() -> float:
+        began = now()
+        await asyncio.gather(*(handled(system, app, b"0", session=f"s{k}") for k in range(8)))
+        return now() - began
+
+    place = partition_of("s", PARTITIONS)
+    async with system.working(app := app_of(slow), 1 - place, 2):
+        async with system.working(app, place, 2):
+            await system.client.send("s", b"5")
+            await asyncio.sleep(1)
+            waited_s = asyncio.create_task(others())
+        assert await waited_s < 0.1
+
+
+@in_system
+async def test_a_first_message_that_no_worker_survives_can_be_skipped(system: System) -> None:
+    await operating.begin_group(system.client, (app := app_of()).group)
+    await system.client.send("s", b"deadly")
+    assert (await operating.status(system.client, "g"))["behind"]["sessions"] == 1
+    assert [await operating.order(system.client, "g", "s", what) for what in ("pause", "skip")] == [True, True]
+    async with system.working(app):
+        assert await handled(system, app, b"") == {"seen": [2]}
+
+
+def test_secrets_and_fields_with_aliases_are_kept() -> None:
+    class Account(pydantic.BaseModel):
+        token: pydantic.SecretStr
+        count: int = pydantic.Field(0, serialization_alias="n", validation_alias="number")
+
+    save, load = codec_of(Account)
+    kept = load(save(Account(token="abc", number=5)))
+    assert (kept.token.get_secret_value(), kept.count) == ("abc", 5)

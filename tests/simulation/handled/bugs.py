@@ -30,44 +30,46 @@ class Bug(NamedTuple):
 
 
 BUGS = {
-    "a conflict counts": Bug(0, Dispatcher, "written", "not outcome.code and ", ""),
-    "a duplicate counts": Bug(0, Dispatcher, "written", " and not outcome.duplicate", ""),
+    "a conflict counts": Bug(2, Dispatcher, "written", "not outcome.code and ", ""),
+    "a duplicate counts": Bug(37, Dispatcher, "written", " and not outcome.duplicate", ""),
     "after a conflict it takes the next number": Bug(0, Dispatcher, "written", "cell.commit = None", "cell.number += 1"),
     "the newest commit is trimmed": Bug(0, Dispatcher, "written", "session, write.first_n)", "session, write.first_n + 1)"),
     "sends leave before their commit": Bug(
-        0, Dispatcher, "_commit", "self._await(", "cell.unsent = commit.sends; self._send(cell); self._await("
+        2, Dispatcher, "_commit", "self._await(", "cell.unsent = commit.sends; self._send(cell); self._await("
     ),
     "the next commit does not wait for sends": Bug(
-        0, Dispatcher, "_go_on", "elif cell.unsent:", "elif cell.unsent and cell.head <= commit.cursor:"
+        0, Dispatcher, "_go_on", "elif cell.unsent:", "elif cell.unsent and commit and cell.head <= commit.cursor:"
     ),
     "a loaded commit is not sent again": Bug(0, Dispatcher, "loaded", ", commit.sends", ", ()"),
-    "a send without an answer is dropped": Bug(0, Dispatcher, "_sent", "self.effects.append(write)", "self._answered(cell)"),
+    "a send without an answer is dropped": Bug(3, Dispatcher, "_sent", "self.effects.append(write)", "self._answered(cell)"),
     "a send is numbered when it leaves": Bug(0, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(0, Commit, "sending", "else number", "else 1"),
-    "an operator drops the sends": Bug(0, Commit, "paused", "_replace(", "_replace(sends=(), "),
-    "no second alarm is set": Bug(0, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
-    "a trimmed commit is not looked for again": Bug(0, Access, "newest", "if head != heads[session]", "if False"),
-    "commits lie in any partition": Bug(0, Names, "commits", "self._here(", "Names('g', 0, self.partitions)._here("),
-    "expired messages are handled again": Bug(0, Dispatcher, "loaded", "if number:", "if False:"),
-    "news with a hole are kept": Bug(0, Dispatcher, "_keep", "not follows or ", ""),
-    "a group that begins now reads back": Bug(0, Dispatcher, "loaded", "if self._begin else", "if False else"),
-    "a checkpoint names nobody": Bug(0, Dispatcher, "_write_checkpoint", "self._span, busy,", "self._span, {},"),
-    "a checkpoint forgets where to begin": Bug(0, Dispatcher, "checkpoint_loaded", "session, begins_after)", "session)"),
-    "a new pattern looks at nothing old": Bug(0, Dispatcher, "checkpoint_loaded", "else self._begin", "else frame"),
+    "an operator drops the sends": Bug(1125, Commit, "paused", "_replace(", "_replace(sends=(), "),
+    "no second alarm is set": Bug(33, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
+    "a trimmed commit is not looked for again": Bug(346, Access, "newest", "if head != heads[session]", "if False"),
+    "commits lie in another partition": Bug(
+        21, Names, "commits", "self._here(", "Names('g', (self.partition + 1) % self.partitions, self.partitions)._here("
+    ),
+    "expired messages are handled again": Bug(1435, Dispatcher, "loaded", "if number:", "if False:"),
+    "news with a hole are kept": Bug(33, Dispatcher, "_keep", "not follows or ", ""),
+    "a group that begins now reads back": Bug(13, Dispatcher, "loaded", "if self._begin else", "if False else"),
+    "a checkpoint names nobody": Bug(26, Dispatcher, "_write_checkpoint", "self._span, busy,", "self._span, {},"),
+    "a checkpoint forgets where to begin": Bug(26, Dispatcher, "checkpoint_loaded", "session, begins_after)", "session)"),
+    "a new pattern looks at nothing old": Bug(8, Dispatcher, "checkpoint_loaded", "else self._begin", "else frame"),
     "a parked session leaves no note": Bug(0, Dispatcher, "_commit", "(self._names.parked, cell.session.encode())", ""),
-    "an alarm trusts the commit in memory": Bug(0, Dispatcher, "_ring", "= True,", "= cell.commit is None,"),
-    "spans are jumped over": Bug(0, Dispatcher, "tick", "min(span, self._span + 1)", "span"),
-    "alarms that come during a read are dropped": Bug(0, Dispatcher, "_take_alarms", "self._loading.last", "self._span"),
+    "an alarm trusts the commit in memory": Bug(2, Dispatcher, "_ring", "= True,", "= cell.commit is None,"),
+    "spans are jumped over": Bug(8, Dispatcher, "tick", "min(span, self._span + 1)", "span"),
+    "alarms that come during a read are dropped": Bug(29, Dispatcher, "_take_alarms", "self._loading.last", "self._span"),
     "alarms are trimmed when they are read": Bug(
-        0, Dispatcher, "alarms_loaded", "self._take_alarms(run)",
+        197, Dispatcher, "alarms_loaded", "self._take_alarms(run)",
         "self._take_alarms(run); self.effects.append(Trim(run[1], run[4] + 1))",
     ),
-    "a timer stays when it has rung": Bug(0, Call, "run", "context.cancel(self._order.timer)", "pass"),
-    "a timer comes before a message with steps": Bug(0, Dispatcher, "_begin_next", "if commit.steps:", "if False:"),
-    "a step is not stored": Bug(0, Call, "_keep", "not await self.host.keep(self.cell, self._result())", "False"),
+    "a timer stays when it has rung": Bug(2, Call, "run", "context.cancel(self._order.timer)", "pass"),
+    "a timer comes before a message with steps": Bug(218, Dispatcher, "_begin_next", "if commit.steps:", "if False:"),
+    "a step is not stored": Bug(37, Call, "_keep", "not await self.host.keep(self.cell, self._result())", "False"),
     "sends of a failed event leave": Bug(0, Call, "_result", "self.sends[: self._done_sends]", "self.sends"),
-    "the feed forgets what it has dropped": Bug(0, Feeds, "_above", "max(one.came_at, self._dropped)", "one.came_at"),
-    "a silent worker keeps its turn": Bug(0, Feeds, "_first", "is_silent or ", ""),
+    "the feed forgets what it has dropped": Bug(40, Feeds, "_above", "max(one.came_at, self._dropped)", "one.came_at"),
+    "a silent worker keeps its turn": Bug(65, Feeds, "_first", "is_silent or ", ""),
 }  # fmt: skip
 
 

@@ -24,7 +24,7 @@ STEPS_MAX = 20_000
 LONGEST_S = 1_500
 FAULTS = {
     "message": 22, "kill": 5, "rival": 2, "stand_still": 3, "go_on": 3, "take_over": 2, "wait": 10, "wrong_clock": 1,
-    "pause": 1, "unpark": 1, "expire": 1,
+    "pause": 1, "unpark": 1, "expire": 1, "die_at_work": 4,
 }  # fmt: skip
 ROOMY = Limits(commits_kept_max=3, call_tries_max=2)
 TIGHT = Limits(
@@ -56,13 +56,11 @@ class Story:
         world, dice = self.world, self.dice
         try:
             self._begin()
-            for what in dice.choices([*FAULTS], [*FAULTS.values()], k=dice.randint(6, 26)):
+            for what in dice.choices([*FAULTS], [*FAULTS.values()], k=dice.randint(5, 20)):
                 world.covered[f"fault: {what}"] += 1
                 self._happened.append(f"after frames {[len(one.records) for one in world.partitions]}: {what}")
                 getattr(self, what)()
-                for _ in range(dice.choice((0, 4, 8, 16, 32)) + dice.randrange(6)):
-                    if world.pool:
-                        world.step()
+                self._steps(dice.choice((0, 4, 8, 16, 32)) + dice.randrange(6))
             self._come_to_rest()
             if any(worker.held is not None for worker in self._workers):
                 for worker in self._workers:
@@ -105,6 +103,7 @@ class Story:
             group.add(pattern, dict, self._diary.handle)
         self._count += 1
         self._workers.append(Worker(self.world, group, Seat(group_in_feed, f"w{self._count}", self._count % 2, 2)))
+        self._workers[-1].wrong_us = self.dice.choice((0, 0, 0, -2_000_000))
 
     def _names(self, number: int) -> Names:
         return Names(GROUP, number, len(self.world.partitions))
@@ -131,6 +130,12 @@ class Story:
             one.tell(one.feeds.lost(worker.seat.worker, self.world.now_us // 1000))
         if all(one.held is not None for one in self._workers):
             self._start(GROUP)
+
+    def die_at_work(self) -> None:
+        """A checkpoint falls due while a message is handled, and the worker dies soon after."""
+        for then in (self.message, lambda: self.wait(1.1), self.kill):
+            then()
+            self._steps(self.dice.randint(3, 14))
 
     def rival(self) -> None:
         """One that gets a feed of its own, and so believes that it has everything."""
@@ -192,12 +197,14 @@ class Story:
 
     # ------------------------------------------------------------------ the end
 
-    def _drain(self) -> None:
-        for _ in range(STEPS_MAX):
-            if not self.world.pool:
-                return
+    def _steps(self, count: int) -> None:
+        while self.world.pool and (count := count - 1) >= 0:
             self.world.step()
-        raise Endless("something is done again and again")
+
+    def _drain(self) -> None:
+        self._steps(STEPS_MAX)
+        if self.world.pool:
+            raise Endless("something is done again and again")
 
     def _come_to_rest(self) -> None:
         if len(self._patterns) == 1:

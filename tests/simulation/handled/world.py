@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
+from contextvars import Context
 from random import Random
 from typing import Any
 
@@ -51,17 +52,17 @@ class World:
     def __init__(self, dice: Random, limits: Limits, partitions: int) -> None:
         self.dice, self.limits, self.now_us = dice, limits, BEGIN_US
         self.pool: list[tuple[Worker | None, Coroutine[Any, Any, Any]]] = []
-        self._all: list[Coroutine[Any, Any, Any]] = []
+        self._all: dict[Coroutine[Any, Any, Any], Context] = {}
         self.covered: Counter[str] = Counter()
         self.partitions = [Partition(self, number, partitions) for number in range(partitions)]
 
     def spawn(self, work: Coroutine[Any, Any, Any], owner: Worker | None = None) -> None:
-        self._all.append(work)
+        self._all[work] = Context()
         self.pool.append((owner, work))
 
     def end(self) -> None:
-        for work in self._all:
-            work.close()
+        for work, context in self._all.items():
+            context.run(work.close)
 
     def step(self) -> None:
         """One coroutine goes on until it waits."""
@@ -71,7 +72,7 @@ class World:
             owner.held.append(one)
             return
         try:
-            answer = work.send(None)
+            answer = self._all[work].run(work.send, None)
         except StopIteration:
             return
         answer.wake = lambda: self.pool.append(one)
@@ -83,7 +84,7 @@ class World:
 
     async def write(self, session: str, sender_id: str, n: int, bodies: list[bytes]) -> Written | None:
         """As a client: it is sent again when no answer comes, or it gives up. What it has sent arrives also after its death."""
-        while True:
+        while self.dice.random() < 0.98:
             answer = Answer()
             self.spawn(self.home_of(session).write([session, sender_id, n, [0] * len(bodies), bodies], answer))
             outcome = await answer
@@ -91,7 +92,8 @@ class World:
                 self.covered[f"written: code {int(outcome[0])}{', duplicate' * outcome[2]}"] += 1
                 return Written(*outcome)
             if self.dice.random() < 0.3:
-                return None
+                break
+        return None
 
 
 class Partition(Access):
@@ -248,7 +250,10 @@ class Shell:
             case rules.LoadCheckpoint(session):
                 self.happen(dispatcher.checkpoint_loaded, effect, *(await home.newest([session]))[0])
             case rules.LoadAlarms(first, last):
-                self.happen(dispatcher.alarms_loaded, effect, *await home.alarms(self._names, first, last))
+                found = await home.alarms(self._names, first, last)
+                for _ in range(self._world.dice.choice((0, 0, 30))):  # the answer may be long on its way
+                    await Answer(None)
+                self.happen(dispatcher.alarms_loaded, effect, *found)
 
     def now_us(self) -> int:
         return self._world.now_us + self._worker.wrong_us
@@ -257,6 +262,8 @@ class Shell:
         return (await self._home.heads([cell.name]))[cell.name] <= cell.number
 
     async def work(self, function: Callable[[], Any]) -> Any:
+        for _ in range(self._world.dice.choice((0, 3, 10))):
+            await Answer(None)
         return await Answer(function())
 
     async def keep(self, cell: rules.Cell, result: rules.Result) -> bool:

@@ -89,7 +89,7 @@ def _legend(axes: Axes) -> None:
 
 def percentiles(waits_ns: Mapping[str, Ints]) -> Panel:
     """Named latencies by percentile, on an axis on which each further nine takes the same room. The floor is grey."""
-    colours = iter((BLUE, AMBER))
+    colours = iter((BLUE, AMBER, GREEN))
     curves = [
         (name, *_curve(waits), QUIET if name.startswith("floor") else next(colours))
         for name, waits in waits_ns.items()

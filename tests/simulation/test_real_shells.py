@@ -7,15 +7,18 @@ import subprocess
 import sys
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
 from bug_table import TABLE, known_seeds
 from real_shells.bugs import A_STORE_IS_GIVEN_UP, REAL_BUGS, first_real_anomaly
+from real_shells.handlers import HandlersStory
 from real_shells.story import FAULTS, play
 from soak import play_real_chunk
 
 CHUNKS, CHUNK_SEEDS = 4, 7
+HANDLERS_SEEDS = int(os.environ.get("TRILOGUE_STORIES", "14"))
 REPLAY = Path(__file__).with_name("replay.py")
 MET = ["takeover", "ack: 2 copies", "ack: 3 copies"]
 
@@ -28,6 +31,12 @@ def test_no_story_of_the_real_processes_breaks_a_promise_G1_G2_G3_G4_G5_G6_G7_G8
         broken += [f"seed {seed}: {anomaly}\n    .venv/bin/python {REPLAY} {seed} --real" for seed, anomaly in played.failed]
     assert not broken, "\n" + "\n".join(broken)
     assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MET) if not covered[name]] == []
+
+
+def test_real_workers_handle_everything_once_under_the_same_faults_G5(pool: ProcessPoolExecutor) -> None:
+    outcomes = [*pool.map(partial(play, kind=HandlersStory), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
+    assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
+    assert min(one.covered["events handled"] for one in outcomes) >= 80
 
 
 def test_first_ack_after_a_store_was_given_up_says_how_many_copies_there_are_G1_G8(pool: ProcessPoolExecutor) -> None:

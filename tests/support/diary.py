@@ -29,6 +29,9 @@ class Diary:
     def _mark(self) -> str:
         return f"{self._dice.getrandbits(40):x}"
 
+    async def _work(self) -> str:
+        return self._mark()
+
     async def handle(self, event: Any, ctx: Any) -> None:
         dice, sends, timers = self._dice, [], {}
         mark = event.body.decode() if event.timer else self._mark()
@@ -47,7 +50,7 @@ class Diary:
         for target, text in sends:
             ctx.send(target, text.encode())
         for name in "ab" if doing == b"steps" else ():
-            self.saw(f"{ctx.key} {name}", await ctx.once(name, self._mark))
+            self.saw(f"{ctx.key} {name}", await ctx.once(name, self._work))
         if doing == b"poison" or (doing == b"flaky" and dice.random() < 0.3):
             raise ValueError(doing.decode())
 

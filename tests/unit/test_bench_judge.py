@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pyarrow as pa
 import pytest
 
+from trilogue.bench.handled import judge_state
 from trilogue.bench.judge import EXAMPLES_MAX, Acks, Ledger, Reading, Verdict, rows_of
 from trilogue.bench.tables import compare
 from trilogue.bench.workload import Line, at_random, said_by
@@ -122,3 +123,11 @@ def test_a_table_is_judged_like_a_history() -> None:
     compare(expected, table.to_batches(7), whole)
     compare(expected, pa.concat_tables([table.slice(0, 10), table.slice(11)]).to_batches(), short)
     assert (counts(whole), counts(short)) == ((0, 0, 0), (1, 0, 0))
+
+
+@pytest.mark.parametrize(
+    ("count", "crc", "found"), [(5, 7, (0, 0, 0)), (3, 1, (2, 0, 0)), (6, 1, (0, 1, 0)), (5, 1, (0, 0, 1))]
+)
+def test_a_state_that_is_not_the_fold_of_its_messages_is_found(count: int, crc: int, found: tuple[int, int, int]) -> None:
+    judge_state("s", {"count": count, "crc": crc}, 5, 7, verdict := Verdict())
+    assert (verdict.lost, verdict.duplicated, verdict.reordered) == found

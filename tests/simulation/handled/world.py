@@ -264,7 +264,7 @@ class Shell:
     async def work(self, function: Callable[[], Any]) -> Any:
         for _ in range(self._world.dice.choice((0, 3, 10))):
             await Answer(None)
-        return await Answer(function())
+        return await Answer(await function())
 
     async def keep(self, cell: rules.Cell, result: rules.Result) -> bool:
         self.happen(self._dispatcher.handled, cell, result._replace(waiter=(stored := Answer())))

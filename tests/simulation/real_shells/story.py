@@ -103,26 +103,33 @@ def _record(stores: int, min_copies: int) -> ClusterRecord:
 class Story:
     """A system, and its plan."""
 
+    SYSTEM = System
+
     def __init__(self, seed: int, plan: Plan, root: Path) -> None:
         self.world, self.plan, self._root = World(seed), plan, root
         self.world.enter()
-        self.system = System(self.world, _record(plan.stores, plan.min_copies), plan.limits, root, CLIENTS)
+        self.system = self.SYSTEM(self.world, _record(plan.stores, plan.min_copies), plan.limits, root, CLIENTS)
         self._lost: list[Disk] = []
 
     # ------------------------------------------------------------------ the phases
 
-    def play(self) -> list[str]:
-        """The whole story; every anomaly, worst first."""
+    def suffer(self) -> None:
+        """Let all faults happen."""
         world, system = self.world, self.system
         for step in self.plan.steps:
             world.after(step.at_s, self._do, step)
         world.run(FAULTS_END_S)
         world.note("calm")
-        calm_ns = round(world.now * 1e9)
         for disk in system.disks.values():
             disk.stops_in_write = None
         for process in system.processes.values():
             process.killed_at_work = ""
+
+    def play(self) -> list[str]:
+        """The whole story; every anomaly, worst first."""
+        world, system = self.world, self.system
+        self.suffer()
+        calm_ns = round(world.now * 1e9)
         late = self._come_to_rest()
         history = load(self._root / "history")
         history.faults.append(Fault(calm_ns, "the last fault", PATIENCE_S, tuple(SESSIONS)))
@@ -289,6 +296,7 @@ def play(
     only: Collection[int] | None = None,
     before: Callable[[], object] = lambda: None,
     trace: bool = False,
+    kind: type[Story] = Story,
 ) -> Outcome:
     """The story of `seed`, in a child process: there it takes the operating system's place. `only`: with these steps alone.
 
@@ -303,7 +311,7 @@ def play(
     sys.stdout.flush()
     child = os.fork()
     if not child:
-        _play_here(seed, plan, root, before, trace, writer)
+        _play_here(kind, seed, plan, root, before, trace, writer)
     os.close(writer)
     with os.fdopen(reader, "rb") as pipe:
         said = pipe.read()
@@ -312,14 +320,16 @@ def play(
     return Outcome(*json.loads(said)) if said else Outcome(seed, ["crash: its process has ended without a word"])
 
 
-def _play_here(seed: int, plan: Plan, root: Path, before: Callable[[], object], trace: bool, writer: int) -> None:
+def _play_here(
+    kind: type[Story], seed: int, plan: Plan, root: Path, before: Callable[[], object], trace: bool, writer: int
+) -> None:
     end, clock = os._exit, time.monotonic
     began_s, world = clock(), None
     signal.alarm(HANGS_S)
     logging.disable(logging.NOTSET if trace else logging.CRITICAL)
     try:
         before()
-        story = Story(seed, plan, root)
+        story = kind(seed, plan, root)
         world = story.world
         if trace:
             print("the plan:", *plan.steps, "", sep="\n", flush=True)

@@ -1,0 +1,69 @@
+"""The same faults for real workers of handlers, on real stores and SessionActors: one is a rival of the other, or its
+neighbour."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from diary import DOINGS, TARGETS, Diary, anomalies_of
+from real_shells.story import CLIENTS, FAULTS_END_S, PATIENCE_S, Story
+from real_shells.system import PORT, SESSIONS, TOKEN, System
+from real_shells.world import Process
+from trilogue.actors.protocol.feeds import Seat
+from trilogue.client import Client, Limits
+from trilogue.client.handlers import operating
+from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.worker import Worker
+from trilogue.cluster.files import SUPERVISOR
+
+GAP_S = 0.1
+
+
+class HandlersSystem(System):
+    """Its users' programs are workers."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.diary, self.group = Diary(self.world.dice, longest_s=2), Group("g")
+        self.group.add("room-*", dict, self.diary.handle)
+        self._are_rivals = self.world.dice.random() < 0.5
+
+    def client(self) -> Client:
+        limits = Limits(commits_kept_max=3, call_tries_max=100)
+        return Client("user", address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=limits, connect_timeout_s=100)
+
+    async def _run_program(self, name: str) -> None:
+        async with self.client() as client:
+            await Worker(self.group, client, Seat(name if self._are_rivals else "g", name, CLIENTS.index(name), 2)).run()
+
+
+class HandlersStory(Story):
+    """A user, to whom nothing happens, sends during the faults, and judges afterwards."""
+
+    SYSTEM = HandlersSystem
+    system: HandlersSystem
+
+    def play(self) -> list[str]:
+        user = Process(self.world, "user", lambda _: None, self.system.network).create_task(self._use())
+        self.suffer()
+        self.world.run(4 * PATIENCE_S, until=user.done)
+        return [*self.world.problems, *(user.result() if user.done() else ["stuck: the user gets no answer"])]
+
+    async def _use(self) -> list[str]:
+        system, dice = self.system, self.world.dice
+        async with system.client() as client:
+            for _ in range(round(FAULTS_END_S / GAP_S)):
+                client.post(dice.choice(SESSIONS), dice.choice([one for one in DOINGS if one != b"flaky"]))
+                await asyncio.sleep(GAP_S)
+            await client.flush()
+            deadline = self.world.now + PATIENCE_S
+            while True:
+                await asyncio.sleep(3)
+                states = {name: await operating.state(client, system.group, name, 0, None) for name in SESSIONS}
+                diaries = {name: state.get("entries", []) for name, state in states.items()}
+                messages = {name: await client.history(name, limit=10_000) for name in (*SESSIONS, *TARGETS)}
+                self.world.covered["events handled"] = sum(map(len, diaries.values()))
+                found = anomalies_of("g", diaries, messages, system.diary.steps)
+                if not found or self.world.now > deadline:
+                    return found

@@ -257,8 +257,8 @@ class Deployment:
         if node is None:
             return None
         if name in (SUPERVISOR, STANDBY):
-            is_wish = name == SUPERVISOR  # if both are lost, Ray restarts this one anywhere
-            return self._actor(Supervisor, name, node, is_wish, self._desired, self._here, name)
+            # Only a wish, so that Ray restarts it anywhere: it may be the only one when its machine is lost.
+            return self._actor(Supervisor, name, node, True, self._desired, self._here, name)
         if name in self._hosts:
             return self._actor(StoreActor, name, node, False, self._store(name))
         # Not a soft wish: Ray may ignore that, and has put three actors on one node so. When a node is lost, Ray says that the
@@ -320,7 +320,8 @@ class Deployment:
 
     def newest(self) -> Desired:
         """Use the newest record that the machines have. (Ray restarts a Supervisor with the first one.)"""
-        homes = [node for node in living_nodes() if node.host in self._hosts.values()]
+        nodes = living_nodes()
+        homes = [node for node in nodes if node.host in self._hosts.values()] or nodes  # all may have been replaced since
         known = [system.record for system in on_each(homes, system_in, self._desired.data).values() if system is not None]
         own = self._desired.record
         return self.adopt(max((one for one in known if one.cluster == own.cluster), key=lambda one: one.changes, default=own))

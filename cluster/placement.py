@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.journal.media.redis_place import parse_place
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, UsageError, counted
-from trilogue.cluster.files import ClusterRecord, store_names
+from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_names
 from trilogue.cluster.settings import ANY_HOST, FILE, LOOPBACK, split_listen
 
 PORTS: Final = range(20_000, 32_000)
@@ -129,6 +129,15 @@ def one_too_many(at: Mapping[str, str], machines: Collection[str], spares: Colle
     fewest = min(count[machine] for machine in machines)
     crowded = [name for name, machine in at.items() if count[machine] >= fewest + 2]
     return sorted(crowded, key=lambda name: (-count[at[name]], name not in spares))[:1]
+
+
+def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained: Collection[str]) -> list[str]:
+    """A Supervisor that is to move: from a drained machine, or from that of the other one. Both name the same, so they never
+    end each other."""
+    is_together = at[STANDBY] == at[SUPERVISOR] and any(home not in (at[STANDBY], *drained) for home in homes)
+    if at[STANDBY] in drained or is_together:
+        return [STANDBY]
+    return [SUPERVISOR] if at[SUPERVISOR] in drained else []
 
 
 def apart_from(taken: Collection[str], nodes: Sequence[Node]) -> str | None:

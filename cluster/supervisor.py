@@ -56,7 +56,7 @@ from trilogue.cluster.files import (
     supervisor_names,
 )
 from trilogue.cluster.growth import Growth
-from trilogue.cluster.placement import drained, one_too_many, undrained
+from trilogue.cluster.placement import drained, misplaced_supervisor, one_too_many, undrained
 from trilogue.cluster.register_keeper import RegisterKeeper
 from trilogue.cluster.settings import LOOPBACK, changed
 from trilogue.cluster.terminal import one_line
@@ -351,17 +351,14 @@ class Supervisor:
         return self._server.address.rpartition(":")[0]
 
     def _misplaced(self) -> list[str]:
-        """The Supervisors that are to be ended, and created elsewhere: one on a drained machine, or the other one if both are
-        on the same. This one goes last, and only when the other one can stay."""
-        drained, other = self._drained, next(map(self._connection_to, self._others), None)
+        """The Supervisor that is to be ended, and created elsewhere. If it is this one, it first empties its machine."""
+        other = next(map(self._connection_to, self._others), None)
         if other is None:
             return []
-        links = filter(None, map(self._connection_to, self._stores))
-        usable = {link.machine for link in links} - {self._machine, *drained}
-        if other.machine in drained or (other.machine == self._machine and usable):
-            return [*self._others]
+        at = {self._name: self._machine, self._others[0]: other.machine}
+        homes = {link.machine for link in filter(None, map(self._connection_to, self._stores))}
         is_last = not self._leaving_sessions and not any(map(self._connection_to, self._drained_stores))
-        return [self._name] if self._machine in drained and is_last else []
+        return [name for name in misplaced_supervisor(at, homes, self._drained) if name != self._name or is_last]
 
     def _crowding(self) -> list[str]:
         """The next SessionActor to move to a machine that has come back or joined. Otherwise they would gather on one machine,

@@ -18,6 +18,7 @@ from trilogue.cluster.placement import (
     is_free,
     lacking,
     listening,
+    misplaced_supervisor,
     node_of,
     plan,
     protection,
@@ -199,3 +200,14 @@ def test_two_supervisors_are_apart_where_they_can_be() -> None:
     assert apart_from(["10.0.0.1"], MACHINES) == "n2"
     assert apart_from(["10.0.0.1"], MACHINES[:1]) == "n1"
     assert apart_from([], []) is None
+
+
+@pytest.mark.parametrize(
+    ("at", "homes", "drained", "moves"),
+    [
+        ("ab", "abc", "", []), ("aa", "a", "", []), ("aa", "ab", "b", []), ("aa", "ab", "", ["supervisor-2"]),
+        ("ab", "abc", "a", ["supervisor"]), ("ab", "abc", "ab", ["supervisor-2"]),
+    ],
+)  # fmt: skip
+def test_one_supervisor_moves_at_a_time_whichever_is_asked(at: str, homes: str, drained: str, moves: list[str]) -> None:
+    assert misplaced_supervisor({"supervisor": at[0], "supervisor-2": at[1]}, homes, drained) == moves

@@ -198,7 +198,7 @@ def test_cut_connections_swallowed_acks_delays_and_silence_on_the_way_to_a_clien
 
 
 def test_everything_is_killed_twenty_times_in_a_row_while_members_change_g1_g2_g3_g4_g5_g10_g11(campaign: Campaign) -> None:
-    """Design §14: a membership change *during* another fault. Just before, a store is killed, paused or emptied."""
+    """A membership change *during* another fault. Just before, a store is killed, paused or emptied."""
     system, rng = campaign.system, campaign.random
     for kill in range(KILLS_OF_EVERYTHING):
         campaign.until_acked(rng.randrange(150))

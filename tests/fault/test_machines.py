@@ -104,13 +104,22 @@ def test_a_pulled_cable_is_a_lost_machine_and_status_tells_the_truth_meanwhile_g
 def pull_cable(machines: Machines, lost: int, watcher: int, sender: Sender) -> None:
     """For half a minute, which is long enough that everybody notices it."""
     on_it = actors_on(machines, lost)
+    sender.waits()
     machines.cut(lost)
     pulled = time.monotonic()
-    print(f"cable {lost} pulled: the longest wait for an ack was {sender.until_acked():.1f} s")
+    waited_s = sender.until_acked()
     eventually(lambda: set(machines.status(watcher)["missing"]) == on_it, COMMAND_TIMEOUT_S, lambda: f"missing: {on_it}")
     time.sleep(max(0.0, CUT_S - (time.monotonic() - pulled)))
     machines.heal(lost)
-    until_apart(machines)
+    print(f"cable {lost} pulled for {time.monotonic() - pulled:.0f} s: the longest wait for an ack was {waited_s:.1f} s")
+
+    def is_well() -> bool:
+        for machine in machines.addresses:
+            if not machines.has_ray(machine):  # Ray ends a node that was cut off for a minute, as on a slow machine
+                machines.start_ray(machine)
+        return copies_are_apart(machines)
+
+    eventually(is_well, COMMAND_TIMEOUT_S, lambda: str(machines.status(watcher)))
 
 
 def actors_on(machines: Machines, machine: int) -> set[str]:

@@ -130,6 +130,11 @@ class Machines:
             self.run(machine, "-m", "ray.scripts.scripts", "stop", "--force")  # it gives itself 30 s, whatever the machine does
         raise AssertionError(f"ray start on machine {machine}: {done.stdout}{done.stderr}")
 
+    def has_ray(self, machine: int) -> bool:
+        """Whether its Ray node runs."""
+        command = [SCRIPT, "run", str(machine), "pgrep", "-x", "raylet"]
+        return subprocess.run(command, env=self.environment, stdout=subprocess.DEVNULL).returncode == 0
+
     def submit(self, program: str) -> str:
         """What a Python program prints that is run as a Ray job."""
         where = f"http://{self.addresses[1]}:{JOBS_PORT}"

@@ -153,16 +153,16 @@ class Feeds:
 
     def _first(self, followers: list[_Follower], now_ms: int) -> _Follower:
         """The worker whose turn it is (rules 1 and 2)."""
-        if len(followers) == 1:
-            return followers[0]
-
-        def rank(one: _Follower) -> tuple[bool, int]:
-            is_silent = one.request is None and now_ms - one.since_ms >= self._limits.feed_silent_ms
-            return is_silent or one.ends, (one.seat.place - self._partition) % one.seat.places
-
-        best = min(map(rank, followers))
-        equal = sorted((one for one in followers if rank(one) == best), key=lambda one: one.seat)
-        return equal[self._partition % len(equal)]
+        silent_ms, partition = now_ms - self._limits.feed_silent_ms, self._partition
+        ranks = [
+            (one.ends or (one.request is None and one.since_ms <= silent_ms), (one.seat.place - partition) % one.seat.places)
+            for one in followers
+        ]
+        best = min(ranks)
+        if ranks.count(best) == 1:
+            return followers[ranks.index(best)]
+        equal = sorted((one for one, rank in zip(followers, ranks, strict=True) if rank == best), key=lambda one: one.seat)
+        return equal[partition % len(equal)]
 
     def _above(self, one: _Follower) -> tuple[int, list[bytes] | None]:
         """As many pages as fit an answer, and their last frame."""

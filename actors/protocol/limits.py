@@ -211,11 +211,13 @@ class Limits:
     commits_kept_max: int = 64  # after so many, the older ones are trimmed
     trims_at_once_max: int = 256
     parked_text_max: int = 4_000  # characters of a traceback
-    busy_sessions_max: int = 2_048  # while more have something to do, no news are taken
-    busy_bytes_max: int = 64 * MIB  # of their waiting messages; the others are read again when it is their turn
+    busy_sessions_max: int = 16_384  # while more have something to do, no news are taken
+    busy_bytes_max: int = 128 * MIB  # of their waiting messages; the others are read again when it is their turn
     idle_sessions_max: int = 16_384  # whose newest commit stays in memory
     idle_bytes_max: int = 32 * MIB
     checkpoint_ms: int = 1_000
+    checkpoint_sessions_max: int = 2_048  # that it names as busy
+    checkpoint_overdue_ms: int = 3_000  # so long after the last one, no news are taken until the next one can be written
     operator_ms: int = 300  # so long a busy session rests, so that an operator's commit can come first
     worker_turn_ms: int = 5  # after so long a worker lets its event loop do other things
     worker_end_ms: int = 10_000  # so long a worker that is stopped waits for its calls and commits
@@ -356,7 +358,7 @@ FITS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     # handlers
     ("a worker that waits for room is not silent", lambda x: 2 * x.feed_tick_ms < x.feed_silent_ms),
     ("a call does not make its worker silent", lambda x: x.call_ms + x.worker_turn_ms < x.feed_tick_ms),
-    ("a checkpoint with all its names is a message", lambda x: x.busy_sessions_max * 272 <= MIB - 64 * KIB),
+    ("a checkpoint with all its names is a message", lambda x: x.checkpoint_sessions_max * 272 <= MIB - 64 * KIB),
     (
         "a commit with its numbers and a traceback is a message",
         lambda x: x.commit_bytes_max + x.commit_targets_max * 272 + 4 * x.parked_text_max + 4 * KIB <= MIB,

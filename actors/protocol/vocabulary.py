@@ -207,6 +207,7 @@ STORED: Final = int(Say.STORED)
 HEARTBEAT: Final = int(Say.HEARTBEAT)
 REPLY: Final = int(Say.REPLY)
 GOODBYE: Final = int(Say.GOODBYE)
+WRITE: Final = int(Say.WRITE)
 DELIVER: Final = int(Say.DELIVER)
 
 SINCE: Final = {Say.WRITE: 3, Say.FEED: 3, Say.DISMISS: 3}

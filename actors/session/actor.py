@@ -43,7 +43,7 @@ from trilogue.actors.protocol.submissions import (
     Retry,
     check_runs,
 )
-from trilogue.actors.protocol.vocabulary import ACKED, SUBMIT, Code, Say
+from trilogue.actors.protocol.vocabulary import ACKED, SUBMIT, WRITE, Code, Say
 from trilogue.actors.protocol.writes import PendingWrite
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.server import Server, answer_later, listen_preferring
@@ -187,7 +187,8 @@ class SessionActor:
         sequencer = self._sequencer
         effects = sequencer.committed(upto)
         if self._feeds.groups:
-            runs = next((effect.runs for effect in effects if isinstance(effect, Readable)), ())
+            effects.sort(key=lambda effect: not isinstance(effect, Readable))  # a commit's readers before its worker
+            runs = effects[0].runs if effects and isinstance(effects[0], Readable) else ()
             self._feed(self._feeds.committed(upto, runs, self._now_ms()))
         self._run_effects(effects)
         if sequencer.waiting_bytes:
@@ -278,6 +279,9 @@ class SessionActor:
                 self._cut_is_due = True
                 self._loop.call_soon(self._cut)
             return
+        if say == WRITE and self._open and [*map(type, message)] == [int, int, list]:
+            self._write(connection, *message[1:])
+            return
         match message:
             case [Say.CREDIT, int(number), int(messages), int(size)] if (
                 min(messages, size) >= 0 < max(messages, size) < 1 << 32
@@ -297,6 +301,12 @@ class SessionActor:
                 self._on_request(connection, say, request, arguments)
             case _:
                 raise ProtocolError("a message of unknown shape to a SessionActor")
+
+    def _write(self, connection: Connection, request: int, runs: list[Any]) -> None:
+        if check_runs(runs, self._limits):
+            raise ProtocolError("a WRITE has no idempotency keys")
+        self._run_effects(self._sequencer.submit(PendingWrite(connection, request, runs), runs, self._time.now_us()))
+        self._cut_soon()
 
     def _change(self, plan: list[Any]) -> None:
         match plan:
@@ -339,9 +349,6 @@ class SessionActor:
             connection.refuse(request, Code.UNAVAILABLE, f"the partition is not open: {self._waiting_text}")
             return
         match say, arguments:
-            case Say.WRITE, [list(runs)] if not check_runs(runs, self._limits):
-                self._run_effects(self._sequencer.submit(PendingWrite(connection, request, runs), runs, self._time.now_us()))
-                self._cut_soon()
             case Say.FEED, [int() | None as above, str(group), str(worker), int(place), int(places)] if places > 0:
                 seat = Seat(group, worker, place, places)
                 self._feed(self._feeds.ask(connection, request, seat, above, self._log.committed, self._now_ms()))

@@ -27,7 +27,8 @@ partition is theirs, and any may stop at any point: work is then done twice, and
 13. Checkpoints follow each other as commits do: after a conflict the dispatcher goes on from the newest one.
 14. A span's alarms are trimmed when a checkpoint has passed them.
 15. If the group has got a new pattern, all is looked through again from the group's beginning.
-16. While too many sessions are busy, it takes no news, lets no alarm ring, and writes no checkpoint.
+16. While more sessions are busy than a checkpoint can name, none is written, and no alarm rings. News are taken until that
+    checkpoint is overdue: the more messages wait, the fewer commits they need.
 """
 
 from __future__ import annotations
@@ -225,7 +226,15 @@ class Dispatcher:
     @property
     def wants_above(self) -> int | None:
         """Above which frame it wants news now; None: it wants none."""
-        return self._frame if len(self.busy) <= self._limits.busy_sessions_max else None
+        limits = self._limits
+        is_overdue = abs(self.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
+        busy_max = limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
+        return self._frame if len(self.busy) <= busy_max else None
+
+    @property
+    def _has_room(self) -> bool:
+        """Whether it knows its place, and a checkpoint could name all busy sessions."""
+        return self._frame is not None and len(self.busy) <= self._limits.checkpoint_sessions_max
 
     def news(self, above: int, upto: int, runs: Iterable[Sequence[Any]], *, are_old: bool = False) -> None:
         """These runs are in the frames above `above`, up to `upto`. Old ones may be trimmed, and their bodies are not used."""
@@ -253,9 +262,9 @@ class Dispatcher:
     def tick(self) -> None:
         """Let alarms ring, read the next ones, and write a checkpoint, as far as these are due."""
         alarms, span = self._alarms, self.now_us // SPAN_US
-        while self.wants_above is not None and alarms and alarms[0][0] <= self.now_us:
+        while self._has_room and alarms and alarms[0][0] <= self.now_us:
             self._ring(*heappop(alarms))
-        if self.wants_above is None or self._loading is not None:
+        if not self._has_room or self._loading is not None:
             return
         if span != self._span:  # also if the clock was set back
             self._load_alarms(min(span, self._span + 1), span)
@@ -265,7 +274,7 @@ class Dispatcher:
     @property
     def due_us(self) -> int:
         """When `tick` has something to do, if nothing else happens."""
-        if self.wants_above is None or self._loading is not None:
+        if not self._has_room or self._loading is not None:
             return NEVER
         return min(self._alarms[0][0] if self._alarms else NEVER, (self._span + 1) * SPAN_US, self._checkpoint_due_us)
 

@@ -28,8 +28,8 @@ FAULTS = {
 }  # fmt: skip
 ROOMY = Limits(commits_kept_max=3, call_tries_max=2)
 TIGHT = Limits(
-    commits_kept_max=1, commit_targets_max=2, busy_sessions_max=1, busy_bytes_max=600, idle_sessions_max=1, feed_bytes_max=600,
-    page_messages_max=2, call_ms=1, call_tries_max=2,
+    commits_kept_max=1, commit_targets_max=2, busy_sessions_max=2, busy_bytes_max=600, idle_sessions_max=1, feed_bytes_max=600,
+    page_messages_max=2, call_ms=1, checkpoint_sessions_max=1, call_tries_max=2,
 )  # fmt: skip
 
 

@@ -75,6 +75,8 @@ def read_log(frames: list[bytes]) -> Log:
             wrong.append(f"damaged: frame {index} does not chain")
         before = header_crc
         for record in msgpack.unpackb(payload):
+            if record[0] in (2, 4, 5):  # skips, floors and trims tell the time, too (seed 4506)
+                now_us = record[-1]
             if record[0] == 4:
                 floor = max(floor, record[1])
                 if record[1] >= index:

@@ -20,8 +20,9 @@ from zlib import crc32
 
 import msgpack
 
+from trilogue.actors.protocol.vocabulary import ACKED, REPLY
+
 PREFIX = struct.Struct("<HBBII")
-REPLY, ACKED = 1, 12
 CHUNK = 65_536
 
 
@@ -134,7 +135,7 @@ class BadNetwork:
             if message[0] == ACKED and self.swallow_acks:
                 self.acks_swallowed += 1
                 continue
-            if self._rewrites and message[0] == REPLY and isinstance(message[-1], dict) and "writers" in message[-1]:
+            if self._rewrites and message[0] == REPLY and isinstance(message[-1], dict) and "addresses" in message[-1]:
                 await self._rewrite(message[-1])
                 payload = msgpack.packb(message)
                 prefix = PREFIX.pack(magic, version, zero, len(payload), crc32(payload))
@@ -146,5 +147,5 @@ class BadNetwork:
 
     async def _rewrite(self, route: dict[str, Any]) -> None:
         route["addresses"] = [await self._front_of(address) for address in route["addresses"]]
-        for partition, (epoch, address) in route["writers"].items():
+        for partition, (epoch, address) in route.get("writers", {}).items():
             route["writers"][partition] = [epoch, await self._front_of(address)]

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import itertools
 import math
 import os
@@ -47,6 +48,17 @@ _JOIN = {
 }
 
 
+def _frames() -> dict[int, FrameType]:
+    """Where every thread stands. Python 3.11 can deadlock if it collects garbage meanwhile (CPython's issue 106883)."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return sys._current_frames()
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
 class Clock:
     """The time of one test. It goes on when everybody waits."""
 
@@ -58,7 +70,7 @@ class Clock:
         self._jumping = threading.Lock()
         # Threads of before are nobody's. A number alone does not say so: a new thread may get that of one that has ended.
         self._foreign = set(threading.enumerate()) - {threading.current_thread()}
-        self._nameless = sys._current_frames().keys() - {thread.ident for thread in threading.enumerate()}
+        self._nameless = _frames().keys() - {thread.ident for thread in threading.enumerate()}
         self.is_over = False
 
     def wait(self, selector: Selector, timeout_s: float) -> list[Any]:
@@ -81,7 +93,7 @@ class Clock:
     def _jump(self, me: int) -> bool:
         """Go on to the next timer, if everybody waits and there is one."""
         with self._jumping:
-            frames = sys._current_frames()
+            frames = _frames()
             foreign = {thread.ident for thread in self._foreign if thread.is_alive()}
             others = frames.keys() - foreign - self._nameless - {me}
             is_beginning = any(thread.ident is None for thread in threading.enumerate())

@@ -60,6 +60,7 @@ def read_log(frames: list[bytes]) -> Log:
     floor = 0
     keys: dict[tuple[str, str], tuple[int, int]] = {}  # the newest message that has it: seq, time
     times: dict[tuple[str, int], int] = {}  # of each message that has a key
+    over: set[tuple[str, int]] = set()
     leaps: list[list[int]] = []
     before = 0
     for index, frame in enumerate(frames, 1):
@@ -82,6 +83,8 @@ def read_log(frames: list[bytes]) -> Log:
                 if record[1] >= index:
                     wrong.append(f"trimmed: frame {index} lets frame {record[1]} go")
             elif record[0] == 8:
+                # A leap that reaches into the past brings no key back whose time was over before (seeds 15131, 19625).
+                over.update(at for at, stored_us in times.items() if _age_us(leaps, stored_us, now_us) >= KEY_HONOURED_US)
                 _, leaps, now_us = record
             elif record[0] == 5:
                 before_seq[record[1]] = max(record[2], before_seq.get(record[1], 1))
@@ -103,7 +106,7 @@ def read_log(frames: list[bytes]) -> Log:
                 runs.setdefault(session, []).append((index, first_seq, first_seq + len(bodies) - 1, False))
                 for k, key in enumerate(its_keys[0] if its_keys else ()):
                     seq, before_us = keys.get((session, key), (0, 0))
-                    if key is not None and seq and _age_us(leaps, before_us, now_us) < KEY_HONOURED_US:
+                    if seq and (session, seq) not in over and _age_us(leaps, before_us, now_us) < KEY_HONOURED_US:
                         wrong.append(f"key twice: {key} of {session} is at {seq} and at {first_seq + k}")
                     if key is not None:
                         its_key[session, sender_id, first_n + k] = key

@@ -10,8 +10,11 @@
 from __future__ import annotations
 
 import contextlib
+import copyreg
+import dataclasses
 import logging
 import math
+import pkgutil
 import secrets
 import time
 from collections.abc import Iterable, Mapping
@@ -30,6 +33,9 @@ logger = logging.getLogger(__name__)
 
 PREFIX: Final = "worker/"
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
+
+# A dataclass of the main program travels by value. With a copy of `MISSING`, its fields would seem to have two defaults.
+copyreg.pickle(type(dataclasses.MISSING), lambda _: (pkgutil.resolve_name, ("dataclasses:MISSING",)))
 
 
 class WorkerActor:

@@ -170,8 +170,10 @@ class Worker:
     async def _live(self, handle: Any) -> None:
         import ray
 
-        await self.ended()
-        await asyncio.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)  # the answers to `ended` leave first
+        try:
+            await self.ended()
+        finally:
+            await asyncio.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)  # the answers to `ready` and `ended` leave first
         await asyncio.to_thread(ray.kill, handle, no_restart=True)
 
     async def ready(self) -> None:

@@ -87,7 +87,7 @@ class Windows:
 
     @property
     def wants_more(self) -> bool:
-        """Whether the spans do not fill a request yet."""
+        """Whether the request has room for another span."""
         return self._wanted < self._page_messages and len(self._spans) < self._sessions_max
 
     @property

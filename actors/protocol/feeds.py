@@ -32,7 +32,7 @@ Record = TypeVar("Record", bound=Sequence[Any])
 
 
 class Turn(IntEnum):
-    """What a worker is to do about a partition."""
+    """Tells a worker to leave a partition alone, to handle it, or to end."""
 
     OFF = 0
     ON = 1
@@ -40,7 +40,7 @@ class Turn(IntEnum):
 
 
 class Seat(NamedTuple):
-    """Who a worker is: its group, its own name, and which of how many places it has."""
+    """A worker's group, name and place. The group has `places` places."""
 
     group: str
     worker: str

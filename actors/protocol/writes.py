@@ -22,7 +22,7 @@ SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 
 
 class Written(NamedTuple):
-    """What became of a run. With `code` 0 it is stored, and `number` is its first seq. With OUT_OF_ORDER, `number` is the
+    """The outcome of a run. With `code` 0 it is stored, and `number` is its first seq. With OUT_OF_ORDER, `number` is the
     expected n. If the original of a `duplicate` was trimmed, its body may have been another one."""
 
     code: int

@@ -141,7 +141,7 @@ class Host(Protocol):
         """Unix time."""
 
     async def is_newest(self, cell: Cell) -> bool:
-        """Whether nobody else has written a commit of the session since this worker."""
+        """Whether this worker has the session's newest commit."""
 
     async def work(self, function: Callable[[], Any]) -> Any:
         """Call a step's function, without holding up other sessions."""
@@ -170,7 +170,7 @@ class Context:
 
     @property
     def newer(self) -> bool:
-        """Whether a later message is known to wait already. Those that this handler has sent itself do not count."""
+        """Whether the worker knows of a later message. The handler's own messages do not count."""
         cell, seq = self._call.cell, self._call.event.seq or self._call.cursor
         later = (run for run in reversed(cell.waiting) if run.first_seq + len(run.bodies) - 1 > seq)
         return any(sender_of(run.sender_id) != cell.sender for run in later)

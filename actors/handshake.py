@@ -91,6 +91,8 @@ class Handshake:
                     raise ProtocolError(text)
                 self.version = min(newest, self.version)
                 send([0, self._proof(b"acceptor", self._nonce, nonce), self._info])
+            case [Say.GOODBYE, str(text)]:
+                raise _not_taken(peer, text)
             case _:
                 raise ProtocolError("the answer to the challenge has an unknown shape")
 

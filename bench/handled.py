@@ -107,7 +107,7 @@ async def _judge(parent: Parent, client: Client, workload: Workload, verdict: Ve
     for session, body, _ in workload.items(0, workload.messages):
         messages, crc = wanted.get(session, (0, 0))
         wanted[session] = messages + 1, crc32(body[: limits.BODY_BYTES_MIN], crc)
-    access, left, commits, last_us = Access(client, 0), [*wanted], 0, 0
+    access, left, commits, last_us = Access(client, 0), sorted(wanted), 0, 0
     while left:  # a session that is never finished keeps this from moving, and that ends the benchmark
         some = {NAMES.commits(session): session for session in left[-limits.HEADS_SESSIONS :]}
         del left[-len(some) :]

@@ -15,7 +15,7 @@ A session is *hot* while its state is here, otherwise *cold*. Rules:
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any, NamedTuple
@@ -83,7 +83,7 @@ class SessionStates:
     def __init__(self, limits: Limits, covers_upto: int = 0) -> None:
         self.hot: OrderedDict[str, SessionState] = OrderedDict()  # the longest unused first
         self.awaited: dict[str, _Awaited] = {}
-        self.to_ask: dict[str, None] = {}  # awaited sessions that no store was asked for yet
+        self.to_ask: deque[str] = deque()  # awaited sessions that no store was asked for yet
         self.crowded: set[str] = set()  # sessions with more senders than may stay
         self.full_of_keys: set[str] = set()  # sessions with more keys than may stay
         self.covers_upto = covers_upto
@@ -129,16 +129,17 @@ class SessionStates:
         awaited = self.awaited.get(session)
         if awaited is None:
             awaited = self.awaited[session] = _Awaited()
-            self.to_ask[session] = None
+            self.to_ask.append(session)
         return awaited
 
     def ask(self) -> list[LookUp]:
         """The next questions for a store, as many as the bound allows."""
         room = self._limits.states_names_max - self._asked_names
+        if room < min(len(self.to_ask), self._asked_names):  # many wait: a few long requests are faster than many short ones
+            return []
         asked: list[Question] = []
         while self.to_ask and room > 1:
-            session = next(iter(self.to_ask))
-            del self.to_ask[session]
+            session = self.to_ask.popleft()
             awaited = self.awaited[session]
             senders, keys = [*awaited.senders][: room - 1], [*awaited.keys]  # the others are asked for later
             if keys:

@@ -22,6 +22,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
 from itertools import chain
+from operator import itemgetter
 from time import time_ns
 from typing import Any, Generic, TypeVar
 
@@ -100,21 +101,26 @@ class Worker:
 
 
 class _Together(Generic[T]):
-    """Does `work` with all that waits, then with all that has come meanwhile. `work` returns how many it has done."""
+    """Does `work` with all that waits, then with all that has come meanwhile. `work` returns how many it has done.
+
+    It gets them in the order of their sessions, in which a store finds them fastest.
+    """
 
     def __init__(self, tasks: Tasks, work: Callable[[list[T]], Awaitable[int]], at_once_max: int) -> None:
         self._tasks, self._work, self._at_once_max = tasks, work, at_once_max
-        self._waiting: list[T] = []
+        self._waiting: list[tuple[str, T]] = []
 
-    def add(self, item: T) -> None:
+    def add(self, session: str, item: T) -> None:
         if not self._waiting:
             self._tasks.spawn(self._run(), "trilogue-reads")
-        self._waiting.append(item)
+        self._waiting.append((session, item))
 
     async def _run(self) -> None:
-        while self._waiting:
-            done = await _insist(lambda: self._work(self._waiting[: self._at_once_max]))
-            del self._waiting[:done]
+        while count := len(self._waiting):
+            items = [item for _, item in sorted(self._waiting, key=itemgetter(0))]
+            while items:
+                del items[: await _insist(partial(self._work, items[: self._at_once_max]))]
+            del self._waiting[:count]
 
 
 async def _insist(once: Callable[[], Awaitable[T]]) -> T:
@@ -236,11 +242,11 @@ class _Partition:
             else:
                 self._call_at_once(effect)
         elif isinstance(effect, Load):
-            self._loads.add(effect)
+            self._loads.add(effect.cell.session, effect)
         elif isinstance(effect, Read):
-            self._reads.add(effect)
+            self._reads.add(effect.cell.session, effect)
         elif isinstance(effect, Trim):
-            self._trims.add(effect)
+            self._trims.add(effect.session, effect)
         elif isinstance(effect, Resume):
             if not effect.waiter.done():
                 effect.waiter.set_result(effect.is_stored)

@@ -11,6 +11,7 @@ Exit code 1: a story broke a promise. Each that did is printed with the command 
 from __future__ import annotations
 
 import argparse
+import gc
 import itertools
 import os
 import sys
@@ -104,6 +105,8 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, o
     played = failed = 0
     chunks = itertools.count(first, CHUNK) if last is None else iter(range(first, last, CHUNK))
     running: set[Future[Played]] = set()
+    gc.freeze()
+    gc.set_threshold(200_000)  # a sixth faster
     with ProcessPoolExecutor(processes) as pool:
         try:
             while True:

@@ -38,11 +38,13 @@ def machines() -> Iterator[Machines]:
 
 
 def copies_are_apart(machines: Machines, watcher: int = 1) -> bool:
-    """Whether all actors answer, and any machine may be lost: none has two copies of a partition, two votes of the register,
-    or more SessionActors than there are spare ones."""
+    """Whether all actors are open, and any machine may be lost: none has two copies of a partition, two votes of the
+    register, or more SessionActors than there are spare ones."""
     status = machines.status(watcher)
     if not status or status["missing"]:
         return False
+    if any(len(one["stores"]) + len(one["spares"]) < len(status["stores"]) for one in status["partitions"]):
+        return False  # a store that is back still reads its log
     sessions = Counter(one["address"].rpartition(":")[0] for one in status["actors"].values() if one["role"] == "session")
     if max(sessions.values()) > len(status["spare_sessions"]):
         return False
@@ -329,10 +331,11 @@ def live_a_year(machines: Machines, homes: Sequence[int], sender: Sender, year: 
     ]
     for lost, address, is_new in steps:
         sender.ask("fast")
-        sender.waits()
+        _, before_s = sender.waits()
         machines.off(lost)
         waited_s, late_s = sender.waits()
-        print(f"year {year}, machine {lost} off: waited {max(waited_s.values()):.2f} s; the sender was {late_s:.2f} s late")
+        late = f"the sender was {late_s:.2f} s late, before that {before_s:.2f}"
+        print(f"year {year}, machine {lost} off: waited {max(waited_s.values()):.2f} s; {late}")
         sender.ask("slow")  # Ray needs the processors now
         machines.on(lost, address, is_new=is_new)
         machines.start_ray(lost, *(LABEL if lost in homes else ()))

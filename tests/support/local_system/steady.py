@@ -19,7 +19,7 @@ from trilogue.client import Ack, Client
 from trilogue.cluster.files import find_run_file
 
 SESSIONS = [f"{socket.gethostname()}-{k}" for k in range(8)]
-PAUSES_S = {"fast": 0.02, "slow": 0.25}
+PAUSES_S = {"fast": 0.02, "slow": 2.0}
 
 
 class Steady:

@@ -3,7 +3,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: bench redis test check shortfaults fault soak bugs clean help
+.PHONY: bench servers test check shortfaults fault soak fuzz bugs clean help
 
 help:            ## what can be made here
 	@grep -hE '^[a-z]+: .*##|^[a-z]+:  *##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -13,11 +13,11 @@ $(READY): pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade "pip>=24"
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable ".[dev]"
 	mkdir -p .typing && ln -sfn .. .typing/trilogue
-	tests/support/fetch_redis.sh .venv
+	tests/support/fetch_servers.sh .venv
 	touch $@
 
-redis: $(READY)  ## fetch redis-server and valkey-server for the tests and `bench redis-recipe`, if the set-up could not
-	tests/support/fetch_redis.sh .venv
+servers: $(READY)  ## fetch Redis, Valkey and Prometheus for the tests and `bench redis-recipe`, if the set-up could not
+	tests/support/fetch_servers.sh .venv
 
 bench: $(READY)  ## set up, then measure the throughput on an embedded Ray, verified
 	$(BIN)/trilogue bench throughput
@@ -32,7 +32,7 @@ check: $(READY)  ## ruff, mypy strict, import-linter
 REAL := $(BIN)/pytest -n 2 --dist loadgroup --durations=15
 
 test: check      ## set up, check, then every test but faults and long runs
-	$(BIN)/pytest -n auto tests/tidy tests/unit tests/model tests/simulation
+	$(BIN)/pytest -n auto tests/tidy tests/unit tests/model tests/simulation tests/fuzz
 	$(REAL) -m "not long" tests/integration tests/e2e
 
 shortfaults: $(READY)  ## one fault of each kind, with real processes
@@ -43,6 +43,9 @@ fault: $(READY)  ## the long runs with real processes, for an hour: before an is
 
 soak: $(READY)   ## the simulation until Ctrl-C (SOAK="--seeds 20000", SOAK="--real --minutes 30" for the real processes)
 	$(BIN)/python tests/simulation/soak.py $(SOAK)
+
+fuzz: $(READY)   ## fuzz all that reads bytes from outside, for half an hour, and keep the corpus
+	$(BIN)/python tests/fuzz/fuzz.py --seconds 300 --keep
 
 bugs: $(READY)   ## plant each known bug in the simulation, and write the table of what finds it
 	$(BIN)/python tests/simulation/bug_table.py

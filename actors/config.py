@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Final, Protocol, TypeVar
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.trust import Trust
 
 Kind = TypeVar("Kind")
 
@@ -49,6 +50,9 @@ class StoreConfig:
 
     With a `url`, its journal is on that Redis server, and the directory holds what belongs to this machine: the lock, the
     votes, the index, and the witness (what the server has confirmed).
+
+    `data` is the system's data directory, with the token file and the logs; `system` is its name in logs and metrics. `tls` and
+    `mutual` are those of its `Trust`.
     """
 
     name: str
@@ -56,12 +60,16 @@ class StoreConfig:
     cluster_id: str
     log_id: int
     partitions: int
-    token: str
+    token: str = field(repr=False)
     listen: str
     allow_tmpfs: bool = False
     limits: Limits = DEFAULT_LIMITS
     url: str = ""
     credentials: Credentials = NOBODY
+    data: str = ""
+    system: str = ""
+    tls: str = ""
+    mutual: bool = False
     __reduce__ = by_name
 
 
@@ -72,7 +80,8 @@ class SessionConfig:
 
     Each frame is written to `copies` stores, or to `min_copies` at least while there are no more. `leaving` stores are replaced
     as soon as others are there. `first_stores` are those that the data was created with (empty: all of `stores`). Messages
-    older than `keep_s` are removed, and the oldest ones of a partition with more than `keep_bytes` (0: no limit).
+    older than `keep_s` are removed, and the oldest ones of a partition with more than `keep_bytes` (0: no limit). The fields
+    from `data` on are those of a `StoreConfig`.
     """
 
     name: str
@@ -82,13 +91,17 @@ class SessionConfig:
     stores: tuple[str, ...]
     copies: int
     min_copies: int
-    token: str
+    token: str = field(repr=False)
     listen: str
     limits: Limits = DEFAULT_LIMITS
     first_stores: tuple[str, ...] = ()
     leaving: tuple[str, ...] = ()
     keep_s: int = 0
     keep_bytes: int = 0
+    data: str = ""
+    system: str = ""
+    tls: str = ""
+    mutual: bool = False
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:
@@ -96,6 +109,11 @@ class SessionConfig:
         register says where it is.
         """
         return preferred_stores(self.first_stores or self.stores, self.copies, partition)
+
+
+def trust_of(config: StoreConfig | SessionConfig) -> Trust:
+    """The actor's tokens and certificates. Ray restarts it with the token of its first start, so the file counts."""
+    return Trust(config.token, config.data and f"{config.data}/token", config.tls, config.mutual)
 
 
 def preferred_stores(stores: tuple[str, ...], copies: int, partition: int) -> tuple[str, ...]:

@@ -7,9 +7,12 @@ Rules:
 3. Any other message than the expected one ends the connection.
 4. Each side names the newest version that it speaks, and both use the lower one. A side that does not speak that one any more
    ends the connection, and says which side is to be upgraded. These messages are the same in all versions.
+5. A token with rights sends its grant, too (``trust``; since version 4). The acceptor reads it only if the proof is right.
+6. If the token ends later, the acceptor sends its challenge again (since version 4). The answer must prove a valid token with
+   the same rights, and gets no verdict.
 
     acceptor    [b"TRLG", newest, nonce]                  the challenge
-    connector   [b"TRLG", newest, nonce, proof]           the answer
+    connector   [b"TRLG", newest, nonce, proof, grant?]   the answer
     acceptor    [0, proof, info]  or  [1, text]           the verdict
 """
 
@@ -17,31 +20,44 @@ from __future__ import annotations
 
 import hmac
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from trilogue.actors.clocks import wall_us
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
+from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.tls import HOW
+from trilogue.actors.trust import Trust, rights_in, secret_of, split_token
 
-VERSION: Final = 3
+VERSION: Final = 4
 """The newest version of what processes say to each other (``protocol.vocabulary``) that this program speaks."""
-OLDEST: Final = 2
+OLDEST: Final = 3
 """The oldest one that it still speaks: the one before."""
+RIGHTS_SINCE: Final = 4
 NONCE_BYTES: Final = 32
+TLS_ONLY: Final = "this port speaks only TLS"
+WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
+Send = Callable[[list[Any]], None]
 
 
 class Handshake:
     """One side of one handshake. The acceptor's side has `info` for the connector, which finds it in `peer_info`. Afterwards
-    `version` is the one that both sides speak.
+    `version` is the one that both sides speak, and the acceptor knows the connector's `rights` (None: all).
+
+    A connector proves `token`, or else its newest one.
     """
 
-    def __init__(self, token: str, info: dict[str, Any] | None, oldest: int = OLDEST, newest: int = VERSION) -> None:
+    def __init__(
+        self, trust: Trust | str, info: dict[str, Any] | None, oldest: int = OLDEST, newest: int = VERSION, token: str = ""
+    ) -> None:
         self.peer_info: dict[str, Any] = {}
         self.version = newest
-        self._oldest = oldest
+        self.rights: Rights | None = None
         self.accepting = info is not None
-        self._token = token.encode()
-        self._info = info
+        self._oldest = oldest
+        self._trust, self._info = Trust.of(trust), info
+        self._token = token  # for an acceptor: the system's token on which the peer's rests
         self._nonce = secrets.token_bytes(NONCE_BYTES)
         self._peer_nonce = b""
 
@@ -49,63 +65,94 @@ class Handshake:
         """The acceptor's first message."""
         return [b"TRLG", self.version, self._nonce]
 
-    def take(self, message: list[Any], send: Callable[[list[Any]], None], peer: str) -> bool:
-        """Handle the next message of `peer`, and send the answer. True: the peer knows the token.
+    def take(self, message: list[Any], send: Send, peer: str, why_not: Callable[[], str] = str) -> bool:
+        """Handle the next message of `peer`, and send the answer. True: the peer has proved a token. An acceptor asks `why_not`
+        before its verdict, which may name a reason to turn the peer away all the same.
 
-        Raises `ProtocolError`, `NotAuthorized` (also if there is no common version), or `Unavailable` when the peer does not
+        Raises `ProtocolError`, `NotAuthorized` (also if there is no common version), or `Unavailable` when one side does not
         take this connection.
         """
+        match message:
+            case [Say.GOODBYE, text] if text == TLS_ONLY:
+                raise NotAuthorized(f"{peer} speaks only TLS: name the directory with its authority's ca.crt ({HOW})")
+            case [Say.GOODBYE, str(text)]:
+                raise Unavailable(f"{peer} does not take this connection: {text}")
         if self.accepting:
-            self._on_answer(message, send, peer)
+            self._on_answer(message, send, peer, why_not)
             return True
         if self._peer_nonce:
-            self._on_verdict(message, peer)
+            self._on_verdict(message)
             return True
         self._on_challenge(message, send, peer)
         return False
 
-    def _on_challenge(self, message: list[Any], send: Callable[[list[Any]], None], peer: str) -> None:
+    def has_ended(self, tokens: Sequence[str]) -> bool:
+        """The accepting side: whether the peer's token has expired, or rests on none of these."""
+        return self._token not in tokens or _has_expired(self.rights)
+
+    def take_again(self, message: list[Any], send: Send, peer: str) -> None:
+        """Handle a message of rule 6. Raises `NotAuthorized` or `ProtocolError`."""
+        if not self.accepting:
+            self._token = ""
+            self._on_challenge(message, send, peer)
+            return
+        token, rights, _ = self._proved(message)
+        if rights != self.rights:
+            raise NotAuthorized("the new token has other rights: connect again")
+        self._token, self.rights = token, rights
+
+    def _on_challenge(self, message: list[Any], send: Send, peer: str) -> None:
         """The connecting side: prove that we know the token."""
         match message:
-            case [b"TRLG", int(newest), bytes(nonce)] if len(nonce) == NONCE_BYTES:
+            case [b"TRLG", int(newest), bytes(nonce)] if len(nonce) == NONCE_BYTES and self._peer_nonce in (b"", nonce):
+                self._token = self._token or next(iter(self._trust.tokens()), "")
+                grant, secret = split_token(self._token)
+                self._oldest = max(self._oldest, RIGHTS_SINCE if grant else 0)
                 if newest < self._oldest:
                     raise NotAuthorized(self._too_old(peer, newest))
                 self._peer_nonce = nonce
-                send([b"TRLG", self.version, self._nonce, self._proof(b"connector", nonce, self._nonce)])
+                proof = _proof(secret, b"connector", nonce, self._nonce)
+                send([b"TRLG", self.version, self._nonce, proof, *filter(None, [grant])])
                 self.version = min(newest, self.version)
-            case [Say.GOODBYE, str(text)]:
-                raise _not_taken(peer, text)
             case _:
                 raise ProtocolError("the peer's first frame is not a trilogue challenge")
 
-    def _on_answer(self, message: list[Any], send: Callable[[list[Any]], None], peer: str) -> None:
+    def _on_answer(self, message: list[Any], send: Send, peer: str, why_not: Callable[[], str]) -> None:
         """The accepting side: check the proof, and send our own."""
-        match message:
-            case [b"TRLG", int(newest), bytes(nonce), bytes(proof)] if len(nonce) == NONCE_BYTES:
-                if not hmac.compare_digest(proof, self._proof(b"connector", self._nonce, nonce)):
-                    send([1, "the token is wrong: use the token file that `trilogue up` wrote"])
-                    raise ProtocolError("a connection with a wrong token")
-                if newest < self._oldest:
-                    text = self._too_old(peer, newest)
-                    send([1, text])
-                    raise ProtocolError(text)
-                self.version = min(newest, self.version)
-                send([0, self._proof(b"acceptor", self._nonce, nonce), self._info])
-            case [Say.GOODBYE, str(text)]:
-                raise _not_taken(peer, text)
-            case _:
-                raise ProtocolError("the answer to the challenge has an unknown shape")
+        try:
+            self._token, self.rights, own_proof = self._proved(message)
+            if message[1] < self._oldest:
+                raise NotAuthorized(self._too_old(peer, message[1]))
+        except NotAuthorized as error:
+            send([1, str(error)])
+            raise ProtocolError("a connection with a wrong token" if str(error) == WRONG_TOKEN else str(error)) from None
+        if reason := why_not():
+            raise ProtocolError(reason)
+        self.version = min(message[1], self.version)
+        send([0, own_proof, self._info])
 
-    def _on_verdict(self, message: list[Any], peer: str) -> None:
+    def _proved(self, answer: list[Any]) -> tuple[str, Rights | None, bytes]:
+        """The system's token on which an answer rests, the peer's rights, and our own proof."""
+        match answer if len(answer) != 4 else [*answer, ""]:
+            case [b"TRLG", int(), bytes(nonce), bytes(proof), str(grant)] if len(nonce) == NONCE_BYTES:
+                for token in self._trust.tokens():
+                    secret = secret_of(token, grant)
+                    if hmac.compare_digest(proof, _proof(secret, b"connector", self._nonce, nonce)):
+                        if (rights := rights_in(grant)) is not None and _has_expired(rights):
+                            raise NotAuthorized(f"the token of {rights.name} has expired: ask for a new one")
+                        return token, rights, _proof(secret, b"acceptor", self._nonce, nonce)
+                raise NotAuthorized(WRONG_TOKEN)
+        raise ProtocolError("the answer to the challenge has an unknown shape")
+
+    def _on_verdict(self, message: list[Any]) -> None:
         match message:
             case [0, bytes(proof), dict(info)]:
-                if not hmac.compare_digest(proof, self._proof(b"acceptor", self._peer_nonce, self._nonce)):
+                _, secret = split_token(self._token)
+                if not hmac.compare_digest(proof, _proof(secret, b"acceptor", self._peer_nonce, self._nonce)):
                     raise ProtocolError("the acceptor does not know the token: it is another system")
                 self.peer_info = info
             case [1, str(text)]:
                 raise NotAuthorized(text)
-            case [Say.GOODBYE, str(text)]:
-                raise _not_taken(peer, text)
             case _:
                 raise ProtocolError("the verdict has an unknown shape")
 
@@ -115,9 +162,10 @@ class Handshake:
         need = f"it speaks version {newest}, and {self._oldest} is needed"
         return f"the trilogue on {host} is too old for the one that it talks to ({need}): upgrade it there"
 
-    def _proof(self, role: bytes, acceptor_nonce: bytes, connector_nonce: bytes) -> bytes:
-        return hmac.digest(self._token, b"trilogue 1 " + role + acceptor_nonce + connector_nonce, "sha256")
+
+def _proof(secret: str, role: bytes, acceptor_nonce: bytes, connector_nonce: bytes) -> bytes:
+    return hmac.digest(secret.encode(), b"trilogue 1 " + role + acceptor_nonce + connector_nonce, "sha256")
 
 
-def _not_taken(peer: str, text: str) -> Unavailable:
-    return Unavailable(f"{peer} does not take this connection: {text}")
+def _has_expired(rights: Rights | None) -> bool:
+    return rights is not None and 0 < rights.expires_s <= wall_us() // 1_000_000

@@ -26,8 +26,8 @@ Arguments = TypeVarTuple("Arguments")
 
 
 def end_process(reason: str) -> NoReturn:
-    """Print the reason on standard error, and end this process at once, without any clean-up."""
-    print(f"trilogue: process {os.getpid()} ends: {reason}", file=sys.stderr, flush=True)
+    """Log the reason, and end this process at once, without any clean-up."""
+    logger.error("process %d ends: %s", os.getpid(), reason)
     os._exit(EXIT_CODE)
 
 

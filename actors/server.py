@@ -1,24 +1,39 @@
-"""Listens at an address, and accepts connections from peers that know the token."""
+"""Listens at an address, and lets in only peers with a token. Rules:
+
+1. A *stranger* has not proved a token yet. Strangers take no room from others: if there are too many, the oldest one of the
+   machine that has the most is turned away.
+2. Each message of a principal is checked here, on every port (``protocol.rights``). It is read only as fast as its rates allow.
+   Principals leave a quarter of all connections to the system's own token.
+3. When a peer's token has ended, it must prove another one with the same rights, or its connection ends.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from typing import Any
 
-from trilogue.actors.process import spawn
-from trilogue.actors.protocol.errors import Corrupt, TrilogueError, UsageError
+from trilogue.actors.counts import Counts
+from trilogue.actors.logs import read_own_logs
+from trilogue.actors.process import spawn, until_beat_s
+from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.rights import Budget, requests_in
 from trilogue.actors.protocol.vocabulary import Code
-from trilogue.actors.wire import Connection, OnClosed, OnMessage, join_address, split_address
+from trilogue.actors.tasks import Timer
+from trilogue.actors.trust import Trust
+from trilogue.actors.wire import Connection, OnClosed, OnMessage, Principal, join_address, split_address
+
+logger = logging.getLogger(__name__)
 
 
 class Server:
-    """Accepts connections at one address. The callbacks are called only for peers that know the token."""
+    """Accepts connections at one address. The callbacks are called only for peers with a token, and what they may do."""
 
     def __init__(
         self,
-        token: str,
+        trust: Trust | str,
         info: dict[str, Any],
         on_message: OnMessage,
         on_opened: Callable[[Connection], None],
@@ -27,44 +42,115 @@ class Server:
     ) -> None:
         self.address = ""
         self.connections: set[Connection] = set()
-        self._pending: set[Connection] = set()  # peers that have not proved yet that they know the token
-        self._make = (token, info, limits)
+        self.counts = Counts()
+        self._strangers: dict[str, dict[Connection, None]] = {}  # by machine, the oldest first
+        self._stranger_count = 0
+        self._principals: dict[str, Principal] = {}
+        self._trust, self._info, self._limits = Trust.of(trust), info, limits
         self._on_message, self._on_opened, self._on_closed = on_message, on_opened, on_closed
         self._server: asyncio.Server | None = None
+        self._timer = Timer(self._look_at_tokens)
 
     async def listen(self, address: str) -> None:
         """Bind to "host:port" (port 0: any). Raises `OSError` when the port is taken."""
+
+        def connection() -> Connection:
+            return Connection(self._trust, self._on_message, self._closed, self._limits, self._info, self)
+
         host, port = split_address(address)
-        self._server = await asyncio.get_running_loop().create_server(self._connection, host, port)
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_server(connection, host, port, backlog=self._limits.strangers_max)
         self.address = join_address(host, self._server.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
         """Stop listening, and end every connection."""
+        self._timer.stop()
         if self._server is not None:
             self._server.close()
-        for connection in [*self.connections, *self._pending]:
+        for connection in [*self.connections, *(one for some in self._strangers.values() for one in some)]:
             connection.close("this actor ends")
 
-    def _connection(self) -> Connection:
-        token, info, limits = self._make
-        connection = Connection(token, self._on_message, self._closed, limits, info)
-        self._pending.add(connection)
-        if len(self._pending) + len(self.connections) > limits.connections_max:
-            asyncio.get_running_loop().call_soon(connection.close, f"over {limits.connections_max} connections here")
-        connection.authenticated.add_done_callback(lambda future: self._opened(connection, future))
-        return connection
+    def status(self) -> dict[str, Any]:
+        """Its part of an actor's status."""
+        tls = "mutual" if self._trust.tls and self._trust.mutual else "on" if self._trust.tls else "off"
+        guard = {"tls": tls, "tokens": len(self._trust.tokens()), "strangers": self._stranger_count}
+        return {"address": self.address, "connections": len(self.connections), **guard, "counts": self.counts.status()}
 
-    def _opened(self, connection: Connection, future: asyncio.Future[None]) -> None:
-        self._pending.discard(connection)
-        if future.exception() is None and not connection.closed:
-            self.connections.add(connection)
-            self._on_opened(connection)
+    # ------------------------------------------------------------------ called by its connections (`wire.Door`)
+
+    def came(self, connection: Connection) -> None:
+        """A stranger has connected."""
+        limits = self._limits
+        self._strangers.setdefault(connection.machine, {})[connection] = None
+        self._stranger_count += 1
+        if self._stranger_count > limits.strangers_max:
+            most = max(self._strangers.values(), key=len)
+            next(iter(most)).close("too many connections have not proved a token")
+
+    def why_not(self, connection: Connection) -> str:
+        """Why there is no room for this peer, which has proved its token; empty if there is."""
+        rights, most = connection.rights, self._limits.connections_max
+        if rights is not None:
+            most -= most // 4
+            principal = self._principals.get(rights.name)
+            if principal is not None and len(principal.connections) >= rights.connections_max:
+                return f"{rights.name} has its {rights.connections_max} connections here: close some, or share one client"
+        return f"over {most} connections here" if len(self.connections) >= most else ""
+
+    def let_in(self, connection: Connection) -> OnMessage:
+        """The peer is no stranger any more. Returns who gets its messages."""
+        self._forget_stranger(connection)
+        self.connections.add(connection)
+        if (rights := connection.rights) is not None:
+            new = Principal(Budget(self._limits), set(), asyncio.Semaphore(self._limits.principal_turns_max))
+            connection.principal = self._principals.setdefault(rights.name, new)
+            connection.principal.connections.add(connection)
+            connection.answers_max = self._limits.principal_answers_max
+        if rights is not None or self._trust.token_file:
+            self._timer.after(self._limits.tokens_look_ms / 1000)
+        self._on_opened(connection)
+        return self._on_message if rights is None else self._check
 
     def _closed(self, connection: Connection, reason: str) -> None:
-        self._pending.discard(connection)
         if connection in self.connections:
             self.connections.discard(connection)
+            if connection.principal is not None:
+                connection.principal.connections.discard(connection)
             self._on_closed(connection, reason)
+        elif connection in self._strangers.get(connection.machine, ()):
+            self._forget_stranger(connection)
+            self.counts.turned_away += 1
+
+    def _forget_stranger(self, connection: Connection) -> None:
+        del self._strangers[connection.machine][connection]
+        self._stranger_count -= 1
+        if not self._strangers[connection.machine]:
+            del self._strangers[connection.machine]
+
+    # ------------------------------------------------------------------ rights and tokens
+
+    def _check(self, connection: Connection, message: list[Any]) -> None:
+        rights, principal, requests = connection.rights, connection.principal, requests_in(message)
+        assert rights is not None
+        assert principal is not None
+        if requests > self._limits.heads_sessions_max:
+            raise ProtocolError(f"a message with {requests} items: {self._limits.heads_sessions_max} at most")
+        principal.budget.spend(rights, asyncio.get_running_loop().time(), requests=requests)
+        if not (refusal := rights.refusal(message)):
+            self._on_message(connection, message)
+        elif len(message) > 1 and type(message[1]) is int:
+            logger.warning("%s is refused: %s", connection.peer, refusal)
+            connection.refuse(message[1], Code.FORBIDDEN, refusal)
+        else:
+            raise ProtocolError(refusal)
+
+    def _look_at_tokens(self) -> None:
+        tokens, now_s = self._trust.tokens(), asyncio.get_running_loop().time()
+        for connection in [*self.connections]:
+            connection.check_token(tokens)
+        self._principals = {name: one for name, one in self._principals.items() if one.connections or one.budget.owed_s(now_s)}
+        if self.connections:
+            self._timer.after(until_beat_s(self._limits.tokens_look_ms / 1000))
 
 
 async def listen_preferring(server: Server, address: str) -> None:
@@ -73,6 +159,7 @@ async def listen_preferring(server: Server, address: str) -> None:
         await server.listen(address)
     except OSError:
         await server.listen(address.rpartition(":")[0] + ":0")
+    logger.info("listens at %s", server.address)
 
 
 def answer_later(connection: Connection, request: int, work: Callable[[], Any]) -> None:
@@ -80,12 +167,24 @@ def answer_later(connection: Connection, request: int, work: Callable[[], Any]) 
 
     async def answer() -> None:
         try:
-            connection.reply(request, await work())
+            async with connection.turn():
+                connection.reply(request, await work())
         except UsageError as error:
             connection.refuse(request, Code.INVALID_RANGE, str(error))
         except Corrupt as error:
             connection.refuse(request, Code.CORRUPT, str(error))
         except TrilogueError as error:
             connection.refuse(request, Code.UNAVAILABLE, str(error))
+        connection.owes(-1)
 
+    connection.owes(1)
     spawn(answer(), "answer")
+
+
+def answer_logs(connection: Connection, request: int, arguments: list[Any]) -> None:
+    """Answer LOGS, as every actor does."""
+    match arguments:
+        case [str(after), int(level), int(last)] if last > 0:
+            answer_later(connection, request, lambda: asyncio.to_thread(read_own_logs, after, level, last))
+        case _:
+            raise ProtocolError("a request for logs has an unknown shape")

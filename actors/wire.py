@@ -10,26 +10,34 @@
 5. Each request ends: if the connection is lost, with `Unavailable`.
 6. In one turn of the event loop, a connection handles at most `turn_frames_max` frames, or `turn_bytes`. The others wait for
    the next turn, and the socket is not read meanwhile.
+7. An acceptor *holds* a peer's frames back while the peer reads no answers, has too many requests under way, or has used up its
+   budget. A connector never does, so the two cannot wait for each other.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import socket
 import struct
 import sys
-from collections.abc import Callable
-from typing import Any, Final, cast
+from collections.abc import AsyncIterator, Callable
+from time import thread_time
+from typing import Any, Final, NamedTuple, Protocol, cast
 from zlib import crc32
 
 import msgpack
 
-from trilogue.actors.handshake import Handshake
-from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.counts import Counts
+from trilogue.actors.handshake import TLS_ONLY, Handshake
+from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
+from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.protocol.vocabulary import GOODBYE, REPLY, SINCE, Code, Say
+from trilogue.actors.tls import Tls
+from trilogue.actors.trust import Trust
 
 logger = logging.getLogger(__name__)
 
@@ -82,7 +90,7 @@ def pack_items(*items: bytes) -> bytes:
 def split_address(address: str) -> tuple[str, int]:
     """("host", port) of "host:port"; IPv6 hosts stand in brackets. Raises `Unavailable` when it is no address."""
     host, _, port = address.rpartition(":")
-    if not host or not port.isdigit() or int(port) > 65_535:
+    if not host or not port.isdecimal() or len(port) > 5 or int(port) > 65_535:
         raise Unavailable(f"{address!r} is not an address: write it as HOST:PORT")
     return host.strip("[]"), int(port)
 
@@ -92,11 +100,75 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])
+
+
+class Principal(NamedTuple):
+    """What all connections share whose tokens have one name."""
+
+    budget: Budget
+    connections: set[Connection]
+    turns: asyncio.Semaphore
+
+
+class Door(Protocol):
+    """The `Server`, as the connections see it that it has accepted."""
+
+    counts: Counts
+
+    def came(self, connection: Connection) -> None: ...
+    def why_not(self, connection: Connection) -> str: ...
+    def let_in(self, connection: Connection) -> OnMessage: ...
+
+
 class Connection(asyncio.Protocol):
     """One framed connection. Made by `connect` and `Server`; everything happens in one event loop."""
 
+    # With more than 30 attributes and no slots, Python 3.11 looks each one up in a dictionary.
+    __slots__ = (
+        "_buffer",
+        "_bytes_max",
+        "_counts",
+        "_door",
+        "_drained",
+        "_early_bytes",
+        "_handshake",
+        "_ids",
+        "_is_behind",
+        "_is_held",
+        "_is_paused",
+        "_limits",
+        "_on_closed",
+        "_on_message",
+        "_owed",
+        "_reason",
+        "_requests",
+        "_timer",
+        "_tls",
+        "_transport",
+        "_trust",
+        "_turn_is_over",
+        "_write",
+        "answers_max",
+        "authenticated",
+        "closed",
+        "heard",
+        "peer",
+        "peer_info",
+        "principal",
+        "version",
+        "writable",
+    )  # fmt: skip
+
     def __init__(
-        self, token: str, on_message: OnMessage, on_closed: OnClosed, limits: Limits, info: dict[str, Any] | None = None
+        self,
+        trust: Trust | str,
+        on_message: OnMessage,
+        on_closed: OnClosed,
+        limits: Limits,
+        info: dict[str, Any] | None = None,
+        door: Door | None = None,
+        token: str = "",
     ) -> None:
         self.peer = "?"
         self.peer_info: dict[str, Any] = {}
@@ -105,7 +177,15 @@ class Connection(asyncio.Protocol):
         self.writable = True
         self.heard = 0  # how often something came: while it grows, the peer is alive
         self.authenticated: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._handshake: Handshake | None = Handshake(token, info)  # until the peer has proved that it knows the token
+        self.principal: Principal | None = None  # None: the peer has all rights
+        self.answers_max = sys.maxsize  # that may be owed before frames are held back
+        self._trust, self._door = Trust.of(trust), door
+        self._handshake = Handshake(self._trust, info, token=token)
+        self._counts = door.counts if door is not None else Counts()
+        self._tls: Tls | None = None
+        self._write: Callable[[bytes], object] | None = None  # None before the connection is made, and after its end
+        self._early_bytes = 0  # that have come before the peer's proof
+        self._owed = 0
         self._on_message = on_message
         self._on_closed = on_closed
         self._limits = limits
@@ -114,6 +194,7 @@ class Connection(asyncio.Protocol):
         self._buffer = bytearray()
         self._turn_is_over = False
         self._is_behind = False  # whole frames wait in the buffer for the next turn of the loop
+        self._is_held = False  # they wait for longer (rule 7)
         self._is_paused = False  # between `pause_reading` and `resume_reading`
         self._requests: dict[int, asyncio.Future[Any]] = {}
         self._ids = itertools.count(1)
@@ -126,17 +207,24 @@ class Connection(asyncio.Protocol):
         """The host of the peer's address: peers on one machine have the same."""
         return self.peer.rpartition(":")[0]
 
+    @property
+    def rights(self) -> Rights | None:
+        """The rights of the peer's token; None: all."""
+        return self._handshake.rights
+
     # ------------------------------------------------------------------ sending
 
     def send(self, message: list[Any]) -> None:
         """Pack `message` and hand it to the socket. Never blocks; does nothing once the connection is closed."""
-        if not self.closed and self._transport is not None:
-            self._transport.write(pack(message))
+        self.send_packed(pack(message))
 
     def send_packed(self, packed: bytes) -> None:
         """Hand bytes made by `pack` to the socket."""
-        if not self.closed and self._transport is not None:
-            self._transport.write(packed)
+        if self._write is not None:
+            self._write(packed)
+            self._counts.bytes_out += len(packed)
+        if self.principal is not None:
+            self.spend(len(packed))
 
     def reply(self, request_id: int, value: Any) -> None:
         """Answer a request."""
@@ -145,9 +233,17 @@ class Connection(asyncio.Protocol):
     def refuse(self, request_id: int, code: Code, text: str) -> None:
         """Answer a request with a refusal."""
         self.send([Say.REPLY, request_id, int(code), text])
+        self._counts.refusals[code.name] += 1
+
+    def owes(self, answers: int) -> None:
+        """So many more answers are being worked on, or fewer."""
+        self._owed += answers
+        if self._is_held and answers < 0 and self._owed == self.answers_max - 1:
+            asyncio.get_running_loop().call_soon(self._go_on)
 
     async def request(self, say: Say, *items: Any, timeout_ms: int | None = None) -> Any:
-        """Send a request, and wait for the answer. Raises `Refused`, or `Unavailable` if no answer came (it may be done)."""
+        """Send a request, and wait for the answer. Raises `Refused`, `Forbidden`, or `Unavailable` if no answer came (it may
+        be done)."""
         if self.closed:
             raise Unavailable(f"the connection to {self.peer} is closed: {self._reason or 'try again'}")
         if self.version < SINCE.get(say, 0):
@@ -178,7 +274,7 @@ class Connection(asyncio.Protocol):
     @property
     def is_behind(self) -> bool:
         """Whether more messages of the peer wait for the next turn of the loop."""
-        return self._is_behind
+        return self._is_behind and not self._is_held
 
     def pause_reading(self) -> None:
         """Read nothing more from the peer, until `resume_reading`: then its socket fills up, and it waits."""
@@ -221,17 +317,31 @@ class Connection(asyncio.Protocol):
         name = transport.get_extra_info("peername")
         if name:
             self.peer = join_address(name[0], name[1])
-        if self.closed:  # refused before it was made
-            transport.write(pack([Say.GOODBYE, self._reason]))
+        if self.closed:  # before it was made
             transport.close()
-        elif self._handshake is not None and self._handshake.accepting:
+            return
+        self._write, trust, accepts = transport.write, self._trust, self._handshake.accepting
+        if trust.tls:
+            try:
+                self._tls = Tls(trust.tls, transport.write, TLS_PREAMBLE, accepts=accepts, mutual=trust.mutual)
+            except NotAuthorized as error:
+                self._write = None
+                self._fail(error)
+                return
+            self._write = self._tls.send
+        if accepts:
             self.send(self._handshake.challenge())
+        if self._door is not None:
+            self._door.came(self)
 
     def data_received(self, data: bytes) -> None:
         if self.closed:
             return
         self.heard += 1
-        if self._buffer:
+        self._counts.bytes_in += len(data)
+        if self._tls is not None:
+            data = self._decrypted(self._tls, data)
+        if self._buffer or self.principal is not None:
             self._buffer += data
             if not self._is_behind:
                 self._take_buffered()
@@ -242,15 +352,29 @@ class Connection(asyncio.Protocol):
         if self._is_behind:
             self._read_or_not()
 
+    def _decrypted(self, tls: Tls, data: bytes) -> bytes:
+        try:
+            if not self.version:
+                self._early_bytes += len(data)
+                if self._early_bytes > self._limits.stranger_bytes_max:
+                    raise ProtocolError("the handshake has too many bytes")
+            return tls.take(data)
+        except (NotAuthorized, ProtocolError) as error:
+            self._fail(error)
+            return b""
+
     def _take_buffered(self) -> None:
+        began_s = thread_time() if self.principal is not None else None
         with memoryview(self._buffer) as view:
             used = self._take(view)
+        if began_s is not None:
+            self.spend(used, thread_time() - began_s)
         if self.closed or used:  # not resized: an error, or a profiler that looks at this frame, may still refer to these bytes
             self._buffer = bytearray() if self.closed else self._buffer[used:]
 
     def _go_on(self) -> None:
         """Handle what the last turn of the loop has left."""
-        self._is_behind = False
+        self._is_behind = self._is_held = False
         if not self.closed:
             self._take_buffered()
             self._read_or_not()
@@ -264,6 +388,8 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.writable = True
         self._wake_writers()
+        if self._is_held:
+            asyncio.get_running_loop().call_soon(self._go_on)
 
     # ------------------------------------------------------------------ taking frames
 
@@ -287,30 +413,76 @@ class Connection(asyncio.Protocol):
                     self._is_behind = True
                     asyncio.get_running_loop().call_soon(self._go_on)
                     break
+                if (self._owed or not self.writable or self.principal is not None) and self._holds_back():
+                    break
                 frames_left -= 1
                 payload = view[start:end]
                 if crc32(payload) != crc:
                     raise ProtocolError("a frame fails its CRC")
                 offset = end
                 try:
-                    message = _unpack(payload, strict_map_key=False)
+                    is_believed = self.version and self.principal is None
+                    message = _unpack(payload, strict_map_key=False) if is_believed else self._unpack_warily(payload)
                 except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
                     raise ProtocolError(f"a frame is not msgpack: {type(error).__name__}: {error}") from None
                 if type(message) is not list or not message or (type(message[0]) is not int and message[0] != b"TRLG"):
                     raise ProtocolError("a frame is not an array that starts with what it says")
-                if self._handshake is not None:
-                    self._shake_hands(self._handshake, message)
+                if not self.version or type(message[0]) is not int:
+                    self._shake_hands(message)
                 elif message[0] == REPLY:
                     self._on_reply(message)
                 elif message[0] == GOODBYE:
-                    self._reason = f"{self.peer} said: {' '.join(map(str, message[1:2]))}"
+                    self._reason = f"{self.peer} said: {message[-1] if type(message[-1]) is str else ''}"
                 else:
                     self._on_message(self, message)
         except ProtocolError as error:
-            logger.warning("connection with %s ended: %s", self.peer, error)
-            self._fail_authentication(error)
-            self.close(str(error))
+            self._fail(error)
         return offset
+
+    def _unpack_warily(self, payload: memoryview) -> Any:
+        """msgpack makes room for an array before it has its items, and the keys of a map can be chosen to collide."""
+        whole = msgpack.Unpacker(read_size=len(payload) + 1, max_buffer_size=len(payload) + 1)
+        whole.feed(payload)
+        whole.skip()
+        return _unpack(payload, max_array_len=self._limits.heads_sessions_max, max_ext_len=0)
+
+    def _holds_back(self) -> bool:
+        """Hold the next frame back, if rule 7 says so."""
+        loop = asyncio.get_running_loop()
+        if self._door is None:
+            return False
+        if self.writable and self._owed < self.answers_max:
+            if self.principal is None:
+                return False
+            if not (wait_s := self.principal.budget.wait_s(loop.time())):
+                self._turn_is_over = True  # it pays for this frame before the next one
+                return False
+            loop.call_later(wait_s + 0.001, self._go_on)
+        self._is_behind = self._is_held = True
+        self._counts.held_back += 1
+        return True
+
+    @contextlib.asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Work for the peer in here. A principal has few turns at once, and gets them at its rates: so others never queue
+        behind it at a store. Raises `Unavailable` if it has left meanwhile."""
+        if (principal := self.principal) is None:
+            yield
+            return
+        self.owes(1)
+        try:
+            async with principal.turns:
+                await asyncio.sleep(0 if self.closed else principal.budget.wait_s(asyncio.get_running_loop().time()))
+                if self.closed:
+                    raise Unavailable(f"{self.peer} has left")
+                yield
+        finally:
+            self.owes(-1)
+
+    def spend(self, size_bytes: int, work_s: float = 0.0) -> None:
+        """Charge a principal for these bytes, and this time."""
+        if self.principal is not None and self.rights is not None:
+            self.principal.budget.spend(self.rights, asyncio.get_running_loop().time(), size_bytes=size_bytes, work_s=work_s)
 
     def _on_reply(self, message: list[Any]) -> None:
         if len(message) != 4 or type(message[1]) is not int or type(message[2]) is not int:
@@ -320,6 +492,8 @@ class Connection(asyncio.Protocol):
             return
         if message[2] == 0:
             future.set_result(message[3])
+        elif message[2] == Code.FORBIDDEN:
+            future.set_exception(Forbidden(str(message[3])))
         elif message[2] in Code._value2member_map_:
             future.set_exception(Refused(message[2], str(message[3])))
         else:
@@ -327,20 +501,44 @@ class Connection(asyncio.Protocol):
 
     # ------------------------------------------------------------------ the handshake
 
-    def _shake_hands(self, handshake: Handshake, message: list[Any]) -> None:
+    def _shake_hands(self, message: list[Any]) -> None:
+        handshake, door, limits = self._handshake, self._door, self._limits
         try:
-            proven = handshake.take(message, self.send, self.peer)
+            if self.version:
+                handshake.take_again(message, self.send, self.peer)
+            elif not handshake.take(message, self.send, self.peer, lambda: door.why_not(self) if door is not None else ""):
+                return
         except (NotAuthorized, Unavailable) as error:
             self._fail_authentication(error)
-            self.close()
+            self.close(str(error) if self.version else "")
             return
-        if proven:
-            self._handshake = None
-            self._timer.cancel()
-            self._bytes_max = self._limits.wire_bytes_max
-            self.peer_info, self.version = handshake.peer_info, handshake.version
-            if not self.authenticated.done():  # the waiter may have cancelled it
-                self.authenticated.set_result(None)
+        self._timer.cancel()
+        if self.version:
+            return
+        self.peer_info, self.version = handshake.peer_info, handshake.version
+        self._bytes_max = (
+            limits.wire_bytes_max if self.rights is None else limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
+        )
+        if not self.authenticated.done():  # the waiter may have cancelled it
+            self.authenticated.set_result(None)
+        if door is not None:
+            self._on_message = door.let_in(self)
+            self._turn_is_over = self.principal is not None
+
+    def check_token(self, tokens: list[str]) -> None:
+        """Ask the peer for another proof if its token has ended. These are the system's tokens now."""
+        if self._timer.cancelled() and self._handshake.has_ended(tokens):
+            self._timer = asyncio.get_running_loop().call_later(
+                self._limits.handshake_timeout_ms / 1000, self._handshake_is_late
+            )
+            self.send(self._handshake.challenge())
+
+    def _fail(self, error: TrilogueError) -> None:
+        # A connector that is refused raises the error: it need not log it, too.
+        if self._door is not None or isinstance(error, ProtocolError):
+            logger.warning("connection with %s ended: %s", self.peer, error)
+        self._fail_authentication(error)
+        self.close(str(error))
 
     def _handshake_is_late(self) -> None:
         self._fail_authentication(Unavailable(f"{self.peer} did not finish the handshake: is it a trilogue actor?"))
@@ -361,7 +559,7 @@ class Connection(asyncio.Protocol):
     def _end(self, reason: str) -> None:
         if self.closed:
             return
-        self.closed = True
+        self.closed, self._write = True, None
         self._reason = reason
         self._timer.cancel()
         self._wake_writers()
@@ -395,7 +593,7 @@ def _notice_dead_machines(raw: socket.socket, silent_ms: int) -> None:
 
 async def connect(
     address: str,
-    token: str,
+    trust: Trust | str,
     *,
     on_message: OnMessage,
     on_closed: OnClosed,
@@ -405,6 +603,17 @@ async def connect(
 
     `on_closed` is called once for each connection that this function has returned, and for no other.
     """
+    trust = Trust.of(trust)
+    *newer, oldest = trust.tokens() or [""]
+    for token in newer:
+        with contextlib.suppress(NotAuthorized):  # the peer may not have it yet
+            return await _connect(address, trust, token, on_message, on_closed, limits)
+    return await _connect(address, trust, oldest, on_message, on_closed, limits)
+
+
+async def _connect(
+    address: str, trust: Trust, token: str, on_message: OnMessage, on_closed: OnClosed, limits: Limits
+) -> Connection:
     host, port = split_address(address)
     silent: list[bool] = [True]
 
@@ -415,7 +624,9 @@ async def connect(
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(limits.handshake_timeout_ms / 1000):
-            _, connection = await loop.create_connection(lambda: Connection(token, on_message, closed, limits), host, port)
+            _, connection = await loop.create_connection(
+                lambda: Connection(trust, on_message, closed, limits, token=token), host, port
+            )
     except TimeoutError:
         raise Unavailable(f"{address} does not answer: is the system up? `trilogue status` tells") from None
     except OSError as error:

@@ -38,10 +38,11 @@ class Target:
     token: str | None = field(repr=False)
     copies: int
     pids: Mapping[str, Sequence[int]]
+    tls: str = ""
 
     def client(self, outbox: str | None = None) -> Client:
         """A new client of it."""
-        return Client(sender=SENDER, outbox=outbox, address=self.address, token=self.token)
+        return Client(sender=SENDER, outbox=outbox, address=self.address, token=self.token, tls=self.tls)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

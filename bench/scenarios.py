@@ -698,7 +698,7 @@ def redis_recipe(
     binary = find_server()
     if binary is None:
         raise Unavailable(
-            "no redis-server here: `make redis` fetches one into .venv, `apt-get install redis-server` installs one, "
+            "no redis-server here: `make servers` fetches one into .venv, `apt-get install redis-server` installs one, "
             "or name one in REDIS_SERVER"
         )
     progress, warm_up, lonely = bench.progress, _warm_up_of(messages), min(limits.LONELY_MESSAGES, messages)

@@ -164,7 +164,7 @@ def _found(address: str, scratch: Path) -> System:
         if len(pids[role]) < expected:
             pids[role] = []  # a part of a role's processor time would flatter the whole
     return System(
-        target=Target(address, known.token, copies, pids),
+        target=Target(address, known.token, copies, pids, known.tls),
         partitions=len(status["partitions"]),
         nodes=len({store["address"].rpartition(":")[0] for store in status["stores"]}),
         scratch=scratch,

@@ -58,7 +58,7 @@ async def read_tables(parent: Parent, target: Target, workload: Workload) -> Rep
 
 async def export_all(parent: Parent, target: Target, workload: Workload, directory: str, *, by_name: bool) -> ExportReport:
     """Export what was sent; `by_name` where others use the system, too."""
-    known = Known(target.address.split(","), target.token or "", None)
+    known = Known(target.address.split(","), target.token or "", None, tls=target.tls)
     chosen = Chosen(workload.names.tolist() if by_name else [], None, 0)
 
     def moved(_: object) -> None:

@@ -17,6 +17,7 @@ from trilogue.actors.protocol.errors import (
     DataError,
     DirectoryInUse,
     DirectoryUnusable,
+    Forbidden,
     GivenUp,
     HistoryTrimmed,
     InvalidKey,
@@ -46,6 +47,8 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Message
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.trust import new_token
 from trilogue.client.client import Client
 from trilogue.client.state import ClientState
 from trilogue.client.subscriptions import Subscription
@@ -53,11 +56,12 @@ from trilogue.client.sync import SyncClient, SyncSubscription
 
 __all__ = [
     "Client", "SyncClient", "Ack", "Message", "Subscription", "SyncSubscription", "ClientState", "Limits", "DEFAULT_LIMITS",
+    "Rights", "new_token",
     "TrilogueError",
     "UsageError", "InvalidSession", "InvalidSender", "InvalidRange", "InvalidKey", "MessageTooLarge", "InvalidSettings",
     "ConflictingRetry", "ConflictingKey", "OutboxInUse", "OutboxUnusable", "OutboxDiskFull", "ClientClosed", "Unsent",
     "GivenUp", "HistoryTrimmed", "NumberTooHigh", "SessionParked",
-    "NotAuthorized", "ProtocolError", "Overloaded", "Unavailable", "ProofOfLoss",
+    "NotAuthorized", "Forbidden", "ProtocolError", "Overloaded", "Unavailable", "ProofOfLoss",
     "DataError", "DirectoryInUse", "WrongCluster", "NewerFormat", "DirectoryUnusable", "ServerUnusable", "Corrupt",
     "LaunchError", "SettingsDiffer",
 ]  # fmt: skip

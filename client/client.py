@@ -13,6 +13,7 @@ import logging
 import os
 import secrets
 from collections.abc import Iterable, Mapping
+from functools import partial
 from threading import get_ident
 from time import time_ns
 from types import TracebackType
@@ -51,7 +52,8 @@ class Client:
     `sender` is the name under which `send` and `post` speak unless a call says otherwise. `outbox` is a file that holds what
     is not acked yet, across crashes of this process (G10); without one it is held in memory. `address` ("host:port", several
     separated by commas) and `token` say where the system is; without them the environment, this process's Ray and the file
-    that `up` wrote are asked, in this order.
+    that `up` wrote are asked, in this order. A `token` that is a `Path` names its file, which is read again when the token has
+    ended. `tls` is a directory of certificates (TRILOGUE_TLS_DIR). Any call that the token has no right for raises `Forbidden`.
 
     Entering raises `OutboxInUse`, `OutboxUnusable`, `NotAuthorized`, and `Unavailable` when no system was found; with an
     outbox file the system need only be *named*: messages wait in the file until it answers. `open` does the same without a
@@ -68,7 +70,8 @@ class Client:
         *,
         outbox: str | os.PathLike[str] | None = None,
         address: str | None = None,
-        token: str | None = None,
+        token: str | os.PathLike[str] | None = None,
+        tls: str | os.PathLike[str] | None = None,
         limits: Limits = DEFAULT_LIMITS,
         close_timeout_s: float = 10.0,
         connect_timeout_s: float = 10.0,
@@ -78,7 +81,7 @@ class Client:
                 raise UsageError(f"{name}={seconds!r}: give 0 or more seconds")
         self._sender = check_sender(sender) if sender is not None else None
         self._path = str(whole_path(outbox)) if outbox is not None else None
-        self._address, self._token = address, token
+        self._find = partial(find, address, token, os.path.abspath(tls) if tls else None)
         self._limits = limits
         self._close_timeout_s, self._connect_timeout_s = close_timeout_s, connect_timeout_s
         self._home = Home()
@@ -380,9 +383,10 @@ class Client:
         else:
             self._outbox = Outbox(limits, _fresh_id, self._wake, sender)
         self._deadlines = Deadlines(self._outbox)
-        found = await find(self._address, self._token)
+        found = await self._find()
         self._presence.begin()
-        routes = Routes(found, lambda: find(self._address, self._token), limits, self._tasks)
+        routes = Routes(found, self._find, limits, self._tasks)
+        self._outbox.rights = lambda: routes.trust.rights
         self._links = Links(routes, self._outbox, self._tasks, self._presence)
         self._history = History(self._links)
         self._writes = Writes(self._history, self._tasks)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from trilogue.actors.asking import first_answer
 from trilogue.actors.protocol.errors import NotAuthorized, Unavailable, UsageError
 from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
+from trilogue.actors.trust import Trust, read_token
 from trilogue.client import process
 from trilogue.client.paths import users_directory
 
@@ -29,6 +30,12 @@ class Found(NamedTuple):
     addresses: list[str]
     token: str
     source: str
+    tls: str = ""
+
+    @property
+    def trust(self) -> Trust:
+        """What a connection to it needs."""
+        return Trust(self.token, tls=self.tls)
 
 
 _known: dict[str, Found] = {}
@@ -56,25 +63,28 @@ def run_file() -> Path | None:
     return state / "run.json" if state is not None else None
 
 
-async def find(address: str | None, token: str | None) -> Found:
+async def find(address: str | None, token: str | os.PathLike[str] | None, tls: str | None = None) -> Found:
     """Where the system should be; it is not asked. Raises `Unavailable` when nothing names a system, `NotAuthorized` when the
     token is missing, `UsageError` for a malformed address."""
     source, named = "address=", address
     if named is None and (named := os.environ.get("TRILOGUE_ADDRESS") or None) is not None:
         source = "TRILOGUE_ADDRESS"
-    run = _read_run_file()
+    run, tls = _read_run_file(), tls or os.environ.get("TRILOGUE_TLS_DIR", "")
+    if token is None and (file := os.environ.get("TRILOGUE_TOKEN_FILE")):
+        token = Path(file)
+    if isinstance(token, os.PathLike):
+        token = read_token(Path(token))
+    if token == "":  # a variable that was not set, perhaps: it must not lead to a token with all rights
+        raise NotAuthorized("token= is empty: give a token, or leave it out")
     if named is not None:
         addresses = split_addresses(named, source)
-        if token is None:
-            token = _token_from_environment()
-        if token is None and run is not None and set(addresses) & set(run["addresses"]):
-            token = _read_token(run["token_file"])
-        return Found(addresses, _required(token, source), source)
+        if run is not None and set(addresses) & set(run["addresses"]):
+            token, tls = token or read_token(run["token_file"]), tls or str(run.get("tls", ""))
+        return Found(addresses, _required(token, source), source, tls)
     if (found := await _from_ray()) is not None:
-        return Found(found.addresses, token or found.token, found.source)
+        return Found(found.addresses, token or found.token, found.source, tls or found.tls)
     if run is not None:
-        own = token or _token_from_environment() or _read_token(run["token_file"])
-        return Found(run["addresses"], own, str(run_file()))
+        return Found(run["addresses"], token or read_token(run["token_file"]), str(run_file()), tls or str(run.get("tls", "")))
     raise Unavailable(
         "no trilogue system was named or found: start one with `trilogue up` (or trilogue.cluster.launch), "
         'or give address="HOST:PORT" and token=, or set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE'
@@ -86,7 +96,7 @@ def split_addresses(named: str, source: str) -> list[str]:
     addresses = [part.strip() for part in named.split(",") if part.strip()]
     for address in addresses:
         host, _, port = address.rpartition(":")
-        if not host or not port.isdigit() or not 0 < int(port) <= 65_535:
+        if not host or not port.isdecimal() or len(port) > 5 or not 0 < int(port) <= 65_535:
             raise UsageError(f"{source} names {address!r}, which is no address: write HOST:PORT")
     if not addresses:
         raise UsageError(f"{source} is empty: write HOST:PORT")
@@ -97,18 +107,6 @@ def _required(token: str | None, source: str) -> str:
     if not token:
         raise NotAuthorized(f"{source} says where the system is, but there is no token: give token= or set TRILOGUE_TOKEN_FILE")
     return token
-
-
-def _token_from_environment() -> str | None:
-    path = os.environ.get("TRILOGUE_TOKEN_FILE")
-    return _read_token(path) if path else None
-
-
-def _read_token(path: str) -> str:
-    try:
-        return Path(path).read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise NotAuthorized(f"the token file {path} cannot be read: {error}; use the one that `trilogue up` wrote") from None
 
 
 def _read_run_file() -> dict[str, Any] | None:
@@ -163,7 +161,7 @@ async def _from_ray() -> Found | None:
         return None if absent == {*SUPERVISORS} else _known.get(namespace)
     match where:
         case {"addresses": [_, *_] as addresses, "token": str(token)}:
-            found = Found([str(address) for address in addresses], token, "the Supervisor")
+            found = Found([str(address) for address in addresses], token, "the Supervisor", str(where.get("tls", "")))
             remember(found, namespace)
             return found
     return None

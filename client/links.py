@@ -323,7 +323,7 @@ class Link:
         """Connect to that writer. Raises `Unavailable`, also if this hangs and the partition is elsewhere by now."""
         address = route.address
         connecting = asyncio.ensure_future(
-            self._routes.dialer.connect(address, self._routes.token, on_message=self._on_message, on_closed=self._on_closed)
+            self._routes.connect(address, on_message=self._on_message, on_closed=self._on_closed)
         )
         moved = asyncio.ensure_future(self._routes.elsewhere(self.partition, route, self._look_s))
         try:

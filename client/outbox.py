@@ -52,6 +52,7 @@ from typing import Any, NamedTuple, Protocol
 from trilogue.actors.protocol.backoff import retry_after_s
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
+    Forbidden,
     GivenUp,
     InvalidRange,
     MessageTooLarge,
@@ -65,6 +66,7 @@ from trilogue.actors.protocol.errors import (
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable, partition_of, sender_id_of
 from trilogue.actors.protocol.limits import CONFLICTS_KEPT_MAX, HEADS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.vocabulary import REPEATED_KEY, Code, error_of, has_moved, is_final
 
 logger = logging.getLogger(__name__)
@@ -357,6 +359,7 @@ class Outbox:
         self.bytes = 0
         self.refusal: TrilogueError | None = None  # why nothing can be handed over any more
         self.trouble = ""  # why nothing can be saved at the moment
+        self.rights: Callable[[], Rights | None] = lambda: None  # of the client's token
         self.on_trouble: Callable[[], object] = lambda: None  # called when that changes
         self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
         self.drainers: list[Waiter] = []  # calls of `drain` that wait until it is half empty
@@ -422,8 +425,7 @@ class Outbox:
         except TypeError:
             known = False
         if not known:
-            check_writable(session)
-            self.name(sender)
+            self._writer(session, sender)
         return body if type(body) is bytes else as_bytes(body)
 
     def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
@@ -452,12 +454,18 @@ class Outbox:
         """Find the lane for a call that names it for the first time; later calls find it in `_named`."""
         if self.refusal is not None:
             raise type(self.refusal)(*self.refusal.args)
-        check_writable(session)
-        lane = self.lane(session, self.name(sender))
+        lane = self.lane(session, self._writer(session, sender))
         if lane.stopped is not None:
             raise type(lane.stopped)(*lane.stopped.args)
         self._named[(session, sender)] = lane
         return lane
+
+    def _writer(self, session: str, sender: str | None) -> str:
+        """As `name`, if it may write to the session. The system checks that, too, but then the message is in the outbox."""
+        session, name, rights = check_writable(session), self.name(sender), self.rights()
+        if rights is not None and (refusal := rights.write_refusal(session, name)):
+            raise Forbidden(refusal)
+        return name
 
     def name(self, sender: str | None) -> str:
         """The sender that a call means: the client's own one for None. Raises `InvalidSender` or `UsageError`."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -29,6 +29,7 @@ from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.tasks import Tasks, Timer
+from trilogue.actors.trust import Trust
 from trilogue.actors.wire import Connection, OnClosed, OnMessage, Refused, connect
 from trilogue.client.discovery import Found
 
@@ -44,7 +45,7 @@ class Dialer:
         self._answer = asyncio.Event()  # set by the next answer
         self._under_way: dict[str, asyncio.Future[TrilogueError | None]] = {}
 
-    async def connect(self, address: str, token: str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
+    async def connect(self, address: str, trust: Trust | str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
         """As `wire.connect`, after waiting for a turn."""
         while (ahead := self._under_way.get(address)) is not None:
             if (error := await asyncio.shield(ahead)) is not None:
@@ -54,7 +55,7 @@ class Dialer:
         try:
             await self._wait_for_turn()
             self.attempts += 1
-            return await connect(address, token, on_message=on_message, on_closed=on_closed, limits=self._limits)
+            return await connect(address, trust, on_message=on_message, on_closed=on_closed, limits=self._limits)
         except TrilogueError as error:
             failure = error
             raise
@@ -89,8 +90,8 @@ class Route(NamedTuple):
 class Routes:
     """The client's map of the system. It calls `find` for new addresses when nobody answers at the known ones."""
 
-    def __init__(self, found: Found, find: Callable[[], Awaitable[Found]], limits: Limits, tasks: Tasks) -> None:
-        self.token = found.token
+    def __init__(self, found: Found, find: Callable[[], Coroutine[Any, Any, Found]], limits: Limits, tasks: Tasks) -> None:
+        self.trust = found.trust
         self.source = found.source
         self.addresses: dict[str, None] = dict.fromkeys(found.addresses)  # in the order in which they are asked
         self.cluster: str | None = None
@@ -151,11 +152,11 @@ class Routes:
                 found = await self._find()  # perhaps the system is elsewhere now
             except TrilogueError:
                 raise error from None
-            if found.token == self.token and set(found.addresses) <= set(self.addresses):
+            if found.trust == self.trust and set(found.addresses) <= set(self.addresses):
                 raise
-            if found.token != self.token:
+            if found.trust != self.trust:
                 self.close()
-            self.token = found.token
+            self.trust = found.trust
             self.addresses = dict.fromkeys([*found.addresses, *self.addresses])
             await self._ask_around()
 
@@ -245,9 +246,21 @@ class Routes:
         connection = self._kept.get(address)
         return connection.heard if connection is not None else 0
 
+    async def connect(self, address: str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
+        """As `Dialer.connect`. If the token is refused, it looks whether there is a new one where it has found this one."""
+        trust = self.trust
+        try:
+            return await self.dialer.connect(address, trust, on_message=on_message, on_closed=on_closed)
+        except NotAuthorized:
+            with contextlib.suppress(TrilogueError):
+                self.trust = (await self._tasks.share("the token", self._find)).trust
+            if self.trust == trust:
+                raise
+        return await self.dialer.connect(address, self.trust, on_message=on_message, on_closed=on_closed)
+
     async def _connect(self, address: str) -> Connection:
-        connection = await self.dialer.connect(
-            address, self.token, on_message=self._on_message, on_closed=lambda *_: self._forget(address, connection)
+        connection = await self.connect(
+            address, on_message=self._on_message, on_closed=lambda *_: self._forget(address, connection)
         )
         self._kept[address] = connection
         return connection

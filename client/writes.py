@@ -17,6 +17,7 @@ from typing import Any
 from trilogue.actors.protocol.errors import (
     ClientClosed,
     ConflictingRetry,
+    Forbidden,
     HistoryTrimmed,
     NumberTooHigh,
     TrilogueError,
@@ -56,6 +57,8 @@ class Writes:
         self.post(partition, session, sender_id, n, [body], partial(self._tell, done))
         written, (epoch, copies, machines) = await done
         what = f"number {n} of {sender!r} in session {session!r}"
+        if isinstance(written, Forbidden):
+            raise written
         if isinstance(written, TrilogueError):
             raise type(written)(f"{what} {UNKNOWN}: {written}")
         if written.code == Code.OUT_OF_ORDER:
@@ -88,7 +91,7 @@ class Writes:
             return [one.body for one in await self._history.history(session, seq - 1, 1, None)] == [body]
         except HistoryTrimmed:
             return False
-        except Unavailable as error:
+        except (Unavailable, Forbidden) as error:
             raise Unavailable(f"{what} {UNKNOWN}: {error}") from None
 
     def _start(self, partition: int) -> None:

@@ -12,15 +12,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import math
 import os
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.config import NOBODY, SessionConfig, StoreConfig, by_name
-from trilogue.actors.process import settle_process, spawn
+from trilogue.actors.logs import begin_logs
+from trilogue.actors.process import settle_process, spawn, until_beat_s
 from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session import actor as session_actor
@@ -31,6 +34,7 @@ from trilogue.client.discovery import name_of_system
 from trilogue.cluster import supervisor
 from trilogue.cluster.files import (
     MEMORY_DEFAULT,
+    NO_NAME,
     STANDBY,
     SUPERVISOR,
     ClusterRecord,
@@ -49,6 +53,7 @@ from trilogue.cluster.machines import (
     living_nodes,
     note,
     on_each,
+    renew,
     stores_on,
     system_in,
 )
@@ -66,6 +71,9 @@ from trilogue.cluster.placement import (
     spread_over,
 )
 from trilogue.cluster.settings import ANY_HOST, LOOPBACK
+from trilogue.cluster.watch.metrics import RayExport, samples_of
+
+logger = logging.getLogger(__name__)
 
 OPTIONS: Final[dict[str, Any]] = {
     "lifetime": "detached",
@@ -117,10 +125,33 @@ class _Remote:
         return await self._actor.status()
 
 
+def _be_watched(remote: _Remote, data: str, system: str, name: str) -> None:
+    """Begin this process's logs and metrics. An older version has named no `data`."""
+    if data:
+        begin_logs(data, system, name)
+    spawn(_export(system, lambda: remote._actor.status()), "metrics")
+
+
+async def _export(system: str, status: Callable[[], Awaitable[dict[str, Any]]], ask_ms: int = 0) -> None:
+    """Hand Ray the metrics of a status, which is asked for every `ask_ms` at most. No error of this ends the actor."""
+    export, clock = RayExport(), asyncio.get_running_loop().time
+    said, asked_s = dict[str, Any](), -math.inf
+    while True:
+        await asyncio.sleep(until_beat_s(DEFAULT_LIMITS.metrics_ms / 1000))
+        try:
+            if clock() - asked_s >= ask_ms / 1000:
+                said, asked_s = {}, clock()
+                said = await status()
+            export.put(samples_of(system, said))
+        except Exception as error:
+            logger.warning("metrics are left out: %r", error)
+
+
 class StoreActor(_Remote):
     """A StoreActor that listens on its Ray node."""
 
     def __init__(self, config: StoreConfig) -> None:
+        _be_watched(self, config.data, config.system, config.name)
         self._actor = store_actor.StoreActor(replace(config, listen=_listen_here(config.listen)))
 
 
@@ -128,6 +159,7 @@ class SessionActor(_Remote):
     """A SessionActor that listens on its Ray node."""
 
     def __init__(self, config: SessionConfig, book: RayAddressBook) -> None:
+        _be_watched(self, config.data, config.system, config.name)
         self._actor = session_actor.SessionActor(replace(config, listen=_listen_here(config.listen)), book)
 
 
@@ -137,6 +169,7 @@ class Supervisor(_Remote):
     _actor: supervisor.Supervisor
 
     def __init__(self, desired: Desired, here: str, name: str) -> None:
+        _be_watched(self, desired.data, desired.record.label, name)
         own = replace(desired, host=_host_here(desired.host))
         self._actor = supervisor.Supervisor(own, RayAddressBook(desired.record.namespace), Deployment(desired, here), name=name)
 
@@ -162,10 +195,13 @@ class Worker:
         from trilogue.client.handlers.worker import WorkerThread
 
         os.environ["TRILOGUE_NAME"] = name_of_system(namespace)  # also for clients that handlers open
-        os.environ.pop("TRILOGUE_ADDRESS", None)
+        for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE", "TRILOGUE_TLS_DIR"):
+            os.environ.pop(name, None)
         settle_process()
         self._thread = WorkerThread(group, Client(), place, places)
         spawn(self._live(ray.get_runtime_context().current_actor), f"worker of {group.name}")
+        if place == 0:
+            spawn(_export_group(group.name, name_of_system(namespace)), "metrics")
 
     async def _live(self, handle: Any) -> None:
         import ray
@@ -187,6 +223,16 @@ class Worker:
     async def ended(self) -> None:
         """Returns when it has ended."""
         await asyncio.shield(asyncio.wrap_future(self._thread.ended))
+
+
+async def _export_group(group: str, system: str) -> None:
+    from trilogue.client.handlers import operating
+
+    async def status() -> dict[str, Any]:
+        async with Client() as client:
+            return await operating.status(client, group)
+
+    await _export(system or NO_NAME, status, DEFAULT_LIMITS.handlers_metrics_ms)
 
 
 class RayAddressBook:
@@ -302,7 +348,7 @@ class Deployment:
         hosts = {name: self._hosts.get(name, host) for name, host in places.hosts.items()}
         return record._replace(places=Places(hosts, places.ports))
 
-    def change(self, record: ClusterRecord) -> Desired:
+    def change(self, record: ClusterRecord, token: str = "") -> Desired:
         """Give new stores their places, write the record down on each machine that has stores, and use it from now on."""
         nodes = living_nodes()
         here = next((node for node in nodes if node.node_id == self._here), nodes[0])
@@ -315,7 +361,9 @@ class Deployment:
         places = Places(hosts, known | choose_ports(new, self._desired.host, 0, {}))
         record = record._replace(places=places, changes=record.changes + 1)
         homes = [node for node in nodes if node.host in hosts.values()]
-        on_each(homes, keep, self._desired.data, System(record, self._desired.token))
+        on_each(homes, keep, self._desired.data, System(record, token or self._desired.token))
+        if token:
+            self._use_tokens(System(record, token), self._others_with_data(nodes))
         if (run_file := find_run_file(Path(self._desired.data))) is not None:  # for commands on machines that are new
             on_each(homes, note, run_file)
         return self.adopt(record)
@@ -324,9 +372,23 @@ class Deployment:
         """Use the newest record that the machines have. (Ray restarts a Supervisor with the first one.)"""
         nodes = living_nodes()
         homes = [node for node in nodes if node.host in self._hosts.values()] or nodes  # all may have been replaced since
-        known = [system.record for system in on_each(homes, system_in, self._desired.data).values() if system is not None]
-        own = self._desired.record
-        return self.adopt(max((one for one in known if one.cluster == own.cluster), key=lambda one: one.changes, default=own))
+        own, answers = self._desired.record, on_each(homes, system_in, self._desired.data).values()
+        known = [system for system in answers if system is not None and system.record.cluster == own.cluster]
+        newest = max(known, key=lambda system: system.rank, default=None)
+        if own.token_changes > (newest.record.token_changes if newest is not None else 0):
+            raise Unavailable("no machine answers that has the newest token")
+        if newest is not None and newest.record.token_changes:
+            self._use_tokens(newest, [*homes, *self._others_with_data(nodes)])
+        return self.adopt(newest.record if newest is not None else own)
+
+    def _others_with_data(self, nodes: list[Node]) -> list[Node]:
+        """The nodes that may have the token file without having a store: this one, and the one where the system was started."""
+        return [node for node in nodes if node.node_id == self._here or node.host == _node_host()]
+
+    def _use_tokens(self, system: System, nodes: list[Node]) -> None:
+        record = self._desired.record._replace(token_changes=system.record.token_changes)
+        self._desired = replace(self._desired, record=record, token=system.token)
+        on_each(nodes, renew, self._desired.data, system)
 
     def adopt(self, record: ClusterRecord) -> Desired:
         """Use this record, which is written down already, if it is newer."""
@@ -379,6 +441,7 @@ class Deployment:
             allow_tmpfs=desired.allow_tmpfs,
             url=server,
             credentials=desired.credentials if server else NOBODY,
+            **self._for_all(),
         )
 
     def _session(self, name: str) -> SessionConfig:
@@ -397,7 +460,12 @@ class Deployment:
             first_stores=stores[: record.first_stores],
             keep_s=record.keep_s,
             keep_bytes=record.keep_bytes,
+            **self._for_all(),
         )
+
+    def _for_all(self) -> dict[str, Any]:
+        record = self._desired.record
+        return {"data": self._desired.data, "system": record.label, "tls": record.tls, "mutual": record.mutual}
 
 
 def _listen_here(listen: str) -> str:

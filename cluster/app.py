@@ -141,7 +141,7 @@ def start_workers(group: Group, known: Known | None, workers: int, ray_options: 
         return Workers(start_actors(group, workers, ray_options))
     if ray_options:
         raise UsageError(f"{', '.join(ray_options)}: options are for Ray actors, so give workers=1 or more")
-    thread = WorkerThread(group, Client(address=",".join(known.addresses), token=known.token) if known else Client())
+    thread = WorkerThread(group, known.client() if known else Client())
     try:
         thread.ready.result()
     except BaseException:

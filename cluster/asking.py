@@ -18,10 +18,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, TrilogueError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.trust import Trust, read_token
 from trilogue.actors.wire import Connection, Refused, connect
 from trilogue.client.discovery import split_addresses
 from trilogue.client.paths import whole_path
-from trilogue.cluster.files import RunFile, data_home, find_run_file, read_token
+from trilogue.cluster.files import RunFile, data_home, find_run_file
 from trilogue.cluster.terminal import to_paste
 
 if TYPE_CHECKING:
@@ -39,6 +40,25 @@ class Known(NamedTuple):
     addresses: list[str]
     token: str
     run: RunFile | None
+    token_file: str = ""
+    tls: str = ""
+
+    @classmethod
+    def of(cls, run: RunFile) -> Known:
+        """With the system's own token and certificates. Raises `NotAuthorized`."""
+        return cls(run.addresses, run.token(), run, run.token_file, run.tls)
+
+    @property
+    def trust(self) -> Trust:
+        """What a connection to it needs."""
+        return Trust(self.token, self.token_file, self.tls)
+
+    def client(self, **options: Any) -> Client:
+        """A client of it, not open yet."""
+        from trilogue.client import Client
+
+        token = Path(self.token_file) if self.token_file else self.token
+        return Client(address=",".join(self.addresses), token=token, tls=self.tls, **options)
 
     def silent(self, answers: Mapping[str, Any]) -> TrilogueError:
         """The error to raise when no actor has answered. It says that the token is wrong, how to start the system, or what was
@@ -68,15 +88,8 @@ def locate(address: str | None, data: Path | None) -> Known:
     if named is not None:
         addresses = split_addresses(named, source)
         run = _run_file_with(addresses, data)
-        token_file = os.environ.get("TRILOGUE_TOKEN_FILE")
-        if token_file:
-            token = read_token(Path(token_file))
-        elif run is not None:
-            token = run.token()
-        else:
-            raise NotAuthorized(f"no token for {named}: set TRILOGUE_TOKEN_FILE to the token file that `trilogue up` wrote")
         others = run.addresses if run is not None else []  # who was named may be the one that is away
-        return Known(list(dict.fromkeys([*addresses, *others])), token, run)
+        return _known(list(dict.fromkeys([*addresses, *others])), run)
     run = find_run_file(data)
     if run is None and data is None:
         run = find_run_file(data_home())
@@ -85,7 +98,29 @@ def locate(address: str | None, data: Path | None) -> Known:
         option = ("--data", data) if data is not None else ()
         up = to_paste("up", *option)
         raise Unavailable(f"nothing is running{where}: start it with `{up}`; --address names one that runs elsewhere")
-    return Known(run.addresses, run.token(), run)
+    return _known(run.addresses, run)
+
+
+def _known(addresses: list[str], run: RunFile | None) -> Known:
+    """The token and the certificates that the environment names count before the system's own."""
+    token_file = os.environ.get("TRILOGUE_TOKEN_FILE") or (run.token_file if run is not None else "")
+    if not token_file:
+        raise NotAuthorized(f"no token for {addresses[0]}: set TRILOGUE_TOKEN_FILE to the token file that `trilogue up` wrote")
+    tls = os.environ.get("TRILOGUE_TLS_DIR") or (run.tls if run is not None else "")
+    return Known(addresses, read_token(token_file), run, token_file, tls)
+
+
+async def data_unless_running(address: str | None, data: Path | None) -> Path | None:
+    """None if the system answers; otherwise its data directory, for commands that can do without it. Raises `NotAuthorized`,
+    and `Unavailable` if the system was named by an address."""
+    try:
+        await check_answers(locate(address, data))
+    except Unavailable:
+        if address is not None or (data is None and os.environ.get("TRILOGUE_ADDRESS")):
+            raise
+        run = find_run_file(None) if data is None else None
+        return whole_path(data) if data is not None else Path(run.data) if run is not None else data_home()
+    return None
 
 
 def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
@@ -100,8 +135,8 @@ async def run_file_behind(known: Known) -> RunFile | None:
     """The system's run file, also when only an address is known; None if its data directory is not on this machine."""
     if known.run is not None:
         return known.run
-    where = await ask(await first_that_answers(known.addresses, known.token), known.token, Say.WHERE)
-    for status in (await ask_all(where["addresses"], known.token, Say.STATUS)).values():
+    where = await ask(await first_that_answers(known.addresses, known.trust), known.trust, Say.WHERE)
+    for status in (await ask_all(where["addresses"], known.trust, Say.STATUS)).values():
         if is_answer(status) and status.get("directory"):
             run = find_run_file(Path(status["directory"]).parent)
             if run is not None and run.cluster == where["cluster"]:
@@ -113,18 +148,18 @@ async def run_file_behind(known: Known) -> RunFile | None:
 
 
 @contextlib.asynccontextmanager
-async def connection_to(address: str, token: str) -> AsyncIterator[Connection]:
+async def connection_to(address: str, trust: Trust | str) -> AsyncIterator[Connection]:
     """A connection for one conversation. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`."""
-    connection = await connect(address, token, on_message=_ignore, on_closed=_ignore, limits=_LIMITS)
+    connection = await connect(address, trust, on_message=_ignore, on_closed=_ignore, limits=_LIMITS)
     try:
         yield connection
     finally:
         connection.close()
 
 
-async def ask(address: str, token: str, say: Say, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms) -> Any:
+async def ask(address: str, trust: Trust | str, say: Say, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms) -> Any:
     """One question, one answer. Raises `Unavailable`, also for a refusal; `NotAuthorized`; `ProtocolError`."""
-    async with connection_to(address, token) as connection:
+    async with connection_to(address, trust) as connection:
         try:
             return await connection.request(say, *items, timeout_ms=timeout_ms)
         except Refused as refusal:
@@ -132,13 +167,13 @@ async def ask(address: str, token: str, say: Say, *items: Any, timeout_ms: int =
 
 
 async def ask_all(
-    addresses: Iterable[str], token: str, say: Say, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
+    addresses: Iterable[str], trust: Trust | str, say: Say, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
 ) -> dict[str, Any]:
     """The same question to all at once: {address: the answer, or the `TrilogueError` that came instead}."""
 
     async def one(address: str) -> Any:
         try:
-            return await ask(address, token, say, timeout_ms=timeout_ms)
+            return await ask(address, trust, say, timeout_ms=timeout_ms)
         except TrilogueError as error:
             return error
 
@@ -157,9 +192,9 @@ def _why_none(answers: Mapping[str, Any]) -> TrilogueError:
     return next(wrong_token, None) or Unavailable(str(next(iter(answers.values()), "no address is known")))
 
 
-async def first_that_answers(addresses: Iterable[str], token: str) -> str:
+async def first_that_answers(addresses: Iterable[str], trust: Trust | str) -> str:
     """An address where an actor of ours answers now. Raises `Unavailable` when none does, or `NotAuthorized`."""
-    answers = await ask_all(addresses, token, Say.PING)
+    answers = await ask_all(addresses, trust, Say.PING)
     for address, answer in answers.items():
         if is_answer(answer):
             return address
@@ -168,7 +203,7 @@ async def first_that_answers(addresses: Iterable[str], token: str) -> str:
 
 async def check_answers(known: Known) -> None:
     """Unless one of the system's actors answers, raise `Unavailable` or `NotAuthorized`, which say what to do."""
-    answers = await ask_all(known.addresses, known.token, Say.PING)
+    answers = await ask_all(known.addresses, known.trust, Say.PING)
     if not any(map(is_answer, answers.values())):
         raise known.silent(answers)
 
@@ -176,10 +211,8 @@ async def check_answers(known: Known) -> None:
 @contextlib.asynccontextmanager
 async def client_of(known: Known) -> AsyncIterator[Client]:
     """A client of the system. Raises as `check_answers`."""
-    from trilogue.client import Client
-
     await check_answers(known)
-    async with Client(address=",".join(known.addresses), token=known.token) as client:
+    async with known.client() as client:
         yield client
 
 
@@ -187,19 +220,19 @@ async def stop_workers(known: Known, group: str | None = None) -> list[str]:
     """Let the workers of a group, or of all groups, end after their commits; return their names when they have. Raises
     `Unavailable` if some do not."""
     limits, clock, stopped = DEFAULT_LIMITS, asyncio.get_running_loop().time, set[str]()
-    routes = filter(is_answer, (await ask_all(known.addresses, known.token, Say.WHERE)).values())
+    routes = filter(is_answer, (await ask_all(known.addresses, known.trust, Say.WHERE)).values())
     by_epoch = sorted((*writer, number) for route in routes for number, writer in route.get("writers", {}).items())
     writers = {number: address for _, address, number in by_epoch}.values()
     deadline = clock() + (limits.worker_end_ms + limits.feed_silent_ms) / 1000
     while True:
         left: set[str] = set()
-        for address, status in (await ask_all(writers, known.token, Say.STATUS, limits.request_timeout_ms)).items():
+        for address, status in (await ask_all(writers, known.trust, Say.STATUS, limits.request_timeout_ms)).items():
             if not is_answer(status):
                 raise Unavailable(f"a SessionActor cannot be asked for its workers: {status}")
             for name, workers in status.get("workers", {}).items():
                 if group in (None, name):
                     left.update(workers)
-                    await ask(address, known.token, Say.DISMISS, name, False, timeout_ms=limits.request_timeout_ms)
+                    await ask(address, known.trust, Say.DISMISS, name, False, timeout_ms=limits.request_timeout_ms)
         if not left:
             return sorted(stopped)
         if clock() > deadline:

@@ -26,6 +26,9 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.config import NOBODY, Credentials, by_name, made_of
 from trilogue.actors.journal.media.redis_place import is_redis
 from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, NewerFormat, TrilogueError, Unavailable
+from trilogue.actors.protocol.ids import PARTITIONS_MAX
+from trilogue.actors.protocol.limits import STORES_MAX
+from trilogue.actors.trust import read_token
 from trilogue.client.discovery import SUPERVISORS, namespace_of
 from trilogue.client.discovery import run_file as user_run_file
 from trilogue.client.paths import users_directory, whole_path
@@ -33,6 +36,7 @@ from trilogue.client.paths import users_directory, whole_path
 SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 6
 RUN_FORMAT: Final = 1
+NO_NAME: Final = "default"
 PROGRAM: Final = "program"
 MEMORY_DEFAULT: Final = 1 << 20
 """What Ray reserves for an actor, in bytes. Where nothing is reserved, its autoscaler takes a node for idle, and ends it."""
@@ -63,7 +67,8 @@ class ClusterRecord(NamedTuple):
     the stores are (``settings``), without passwords. `drained` machines are to be empty. `name` tells systems on one Ray apart.
     Other machines have replaced those in `gone`. `later` has the fields that a later version has added: they are kept for it.
     Only nodes that have all that `on` names are used: labels (KEY=VALUE) and resources (NAME). Ray reserves `cpus` and `memory`
-    (in bytes) for each store and each SessionActor.
+    (in bytes) for each store and each SessionActor. `tls` and `mutual` are those of the actors' `Trust`; `token_changes` counts
+    the changes of the token file.
     """
 
     cluster: str
@@ -87,6 +92,9 @@ class ClusterRecord(NamedTuple):
     cpus: float = 0
     memory: int = MEMORY_DEFAULT
     gone: tuple[str, ...] = ()
+    tls: str = ""
+    mutual: bool = False
+    token_changes: int = 0
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -97,6 +105,11 @@ class ClusterRecord(NamedTuple):
     def namespace(self) -> str:
         """The Ray namespace of the system's actors."""
         return namespace_of(self.name)
+
+    @property
+    def label(self) -> str:
+        """What logs and metrics call the system."""
+        return self.name or NO_NAME
 
     def url_of(self, store: str) -> str:
         """Where the store keeps its log; empty for the default, a directory in the data directory."""
@@ -112,10 +125,12 @@ class ClusterRecord(NamedTuple):
     def is_sound(self) -> bool:
         """Whether these values fit each other."""
         numbers = (self.log_id, self.partitions, self.copies, self.stores, *self[6:11], self.changes, self.memory)
-        if not all(type(number) is int and number >= 0 for number in numbers):
+        if not all(type(number) is int and number >= 0 for number in (*numbers, self.token_changes)):
+            return False
+        if self.stores > STORES_MAX or max(self.partitions, self.spare_sessions) > PARTITIONS_MAX:
             return False
         founded = 0 < self.first_stores <= self.stores >= self.copies or self.first_stores == self.stores == 0
-        texts = (*self.urls, *self.drained, *self.on, *self.gone)
+        texts = (*self.urls, *self.drained, *self.on, *self.gone, self.tls, self.name, self.cluster)
         named = all(type(text) is str for text in texts) and len(self.urls) <= self.stores
         placed = self.places is None or set(self.places.hosts) <= set(store_names(self))
         counted = min(self.log_id, self.partitions, self.min_copies) > 0 and self.min_copies <= self.copies
@@ -128,7 +143,7 @@ class Desired:
 
     record: ClusterRecord
     data: str
-    token: str
+    token: str = field(repr=False)
     host: str
     run_files: tuple[str, ...]
     started_by: str = "up"
@@ -246,6 +261,7 @@ class RunFile:
     logs: str = ""
     actors: dict[str, str] = field(default_factory=dict)
     processes: dict[str, int] = field(default_factory=dict)
+    tls: str = ""
     __reduce__ = by_name
 
     @property
@@ -266,16 +282,8 @@ class RunFile:
         _write_json(path, {"format": RUN_FORMAT, **asdict(self), **read_by_clients}, mode=0o600)
 
     def token(self) -> str:
-        """The system's token. Raises `Unavailable` when its file is gone."""
-        return read_token(Path(self.token_file))
-
-
-def read_token(path: Path) -> str:
-    """The token in `path`. Raises `Unavailable` when it cannot be read."""
-    try:
-        return path.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise Unavailable(f"cannot read the token file {path}: {error}") from None
+        """The system's token. Raises `NotAuthorized` when its file is gone."""
+        return read_token(self.token_file)
 
 
 def data_run_file(data: Path) -> Path:
@@ -320,6 +328,7 @@ def read_run_file(path: Path) -> RunFile | None:
             ray=made_of(RayRun, {**fields["ray"]}),
             actors={str(name): str(address) for name, address in fields["actors"].items()},
             processes={str(name): int(pid) for name, pid in fields["processes"].items()},
+            tls=str(fields.get("tls", "")),
         )
     raise Unavailable(f"{path} is damaged: remove it, then start again with `trilogue up`")
 
@@ -385,7 +394,7 @@ def _read_json(path: Path, version: int) -> dict[str, Any] | None:
         return None
     except OSError as error:
         raise DirectoryUnusable(f"cannot read {path}: {error.strerror}; make it readable") from None
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise DirectoryUnusable(f"{path} is damaged: restore it from a backup") from None
     if isinstance(found, int) and found > version:
         raise NewerFormat(f"{path} has format {found}, this trilogue reads {version}: upgrade trilogue")

@@ -17,6 +17,7 @@ from typing import Any
 
 from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.trust import Trust
 from trilogue.actors.wire import join_address
 from trilogue.client import process
 from trilogue.client.discovery import SUPERVISORS, Found, forget, namespace_of, remember
@@ -56,7 +57,7 @@ class Cluster:
         self._desired, self._known = desired, known
         self._created, self._owns_ray, self._ended = created, owns_ray, False
         self._pid = process.pid
-        remember(Found(self.addresses, self.token, "launch()"), desired.record.namespace)
+        remember(Found(self.addresses, self.token, "launch()", known.tls), desired.record.namespace)
 
     @property
     def address(self) -> str:
@@ -76,7 +77,7 @@ class Cluster:
     @property
     def token(self) -> str:
         """The shared secret of this system: `Client(address=…, token=…)`."""
-        return self._desired.token
+        return Trust(self._desired.token, self._known.token_file).tokens()[0]
 
     @property
     def data(self) -> Path:
@@ -88,7 +89,7 @@ class Cluster:
         from trilogue.cluster.commands.status import gather
 
         known = _run_file_of(self._desired) or self._known
-        return run(gather(Known(known.addresses, self.token, known)))
+        return run(gather(Known(known.addresses, self.token, known, tls=known.tls)))
 
     def shutdown(self) -> None:
         """End the system's actors, and the Ray that `launch` started for them. The data stays. A second call does nothing.
@@ -139,6 +140,8 @@ def launch(
     on: str | Sequence[str] | None = None,
     cpus: float | None = None,
     memory: str | int | None = None,
+    tls: str | os.PathLike[str] | None = None,
+    mutual: bool | None = None,
     timeout_s: float = 60,
 ) -> Cluster:
     """Start a system on Ray and wait until every partition accepts messages.
@@ -154,7 +157,8 @@ def launch(
     (as many as `copies`). Where the same system runs on this Ray already, it is returned as it is. With a `name` a second one
     may run there; programs that did not launch it find it by TRILOGUE_NAME. Only Ray nodes are used that have what `on` names:
     a label ("KEY=VALUE"), a resource ("NAME"), or all of several; "any" takes all nodes again. Ray reserves
-    `cpus` (0) and `memory` (a number of bytes, or a text; 1 MiB) for each store and SessionActor.
+    `cpus` (0) and `memory` (a number of bytes, or a text; 1 MiB) for each store and SessionActor. `tls` is a directory of
+    certificates on each machine (`trilogue certs`), or "off"; with `mutual`, clients need one, too. Both stay in force.
 
     Everything is kept, unless it is said otherwise: messages older than `keep_for` (a `timedelta`, a number of seconds, or a
     text such as "30d", "12h", "90m", "45s") are let go, and the oldest of more than `keep_bytes` in a partition (a number, or
@@ -168,7 +172,7 @@ def launch(
     settings = settings_of(
         partitions=partitions, copies=copies, stores=stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
-        cpus=cpus, memory=memory,
+        cpus=cpus, memory=memory, tls=tls, mutual=mutual,
     )  # fmt: skip
     given = data is not None
     connected = _is_connected()
@@ -246,9 +250,8 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
     known = _run_file_of(desired)
     if known is None:
         ray_run, token_file = RayRun(str(ray.get_runtime_context().gcs_address)), str(Path(desired.data) / "token")
-        known = RunFile(
-            desired.record.cluster, desired.data, token_file, desired.started_by, ray_run, actors=dict(where["actors"])
-        )
+        record, actors = desired.record, dict(where["actors"])
+        known = RunFile(record.cluster, desired.data, token_file, desired.started_by, ray_run, actors=actors, tls=record.tls)
     return Cluster(desired, known, created=False, owns_ray=False)
 
 
@@ -269,7 +272,7 @@ def join_system(known: Known | None) -> None:
             "start them with `trilogue handlers run MODULE:APP --workers N`"
         )
     join(ray_run.address, head_environment(Path(ray_run.token_file)) if ray_run.session_id else None)
-    remember(Found(known.addresses, known.token, "the run file"), record.namespace)
+    remember(Found(known.addresses, known.token, "the run file", known.tls), record.namespace)
 
 
 def _run_file_of(desired: Desired) -> RunFile | None:

@@ -5,21 +5,30 @@
    any of them, and none of these is lost with one machine.
 3. A machine that does not answer counts as away.
 4. Each machine runs its own version of the function that a task names, and may be one version older or newer. So the names and
-   arguments of `system_in`, `keep`, `note`, `stores_in` and `files.remove_run_files` do not change.
+   arguments of `system_in`, `keep`, `renew`, `check_tls`, `note`, `stores_in` and `files.remove_run_files` do not change.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
 from trilogue.actors.config import by_name
-from trilogue.actors.protocol.errors import DataError, LaunchError, SettingsDiffer
+from trilogue.actors.protocol.errors import (
+    DataError,
+    DirectoryUnusable,
+    LaunchError,
+    NotAuthorized,
+    ProtocolError,
+    SettingsDiffer,
+)
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.tls import check_actors_files
 from trilogue.cluster.files import (
     ClusterRecord,
     RunFile,
@@ -41,8 +50,13 @@ class System:
     """A machine's copy of the system's ClusterRecord and token."""
 
     record: ClusterRecord
-    token: str
+    token: str = field(repr=False)
     __reduce__ = by_name
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Of several copies the highest counts: so a retired token never comes back."""
+        return self.record.token_changes, self.record.changes
 
 
 def living_nodes() -> list[Node]:
@@ -131,14 +145,14 @@ def adopt(data: Path, nodes: Sequence[Node]) -> None:
     known = {host: system for host, system in on_each(nodes, system_in, str(data)).items() if system is not None}
     if not known:
         return
-    host, newest = max(known.items(), key=lambda item: item[1].record.changes)
+    host, newest = max(known.items(), key=lambda item: item[1].rank)
     for other, system in known.items():
         if system.record.cluster != newest.record.cluster:
             raise SettingsDiffer(
                 f"{data} on {other} holds another system than on {host}: name another directory with --data, or move one away"
             )
     own = system_in(str(data))
-    if own is None or own.record.changes < newest.record.changes:
+    if own is None or own.rank < newest.rank:
         keep(str(data), newest)
 
 
@@ -149,10 +163,30 @@ def system_in(data: str) -> System | None:
 
 
 def keep(data: str, system: System) -> None:
-    """Write record and token into the data directory of this machine."""
+    """Write record and token into the data directory of this machine. A newer token there stays."""
     make_directory(Path(data))
+    with contextlib.suppress(DataError):
+        own = system_in(data)
+        if own is not None and own.record.cluster == system.record.cluster and own.rank[0] > system.rank[0]:
+            system = System(system.record._replace(token_changes=own.record.token_changes), own.token)
     write_whole(Path(data) / "token", system.token.encode() + b"\n", mode=0o600)
     write_record(Path(data), system.record)
+
+
+def renew(data: str, system: System) -> None:
+    """As `keep`, if this machine has the same system with an older token."""
+    own = read_record(Path(data))
+    if own is not None and own.cluster == system.record.cluster and own.token_changes < system.record.token_changes:
+        keep(data, system)
+
+
+def check_tls(record: ClusterRecord) -> None:
+    """Raise `DirectoryUnusable` if the system has TLS, and this machine has no valid certificates for it."""
+    try:
+        if record.tls:
+            check_actors_files(record.tls, record.mutual)
+    except (NotAuthorized, ProtocolError) as error:
+        raise DirectoryUnusable(f"--tls: {error}; or say --tls off") from None
 
 
 def note(known: RunFile) -> None:

@@ -254,7 +254,7 @@ def _check_reachable(address: str) -> None:
             f"{address} leads to a Ray cluster from outside, where no actor of ours could be reached: run the program on the "
             "cluster instead, with `ray job submit --address http://HEAD:8265 -- python PROGRAM`"
         )
-    if not host or not port.isdigit():
+    if not host or not port.isdecimal():
         raise LaunchError(f"--ray-address {address!r} is no address: write HOST:PORT of the head's GCS, or {AUTO}")
     try:
         socket.create_connection((host.strip("[]"), int(port)), DEFAULT_LIMITS.ray_connect_ms / 1000).close()

@@ -17,7 +17,7 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -52,7 +52,7 @@ BOUNDS: Final = {
     "min_copies": (1, COPIES_MAX),
     "spare_sessions": (0, 64),
 }
-AT_A_START: Final = ("cpus", "memory")
+AT_A_START: Final = ("cpus", "memory", "tls", "mutual")
 """The settings that another start can change."""
 CHANGEABLE: Final = ("copies", "stores", "min_copies", "spare_sessions", "keep_s", "keep_bytes", "on")
 """The settings of a running system that can be changed."""
@@ -60,6 +60,7 @@ LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 ANY_HOST: Final = ("0.0.0.0", "::")
 FILE: Final = "file://"
 ANY: Final = "any"
+OFF: Final = "off"
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +86,8 @@ class Settings:
     on: tuple[str, ...] | None = None
     cpus: float | None = None
     memory: int | None = None
+    tls: str | None = None
+    mutual: bool | None = None
 
 
 def settings_of(
@@ -103,6 +106,8 @@ def settings_of(
     on: str | Sequence[str] | None = None,
     cpus: float | None = None,
     memory: KeepBytes | None = None,
+    tls: str | os.PathLike[str] | None = None,
+    mutual: bool | None = None,
 ) -> Settings:
     """Checked settings; `stores` is how many there are, or the URL of each. Raises `InvalidSettings`."""
     if data is not None and (not os.fspath(data) or "\0" in os.fspath(data)):
@@ -120,7 +125,8 @@ def settings_of(
         spare_sessions=spare_sessions, keep_s=seconds_of(keep_for) if keep_for is not None else None,
         keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
         urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_what_nodes_need(on) if on else None,
-        cpus=cpus, memory=_size_of("--memory", memory) if memory is not None else None,
+        cpus=cpus, memory=size_of("--memory", memory) if memory is not None else None,
+        tls=None if tls is None else "" if tls == OFF else str(whole_path(tls)), mutual=bool(mutual) if tls == OFF else mutual,
     )  # fmt: skip
     if cpus is not None and not (0 <= cpus <= 1 or (cpus > 1 and cpus % 1 == 0)):
         raise InvalidSettings(f"--cpus {cpus}: Ray reserves a part of one, as in 0.5, or a whole number; 0 is none")
@@ -151,7 +157,7 @@ def split_listen(listen: str) -> tuple[str, int]:
     if not colon:
         host, port = listen, "0"
     host = host.strip("[]")
-    if not host or not port.isdigit() or int(port) > 65_535:
+    if not host or not port.isdecimal() or int(port) > 65_535:
         raise InvalidSettings(f"--listen {listen!r} is no address: write HOST:PORT, with port 0 for any free one")
     return host, int(port)
 
@@ -257,6 +263,8 @@ def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterR
     if settings.stores is not None:
         changed["stores_asked"] = True
     record = record._replace(urls=urls, stores=stores, first_stores=record.first_stores or stores, **changed)
+    if record.mutual and not record.tls:
+        raise InvalidSettings("--mutual needs certificates: give --tls DIR, too")
     least = min(LEAST_COPIES, record.copies)
     if not least <= record.min_copies <= record.copies:
         bounds = f"a whole number from {least} to {record.copies}" if least < record.copies else str(least)
@@ -328,9 +336,11 @@ def changes(settings: Settings) -> dict[str, Any]:
 
 def option_text(name: str, value: Any) -> str:
     """The setting as an option of `trilogue up`."""
-    texts = {
+    texts: dict[str, Callable[[], str]] = {
         "keep_s": lambda: f"--keep-for {time_text(value)}",
         "keep_bytes": lambda: f"--keep-bytes {bytes_text(value)}",
+        "tls": lambda: f"--tls {value or OFF}",
+        "mutual": lambda: "--mutual" if value else "--no-mutual",
         "cpus": lambda: f"--cpus {value:g}",
         "memory": lambda: f"--memory {bytes_text(value)}",
         "on": lambda: " ".join(f"--on {one}" for one in value or [ANY]),
@@ -408,7 +418,7 @@ KeepFor = str | float | timedelta
 KeepBytes = str | int
 
 
-def seconds_of(asked: KeepFor) -> int:
+def seconds_of(asked: KeepFor, option: str = "--keep-for") -> int:
     """`30d`, `12h`, `90m`, `45s`, a `timedelta`, or a number of seconds, rounded up; `forever`: 0. Raises `InvalidSettings`."""
     seconds = math.nan
     if asked == FOREVER:
@@ -422,17 +432,18 @@ def seconds_of(asked: KeepFor) -> int:
         seconds = asked
     if not 1 <= seconds <= KEEP_S_MAX:
         raise InvalidSettings(
-            f"--keep-for {asked}: write how long, as in 30d, 12h, 90m or 45s (1s to {KEEP_S_MAX // 86_400}d), or {FOREVER}"
+            f"{option} {asked}: write how long, as in 30d, 12h, 90m or 45s (1s to {KEEP_S_MAX // 86_400}d), or {FOREVER}"
         )
     return math.ceil(seconds)
 
 
 def bytes_of(asked: KeepBytes) -> int:
     """`50GiB`, `500MB`, or a number of bytes; `all`: 0. Raises `InvalidSettings`."""
-    return 0 if asked == ALL else _size_of("--keep-bytes", asked, f", or {ALL}")
+    return 0 if asked == ALL else size_of("--keep-bytes", asked, f", or {ALL}")
 
 
-def _size_of(option: str, asked: str | int, or_else: str = "") -> int:
+def size_of(option: str, asked: str | int, or_else: str = "") -> int:
+    """The bytes that an option names. Raises `InvalidSettings`."""
     size: float = 0
     if isinstance(asked, str):
         found = re.fullmatch(r"(\d{1,18}(?:\.\d{1,6})?)\s?([a-z]{0,3})", asked.strip().lower())

@@ -24,6 +24,7 @@ from trilogue.actors.protocol.errors import (
     DirectoryInUse,
     DirectoryUnusable,
     LaunchError,
+    NotAuthorized,
     SettingsDiffer,
     TrilogueError,
     counted,
@@ -47,7 +48,7 @@ from trilogue.cluster.files import (
     store_names,
     write_record,
 )
-from trilogue.cluster.machines import System, find_stores, keep, living_nodes, note, on_each, others
+from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others
 from trilogue.cluster.placement import check_host, check_on, choose_ports, fitting, listening, own_directory, plan
 from trilogue.cluster.ray_head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
 from trilogue.cluster.settings import Settings, open_data, redis_credentials, split_listen
@@ -137,9 +138,11 @@ def _head_is_alive(ray_run: RayRun) -> bool:
 
 def answers(known: RunFile) -> bool:
     """Whether one of the system's actors answers now."""
-    with contextlib.suppress(TrilogueError):
-        return bool(run(first_that_answers(known.addresses, known.token())))
-    return False
+    try:
+        return bool(run(first_that_answers(known.addresses, Known.of(known).trust)))
+    except TrilogueError as error:
+        # It must not be taken for dead, and cleaned up, because a certificate has expired.
+        return bool(known.tls) and isinstance(error, NotAuthorized) and known.tls in str(error)
 
 
 def clean(known: RunFile) -> None:
@@ -169,6 +172,7 @@ def check_free(settings: Settings) -> None:
         if first:
             choose_ports(actor_names(record), host, first, {})
     _check_servers(settings, record)
+    check_tls(record)
     if record.places is None:
         _check_disk(settings)
     for directory in (Path(own_directory(record, name, settings.data)) for name in store_names(record)):
@@ -215,7 +219,7 @@ def note_start(settings: Settings, ray_run: RayRun, started_by: str, users: Path
     `users` is the path of the user's own run file: with it a `down` without --data finds it, too.
     """
     record, _ = open_data(settings)
-    known = RunFile(record.cluster, str(settings.data), str(settings.data / "token"), started_by, ray_run)
+    known = RunFile(record.cluster, str(settings.data), str(settings.data / "token"), started_by, ray_run, tls=record.tls)
     for path in filter(None, (data_run_file(settings.data), users)):
         known.write(path)
     return known
@@ -304,6 +308,8 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     before = record.places.ports if record.places is not None else {}
     record = record._replace(places=Places(hosts, before), changes=record.changes + 1)
     record = record._replace(places=Places(hosts, choose_ports(actor_names(record), host, first, before)))
+    if record.tls:
+        on_each(others(record, nodes), check_tls, record)
     write_record(settings.data, record)
     on_each(others(record, nodes), keep, str(settings.data), System(record, token))
     on_servers = any(map(record.server_of, store_names(record)))
@@ -387,7 +393,7 @@ def answers_of(actor: Any, *methods: str) -> list[Any] | None:
 def end_workers(known: RunFile) -> None:
     """Let the workers of all handlers end after their commits, as far as they do."""
     with contextlib.suppress(TrilogueError):
-        run(stop_workers(Known(known.addresses, known.token(), known)))
+        run(stop_workers(Known.of(known)))
 
 
 def end_actors(desired: Desired) -> None:

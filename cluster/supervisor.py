@@ -15,6 +15,8 @@ any time.
    first, once it has been connected to every actor; until then the one that led. If both lead for a moment, nothing is lost.
 6. A running system is changed here (`CHANGE`, `DRAIN`): each machine that has stores writes the new ClusterRecord down. Ray
    restarts a Supervisor with the first record: before it creates anything, it asks the machines for the newest one.
+7. The token file changes with the record (`ROTATE`). Tokens travel only through Ray. A machine that was away gets the new ones
+   as soon as one of its actors is seen again.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ import contextlib
 import logging
 import math
 import os
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -33,12 +36,13 @@ from typing import Any, Protocol, TypeVar
 from trilogue.actors.config import AddressBook
 from trilogue.actors.handshake import VERSION
 from trilogue.actors.process import guarded, settle_process, spawn, until_beat_s
-from trilogue.actors.protocol.errors import NewerFormat, ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import NewerFormat, NotAuthorized, ProtocolError, TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.ranges import record_key
-from trilogue.actors.protocol.vocabulary import Code, Say
+from trilogue.actors.protocol.vocabulary import SINCE, Code, Say
 from trilogue.actors.replication.store_answers import where
-from trilogue.actors.server import Server, answer_later, listen_preferring
+from trilogue.actors.server import Server, answer_later, answer_logs, listen_preferring
+from trilogue.actors.trust import Trust
 from trilogue.actors.wire import Connection, connect, join_address, split_address
 from trilogue.actors.wire import Refused as RequestRefused
 from trilogue.cluster.assignment import Answered, Assignment, Begun, End, Epochs, Event, Lost, Order, Refused, Tick, Wanted
@@ -87,11 +91,11 @@ class Deployment(Protocol):
     def end(self, name: str) -> None:
         """End an actor. It may be created again."""
 
-    def change(self, record: ClusterRecord) -> Desired:
-        """Give new stores their places, and write the record down on each machine that has stores."""
+    def change(self, record: ClusterRecord, token: str = "") -> Desired:
+        """Give new stores their places, and write the record down on each machine that has stores; a new token file, too."""
 
     def newest(self) -> Desired:
-        """The newest record that the machines have."""
+        """The newest record and tokens that the machines have. Machines with older tokens get these."""
 
     def adopt(self, record: ClusterRecord) -> Desired:
         """Use this record, which is written down already, if it is newer. Does not block."""
@@ -131,7 +135,9 @@ class Supervisor:
         self._told_charter = self._register.charter
         self._told_places: dict[str, str] = {}
         info = {"role": SUPERVISOR, "name": name, "cluster": record.cluster, "pid": os.getpid()}
-        self._server = Server(desired.token, info, guarded(self._on_message), _ignore, _ignore, limits)
+        self._trust = Trust(desired.token, f"{desired.data}/token", record.tls, record.mutual)
+        self._doubts_tokens = False  # whether a machine may have old ones
+        self._server = Server(self._trust, info, guarded(self._on_message), _ignore, _ignore, limits)
         self._actors: dict[str, str] = {}  # their addresses, for the run files
         self._processes: dict[str, int] = {}
         self._facts: dict[str, Any] | None = None
@@ -184,6 +190,8 @@ class Supervisor:
         begins = self._leads and not self._assignment.leads
         self._assignment.leads = self._register.leads = self._leads
         if begins:  # what it saw when it last led is out of date
+            logger.info("leads")
+            self._doubts_tokens |= self._trust.tokens() != Trust(self._desired.token).tokens()
             self._all_open_s, self._growth = self._loop.time(), Growth(self._limits)
             self._tell_all()
 
@@ -222,7 +230,7 @@ class Supervisor:
     async def _keep_current(self) -> None:
         """Get the newest ClusterRecord; then look at the machines again and again, and end the actors that are misplaced."""
         while True:
-            if not self._is_current.is_set() and await self._catch_up():
+            if (self._doubts_tokens or not self._is_current.is_set()) and await self._catch_up():
                 self._is_current.set()
             await asyncio.sleep(until_beat_s(self._limits.machines_look_ms / 1000))
             if self._leads and self._is_current.is_set():
@@ -262,24 +270,47 @@ class Supervisor:
     async def _catch_up(self) -> bool:
         """Use the newest ClusterRecord that the machines have; False: Ray does not answer."""
         async with self._changing:
+            doubted, self._doubts_tokens = self._doubts_tokens, False
             try:
                 self._go_over_to(await self._of_ray(self._deployment.newest))
                 self._problem = ""
             except TrilogueError as error:
+                self._doubts_tokens |= doubted
                 self._problem = f"what is desired now cannot be looked up: {error}"
             return not self._problem
 
-    async def _change(self, change: Callable[[ClusterRecord], ClusterRecord]) -> dict[str, list[Any]]:
+    async def _change(self, change: Callable[[ClusterRecord], ClusterRecord], token: str = "") -> dict[str, list[Any]]:
         """Change the ClusterRecord: write it down, tell the other Supervisor, then use it. Returns {field: [before, now]}.
         Raises `UsageError`, `DataError`, or `Unavailable`."""
         await self._is_current.wait()
         async with self._changing:
             before, record = self._desired.record._asdict(), change(self._desired.record)
             if changes := {name: [before[name], value] for name, value in record._asdict().items() if value != before[name]}:
-                desired = await self._of_ray(self._deployment.change, record)
+                desired = await self._of_ray(self._deployment.change, record, token)
+                logger.info("has changed %s", ", ".join(f"{name} to {now}" for name, (_, now) in changes.items()))
                 await self._tell_other(desired.record)  # it may have to lead at any moment
                 self._go_over_to(desired)
             return changes
+
+    async def _rotate(self, is_new: bool) -> None:
+        """Make a second token, or retire the older one, and see that all actors have it so. Raises as `_change`."""
+        if not await self._catch_up():
+            raise Unavailable(self._problem)
+        count, (newest, *older) = self._desired.record.token_changes + 1, Trust(self._desired.token).tokens()
+        links = {name: one.connection for name, one in self._watched.items() if one.connection is not None}
+        if is_new and older:
+            raise UsageError("two tokens are valid already: `trilogue tokens retire` ends the older one")
+        if behind := [name for name, link in links.items() if link.version < SINCE[Say.ROTATE]]:
+            raise UsageError(f"{', '.join(behind)} cannot take another token: upgrade trilogue there first")
+        if is_new or older:
+            text = f"{secrets.token_hex(32)}\n{newest}" if is_new else newest
+            await self._change(lambda record: record._replace(token_changes=max(count, record.token_changes)), text)
+        for name in links.keys() - self._others:  # the other Supervisor fetches them itself
+            with contextlib.suppress(Unavailable, RequestRefused):
+                if (await links[name].request(Say.STATUS)).get("tokens") == 1 + is_new:
+                    continue
+            self._doubts_tokens = True
+            raise Unavailable(f"the token is changed, but {name} has not confirmed it: see `trilogue doctor` in a minute")
 
     async def _tell_other(self, record: ClusterRecord) -> None:
         if (other := next(map(self._connection_to, self._others), None)) is not None:
@@ -288,6 +319,7 @@ class Supervisor:
 
     def _go_over_to(self, desired: Desired) -> None:
         self._desired = replace(desired, host=self._desired.host)
+        self._trust.token = desired.token
         self._stores, self._sessions = store_names(desired.record), session_names(desired.record)
         self._others = tuple(name for name in supervisor_names(desired.record) if name != self._name)
         for name in (*self._stores, *self._sessions, *self._others):
@@ -417,11 +449,12 @@ class Supervisor:
         return self._server.address
 
     async def where(self) -> dict[str, Any]:
-        """Where the system is, for a program that found this Supervisor: {"addresses", "token", "cluster", "actors"}."""
+        """Where the system is, for a program that found this Supervisor: {"addresses", "token", "tls", "cluster", "actors"}."""
         await self.ready()
         actors = self._places
         record = self._desired.record
-        return {"addresses": [*actors.values()], "token": self._desired.token, "cluster": record.cluster, "actors": actors}
+        trust = {"token": "\n".join(self._trust.tokens()), "tls": record.tls}
+        return {"addresses": [*actors.values()], **trust, "cluster": record.cluster, "actors": actors}
 
     @property
     def _places(self) -> dict[str, str]:
@@ -443,7 +476,8 @@ class Supervisor:
             "version": VERSION,
             "leads": self._leads,
             "pid": os.getpid(),
-            "address": self._server.address,
+            **self._server.status(),
+            "ray_has_token": os.environ.get("RAY_AUTH_MODE", "").lower() == "token",
             "state": self._problem or "open",
             "run": self._facts,
             "is_current": self._is_current.is_set(),
@@ -490,6 +524,7 @@ class Supervisor:
                 one.connection = await self._connect(name, lost, ask_ray)
             except (TrilogueError, RequestRefused) as error:
                 one.state = str(error)
+                self._doubts_tokens |= isinstance(error, NotAuthorized)
                 if not ask_ray:
                     await asyncio.sleep(limits.supervisor_find_ms / 1000)
                     continue
@@ -501,6 +536,7 @@ class Supervisor:
                 await asyncio.sleep(wait_ms / 1000)
                 continue
             one.state = "connected"
+            self._doubts_tokens |= self._desired.record.token_changes > 0
             self._register.look_soon()
             if name in self._sessions:
                 self._tell_plan(name)
@@ -513,6 +549,8 @@ class Supervisor:
             one.state = f"lost: {await lost}"
             one.connection = None
             one.losses += 1
+            if self._leads:
+                logger.warning("has lost %s: %s", name, lost.result())
             if name in self._others:
                 self._heard_other_s = -math.inf
                 self._look_who_leads()
@@ -528,7 +566,7 @@ class Supervisor:
                 lost.set_result(reason)
 
         address = await self._book.address_of(name) if ask_ray else self._watched[name].address
-        connection = await connect(address, self._desired.token, on_message=_ignore, on_closed=on_closed)
+        connection = await connect(address, self._trust, on_message=_ignore, on_closed=on_closed)
         if connection.peer_info.get("name") != name:
             connection.close()
             raise Unavailable(f"{address} is not {name}")
@@ -612,6 +650,7 @@ class Supervisor:
         except (Unavailable, RequestRefused) as error:
             self._handle(Refused(name, partition, str(error), self._now_ms()))
         else:
+            logger.info("%s takes partition %d over", name, partition)
             self._handle(Begun(name, partition, self._now_ms()))
 
     # ------------------------------------------------------------------ answering
@@ -626,12 +665,18 @@ class Supervisor:
                 answer_later(connection, request, self._where_writers_are)
             case [Say.WRITTEN, int(request), {**fields}]:
                 if (record := record_of({str(name): value for name, value in fields.items()})) is not None:
+                    if record.token_changes > self._desired.record.token_changes:
+                        self._is_current.clear()
                     self._go_over_to(self._deployment.adopt(record))
                 connection.reply(request, None)
-            case [Say.CHANGE | Say.DRAIN, int(request), *items] if not self._leads:
-                answer_later(connection, request, lambda: self._pass_on(message[0], items))
+            case [Say.LOGS, int(request), *arguments]:
+                answer_logs(connection, request, arguments)
+            case [Say.CHANGE | Say.DRAIN | Say.ROTATE, int(request), *items] if not self._leads:
+                answer_later(connection, request, lambda: self._pass_on(Say(message[0]), items))
             case [Say.CHANGE, int(request), {**asked}]:
                 answer_later(connection, request, lambda: self._change(lambda record: changed(record, asked)))
+            case [Say.ROTATE, int(request), bool(is_new)]:
+                answer_later(connection, request, lambda: self._rotate(is_new))
             case [Say.DRAIN, int(request), str(machine), bool(empty)]:
                 answer_later(connection, request, lambda: self._drain(machine, empty))
             case [int(), int(request), *_] if message[0] in Say._value2member_map_:

@@ -19,6 +19,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from heapq import nsmallest
 from itertools import chain, islice
+from math import inf
 from typing import Any
 
 import msgpack
@@ -32,6 +33,9 @@ from trilogue.actors.protocol.vocabulary import Piece
 
 STATE_ITEM_BYTES = 24
 """How many bytes an item in an answer to STATES takes beside its name, at most."""
+
+PIECES_AT_LEAST = 64
+"""After so many pieces, an answer to RECORDS may end although it has no run yet."""
 
 KEY_ITEM_BYTES = 64
 KEYS_WHOLE = 64
@@ -203,7 +207,9 @@ class PartitionIndex:
         any. If the next one is gone, also where its session begins now."""
         found: list[bytes] = []
         size = 0
-        for session, after, last, inside in asked:
+        for number, (session, after, last, inside) in enumerate(asked):
+            if number >= PIECES_AT_LEAST and not goes_on(size):
+                break
             trimmed, floor = self._trimmed(session), self.recent.floor
             heads, gone = (_heads_of(session, RUN, 8), _heads_of(session, KEYED, 9)), _heads_of(session, GONE, 8)
             for place in self._places_from(session, after + 1):
@@ -328,8 +334,10 @@ class PartitionIndex:
 
     # ------------------------------------------------------------------ retries
 
-    def recall(self, session: str, sender_id: str, first_n: int, last_n: int, read: ReadRecord) -> list[Numbered]:
-        """The records that hold the sender's numbers from `first_n` to `last_n`."""
+    def recall(
+        self, session: str, sender_id: str, first_n: int, last_n: int, read: ReadRecord, bytes_max: float = inf
+    ) -> list[Numbered]:
+        """The records that hold the sender's numbers from `first_n` to `last_n`, until their bodies have `bytes_max`."""
         segments = self._catalogue.segments_with(self.partition, session)
         places = chain(
             self._catalogue.numbers(segments, session, sender_id, first_n, last_n),
@@ -341,7 +349,10 @@ class PartitionIndex:
             if isinstance(record, Unnumbered):
                 raise CatalogueDamaged(f"a trim lies where a number of session {session!r} should be")
             if (record.session, record.sender_id) == (session, sender_id):
-                found.append(_numbers_of(record, first_n, last_n))
+                found.append(part := _numbers_of(record, first_n, last_n))
+                bytes_max -= sum(map(len, part.bodies)) if isinstance(part, Run) else 0
+                if bytes_max <= 0:
+                    break
         return found
 
 

@@ -22,7 +22,8 @@ carries it between processes.
     ├── ClientClosed              the client was closed
     │   └── Unsent                … while messages of an outbox in memory were not acked: `count` of them
     ├── GivenUp                   the message was given up: by its deadline, or by `cancel`; see `may_be_stored`
-    ├── NotAuthorized             the token is wrong or missing, or one side is too old for the other
+    ├── NotAuthorized             a token or a certificate is wrong or missing, or one side is too old for the other
+    │   └── Forbidden             the token has not the right to do this: nothing was done
     ├── ProtocolError             the peer does not speak this protocol, or its frame is malformed
     ├── Overloaded                a bound is reached: wait (`drain`), then try again
     ├── Unavailable               the system cannot do it now; it may later. For `send`: the message may have been stored
@@ -155,8 +156,11 @@ class GivenUp(TrilogueError):
 
 
 class NotAuthorized(TrilogueError):
-    """The token is wrong or missing, or this program and the system are too many versions apart: the message says which side is
-    to be upgraded."""
+    """A token or a certificate is wrong or missing, or this program and the system are too many versions apart."""
+
+
+class Forbidden(NotAuthorized):
+    """The token has not the right to do this. Nothing was done."""
 
 
 class ProtocolError(TrilogueError):

@@ -43,6 +43,13 @@ WINDOW_MESSAGES = 8_192  # that wait for the reader of a subscription, or are on
 WINDOW_BYTES = 4 * MIB
 SHARE_MESSAGES_MIN = 64  # of the window, for each partition
 SHARE_BYTES_MIN = 64 * KIB
+TOKENS_MAX = 2  # that are valid at once
+GRANT_BYTES_MAX = 3 * KIB  # the rights in a token
+LOG_FILE_BYTES = 1 * MIB  # an actor keeps two such files of events
+LOG_REPEATS_MAX = 20  # events of one kind in a minute
+LOG_TEXT_MAX = 600  # characters of an event
+LOG_EVENTS_MAX = 2_000  # in an answer
+LAGGING_PLACES_MAX = 10_000  # sessions of subscriptions that are looked at for the readers' lag
 EARLY_MESSAGES = 1_024  # that came before those which they follow
 
 
@@ -61,6 +68,21 @@ class Limits:
     connections_max: int = 4096
     request_timeout_ms: int = 10_000
     dead_peer_ms: int = 10_000  # after so long without a sign of the peer's machine, the kernel closes the connection
+
+    # keeping others out
+    strangers_max: int = 512  # connections that have not proved a token yet
+    stranger_bytes_max: int = 64 * KIB  # that one of them may send, with its certificates
+    tokens_look_ms: int = 1_000  # so often an actor looks whether the tokens of its peers have ended
+    answers_max: int = 512  # that a SessionActor works on for one connection; further requests are not read meanwhile
+    principal_answers_max: int = 8  # the same for a token with rights, in any actor
+    principal_turns_max: int = 2  # reads of one principal that are under way at a store
+    principal_burst_ms: int = 1_000  # a principal may use at once what its rates allow in this time
+    principal_time_percent: int = 25  # of an actor's time, for reading and judging one principal's messages
+
+    # watching
+    watch_ms: int = 1_000  # so often `top`, `logs --follow` and the plain endpoint ask the actors, at most
+    metrics_ms: int = 2_000  # so often an actor hands its metrics to Ray
+    handlers_metrics_ms: int = 60_000  # so often those of handlers are found out
 
     # the client's submissions
     submit_bytes_max: int = 2 * MIB

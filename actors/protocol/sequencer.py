@@ -101,6 +101,11 @@ class Sequencer:
         return len(self._waiting)
 
     @property
+    def last_cut(self) -> int:
+        """The last frame that may have records."""
+        return self._last_cut
+
+    @property
     def parked_bytes(self) -> int:
         """The bytes that wait for sessions that are being looked up."""
         return self._states.parked_bytes
@@ -136,6 +141,11 @@ class Sequencer:
     def is_hot(self, session: str) -> bool:
         """Whether the session is in memory."""
         return session in self._states.hot
+
+    def head_of(self, session: str) -> int:
+        """The last committed seq of a session that is in memory; 0 for any other one."""
+        state = self._states.hot.get(session)
+        return state.committed_seq if state is not None else 0
 
     def owns(self, session: str) -> bool:
         """Whether the session belongs to this partition."""

@@ -17,7 +17,8 @@ are sent *live*. Older ones are read from a store in pages (`ReadPage`, `PageRea
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Iterator
+from itertools import chain
 from typing import NamedTuple
 
 from trilogue.actors.protocol.invariants import require
@@ -161,6 +162,13 @@ class Subscriptions:
         """How many sessions are followed, by one source or by all. One that two subscriptions follow counts twice."""
         return self._counts.get(source, 0) if source is not None else sum(self._counts.values())
 
+    def behind(self) -> Iterator[tuple[str, int]]:
+        """The sessions in which a subscription is behind, each with the last seq that it was sent."""
+        waiting = (one.behind.values() for own in self._all.values() for one in own.values())
+        return (
+            (place.session, place.at) for places in chain(self._pages.values(), waiting) for place in places if not place.over
+        )
+
     def has(self, source: Source, number: int) -> bool:
         """Whether the source has a subscription of this number."""
         return number in self._all.get(source, ())
@@ -173,6 +181,10 @@ class Subscriptions:
     def follows(self, session: str) -> bool:
         """Whether any subscription follows this session."""
         return session in self._by_session
+
+    def first_to_wait(self, session: str, after: int) -> Source:
+        """The source for which that page was asked for."""
+        return self._pages[(session, after)][0].subscription.source
 
     def awaits(self, session: str, after: int) -> bool:
         """Whether anybody still waits for that page."""

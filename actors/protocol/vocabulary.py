@@ -18,6 +18,7 @@ from trilogue.actors.protocol.errors import (
     ConflictingKey,
     ConflictingRetry,
     Corrupt,
+    Forbidden,
     InvalidRange,
     InvalidSender,
     InvalidSession,
@@ -46,6 +47,8 @@ class Say(IntEnum):
     STATUS = 4
     # [text]: why this connection ends
     GOODBYE = 5
+    # [id, after, level, last] -> [event …]: the last events of all actors of its machine, after that time. Since version 4
+    LOGS = 6
 
     # ---------------------------------------------------------------- a SessionActor to a client
 
@@ -143,7 +146,8 @@ class Say(IntEnum):
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53
-    # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or Gone …], in the order of n
+    # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or Gone …], in the order of n;
+    # they end with the run with which their bodies reach `history_bytes_max`
     RECALL = 54
     # [id] -> [partition …]: the partitions of which it has frames
     PARTITIONS = 55
@@ -162,6 +166,8 @@ class Say(IntEnum):
     # [id, partition, upto, above] -> [[[session, first_seq, last_seq] …], above]: the sessions with messages whose names are
     # above `above`, in order; and the `above` of the next request ("": there are no more)
     SESSIONS = 62
+    # [id] -> a map for `trilogue doctor` (``checkup``). Since version 4
+    CHECKUP = 63
 
     # ---------------------------------------------------------------- anyone to a store, for the register
 
@@ -191,6 +197,8 @@ class Say(IntEnum):
     CHANGE = 83
     # [id, machine, empty] -> as CHANGE: empty this machine; or, if `empty` is false, let it be used again
     DRAIN = 84
+    # [id, new] -> None: make a second token; or, if `new` is false, retire the older one. Since version 4
+    ROTATE = 86
 
     # ---------------------------------------------------------------- one Supervisor to the other one
 
@@ -210,7 +218,7 @@ GOODBYE: Final = int(Say.GOODBYE)
 WRITE: Final = int(Say.WRITE)
 DELIVER: Final = int(Say.DELIVER)
 
-SINCE: Final = {Say.WRITE: 3, Say.FEED: 3, Say.DISMISS: 3}
+SINCE: Final = {Say.WRITE: 3, Say.FEED: 3, Say.DISMISS: 3, Say.LOGS: 4, Say.ROTATE: 4, Say.CHECKUP: 4}
 """Requests that not every peer knows, and the version that has added each."""
 
 REPEATED_KEY: Final = 2
@@ -241,6 +249,7 @@ class Code(IntEnum):
     PROOF_OF_LOSS = 27
     CONFLICTING_KEY = 28
     TRIMMED = 29
+    FORBIDDEN = 30
 
     @property
     def final(self) -> bool:
@@ -259,6 +268,7 @@ _ERRORS: Final[dict[int, type[TrilogueError]]] = {
     Code.MALFORMED: ProtocolError,
     Code.CORRUPT: Corrupt,
     Code.PROOF_OF_LOSS: ProofOfLoss,
+    Code.FORBIDDEN: Forbidden,
 }
 
 
@@ -330,6 +340,6 @@ class Piece(NamedTuple):
     @classmethod
     def of(cls, item: Any) -> Piece:
         """The piece in an array. Raises `ProtocolError` for an unknown shape."""
-        if type(item) is list and [*map(type, item)] == [str, int, int, bool] and 0 <= item[1] <= item[2]:
+        if type(item) is list and [*map(type, item)] == [str, int, int, bool] and 0 <= item[1] <= item[2] and item[1] < 1 << 62:
             return cls(*item)
         raise ProtocolError("a piece of a session has an unknown shape")

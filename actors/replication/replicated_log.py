@@ -24,6 +24,7 @@ from typing import Any, Protocol
 
 from trilogue.actors.asking import first_answer
 from trilogue.actors.config import AddressBook, SessionConfig
+from trilogue.actors.logs import about
 from trilogue.actors.process import end_process, guarded, spawn, until_beat_s
 from trilogue.actors.protocol.ensemble import Wish
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
@@ -85,6 +86,7 @@ class ReplicatedLog:
         self._attempt: PartitionWriter | None = None
         self._requests: StoreRequests | None = None
         self._log: LogWriter | None = None
+        self._logged: object = None  # the partition's record, as it was told to people
         self._refilling: set[str] = set()  # stores to which frames are copied that went bad there
         self._resting: asyncio.Future[None] | None = None  # ends the sleep of a log at rest
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
@@ -152,6 +154,11 @@ class ReplicatedLog:
     def copies(self) -> int:
         """On how many stores each committed frame is, at least."""
         return self._log.copies if self._log is not None else self._config.copies
+
+    @property
+    def frames_under_way(self) -> int:
+        """How many frames are proposed, and not committed."""
+        return self._log.last_index - self._log.committed if self._log is not None else 0
 
     @property
     def next_index(self) -> int:
@@ -319,6 +326,14 @@ class ReplicatedLog:
             self.reached("tail")
         if self._log is not None:
             self.machines = self._log.machines
+            if self._log.record is not self._logged:
+                self._log_members(self._log)
+
+    def _log_members(self, log: LogWriter) -> None:
+        self._logged = log.record
+        about.update(partition=self.partition, epoch=self.epoch)
+        filling = "; older frames are being copied" if len(log.record.ranges) > 1 else ""
+        logger.info("writes to %s%s", ", ".join(self.ranges[-1][1]), filling)
 
     def _end(self, attempt: PartitionWriter, text: str) -> None:
         if attempt.log is not None:

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from trilogue.actors.config import AddressBook, SessionConfig
+from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.process import spawn
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.ranges import Member
@@ -34,7 +34,7 @@ class StoreLinks:
         on_lost: Callable[[str], None],
     ) -> None:
         """`on_up` and `on_lost` are called once for each connection; `on_lost` with the store's key."""
-        self._config, self._book = config, book
+        self._config, self._book, self._trust = config, book, trust_of(config)
         self._on_message, self._on_up, self._on_lost = on_message, on_up, on_lost
         self.by_key: dict[str, Connection] = {}  # others only read this and `keys`
         self.keys: dict[Connection, str] = {}
@@ -103,9 +103,7 @@ class StoreLinks:
                 lost.set_result(reason)
 
         config = self._config
-        connection = await connect(
-            address, config.token, on_message=self._on_message, on_closed=on_closed, limits=config.limits
-        )
+        connection = await connect(address, self._trust, on_message=self._on_message, on_closed=on_closed, limits=config.limits)
         info: dict[str, Any] = connection.peer_info
         uuid, incarnation = info.get("store"), info.get("incarnation")
         problem = ""

@@ -14,17 +14,19 @@ answers requests, ``readers`` serves subscriptions, ``protocol.feeds`` the worke
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
 import os
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from trilogue.actors.config import AddressBook, SessionConfig
+from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.handshake import VERSION
 from trilogue.actors.process import guarded, settle_process, spawn, until_beat_s
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.feeds import Fed, Feeds, Seat
-from trilogue.actors.protocol.messages import Leaps, Numbered, Unnumbered, pack_records, unpack_record
+from trilogue.actors.protocol.messages import Leaps, Numbered, Run, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.register.charter import charter_from
 from trilogue.actors.protocol.sequencer import Sequencer
 from trilogue.actors.protocol.submissions import (
@@ -39,6 +41,7 @@ from trilogue.actors.protocol.submissions import (
     Noted,
     Readable,
     Recalled,
+    Refusal,
     Refused,
     Retry,
     check_runs,
@@ -46,7 +49,7 @@ from trilogue.actors.protocol.submissions import (
 from trilogue.actors.protocol.vocabulary import ACKED, SUBMIT, WRITE, Code, Say
 from trilogue.actors.protocol.writes import PendingWrite
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.server import Server, answer_later, listen_preferring
+from trilogue.actors.server import Server, answer_later, answer_logs, listen_preferring
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups
 from trilogue.actors.session.readers import Readers
@@ -55,6 +58,8 @@ from trilogue.actors.session.retention import Retention
 from trilogue.actors.tasks import Timer
 from trilogue.actors.wire import Connection
 from trilogue.actors.wire import Refused as RequestRefused
+
+logger = logging.getLogger(__name__)
 
 SPARE = "it is a spare: it owns no partition"
 
@@ -68,16 +73,19 @@ class SessionActor:
         self._sequencer = Sequencer(0, config.partitions, config.limits)  # replaced when a partition is taken
         self._feeds = Feeds(0, config.limits)  # the same
         self._feed_timer = Timer(guarded(lambda: self._feed(self._feeds.tick(self._now_ms()))))
-        self._readers = Readers(config.limits, lambda sessions, then: self._reads.load(sessions, then), self._page)
-        self._reads = Reads(
-            config.limits, self._readers, lambda session: self._sequencer.owns(session),
-            lambda session: self._sequencer.is_hot(session), self._handle, self._page, self._note,
-            lambda: self._time.now_us(), self._holders,
-        )  # fmt: skip
         self._info = {"role": "session", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()}
         self._server = Server(
-            config.token, self._info, guarded(self._on_message), guarded(self._on_opened), guarded(self._on_closed),
+            trust_of(config), self._info, guarded(self._on_message), guarded(self._on_opened), guarded(self._on_closed),
             config.limits,
+        )  # fmt: skip
+        self._counts = self._server.counts
+        self._readers = Readers(
+            config.limits, self._counts, lambda sessions, then: self._reads.load(sessions, then), self._page
+        )
+        self._reads = Reads(
+            config.limits, self._counts, self._readers, lambda session: self._sequencer.owns(session),
+            lambda session: self._sequencer.is_hot(session), self._handle, self._page, self._note,
+            lambda: self._time.now_us(), self._holders,
         )  # fmt: skip
         self._log = ReplicatedLog(config, book, self, lambda: self._server.address)
         self._time = LogTime(self._log, config.limits, self._log_leaps)
@@ -117,7 +125,7 @@ class SessionActor:
             "version": VERSION,
             "pid": os.getpid(),
             "niceness": os.nice(0),
-            "address": self._server.address,
+            **self._server.status(),
             "state": self._state(),
             "gave_up": self._why_not_taken,
             "partition": self._partition if self._partition >= 0 else None,
@@ -130,7 +138,11 @@ class SessionActor:
             "took_ms": self._log.took_ms,
             "committed": self._log.committed,
             "hot_sessions": self._sequencer.hot_sessions,
-            "connections": len(self._server.connections),
+            "copies_wanted": self._config.copies,
+            "whole_copies": len(self._log.holders),
+            "frames_under_way": self._log.frames_under_way,
+            "is_paused": self._paused,
+            "readers_lag": self._readers.lag(self._sequencer.head_of),
             "subscriptions": self._readers.count,
             "workers": self._feeds.workers,
             "waiting_bytes": self._sequencer.waiting_bytes,
@@ -163,6 +175,7 @@ class SessionActor:
         spawn(self._time.run(), "log time")
         spawn(self._retention.run(), "retention")
         self._log.reached("open")
+        logger.info("is open after %.0f ms, at frame %d", self._log.took_ms["open"], upto)
         self.log_waits(self._log.why_waiting())
         self._schedule_idle()
 
@@ -175,6 +188,10 @@ class SessionActor:
         """Tell all clients why nothing can be acked now, or that it goes on."""
         if reason == self._waiting_text or (not self._open and not reason):
             return
+        if self._open and reason:
+            logger.warning("acks wait for %s", reason)
+        elif self._open:
+            logger.info("takes messages")
         self._waiting_text = reason
         for connection in self._server.connections:
             self._greet(connection)
@@ -221,6 +238,7 @@ class SessionActor:
             while sequencer.waiting_bytes and (index := log.next_index):
                 records = sequencer.cut_frame(index)
                 log.propose(pack_records(records), len(records))
+                self._counts.frames += 1
         waits = sequencer.waiting_bytes + sequencer.parked_bytes
         if waits > self._limits.waiting_bytes_max and not self._paused:
             self._paused = True
@@ -243,6 +261,7 @@ class SessionActor:
     # ------------------------------------------------------------------ clients
 
     def _on_opened(self, connection: Connection) -> None:
+        connection.answers_max = min(connection.answers_max, self._limits.answers_max)
         self._greet(connection)
         if self._paused:
             connection.pause_reading()
@@ -267,7 +286,10 @@ class SessionActor:
             submit = sequencer.submit_any if check_runs(runs, self._limits) else sequencer.submit
             if not self._open:
                 raise ProtocolError(f"partition {self._partition} is not open: wait for OPEN before you submit")
+            if connection.principal is not None:
+                runs = self._allowed(connection, runs)
             self._submitter = connection
+            self._counts.lookups += len(runs)
             parked_bytes = sequencer.parked_bytes
             if effects := submit(connection, runs, self._time.now_us()):
                 self._run_effects(effects)
@@ -302,11 +324,27 @@ class SessionActor:
             case _:
                 raise ProtocolError("a message of unknown shape to a SessionActor")
 
+    def _allowed(self, connection: Connection, items: list[Any]) -> list[Any]:
+        """Those runs, or numbers to give up, that the peer has the rights for. The others are refused."""
+        if (rights := connection.rights) is None:
+            return items
+        judged = [(item, rights.run_refusal(item)) for item in items]
+        refusals = [
+            Refusal(session, sender_id, n, len(more[0]) if more else 1, Code.FORBIDDEN, text, n)
+            for (session, sender_id, n, *more), text in judged
+            if text
+        ]
+        if refusals:
+            logger.warning("%s is refused: %s", connection.peer, refusals[0].text)
+            self._run_effects([Refused(connection, refusals)])
+        return [item for item, text in judged if not text]
+
     def _write(self, connection: Connection, request: int, runs: list[Any]) -> None:
         if check_runs(runs, self._limits):
             raise ProtocolError("a WRITE has no idempotency keys")
         self._run_effects(self._sequencer.submit(PendingWrite(connection, request, runs), runs, self._time.now_us()))
         self._cut_soon()
+        self._counts.lookups += len(runs)
 
     def _change(self, plan: list[Any]) -> None:
         match plan:
@@ -323,13 +361,13 @@ class SessionActor:
     def _give_up(self, connection: Connection, numbers: list[Any]) -> None:
         for item in numbers:
             match item:
-                case [str(), str(), int(n)] if n > 0:
+                case [str(), str(), n] if type(n) is int and n > 0:  # `int(n)` would let True into the log
                     pass
                 case _:
                     raise ProtocolError("a number to give up has an unknown shape")
         if not self._open:
             raise ProtocolError(f"partition {self._partition} is not open: wait for OPEN")
-        self._handle(GivenUp(connection, numbers, self._time.now_us()))
+        self._handle(GivenUp(connection, self._allowed(connection, numbers), self._time.now_us()))
         self._schedule_cut()
 
     def _on_request(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> None:
@@ -341,6 +379,9 @@ class SessionActor:
             return
         if say == Say.STATUS:
             answer_later(connection, request, self.status)
+            return
+        if say == Say.LOGS:
+            answer_logs(connection, request, arguments)
             return
         if say == Say.WHERE:
             answer_later(connection, request, self._where)
@@ -411,8 +452,10 @@ class SessionActor:
         page: list[Any] | int = await self._log.ask(Say.RUNS, self._partition, self._log.committed, session, after, limit, size)
         return page
 
-    def _holders(self, partition: int) -> list[Any] | None:
-        return [self._log.committed, self._log.holders] if partition == self._partition else None
+    def _holders(self, partition: int, asker: Connection) -> list[Any] | None:
+        # A store serves a principal only what it knows to be committed, and never learns that of a last, empty frame.
+        upto = self._log.committed if asker.principal is None else min(self._log.committed, self._sequencer.last_cut)
+        return [upto, self._log.holders] if partition == self._partition else None
 
     # ------------------------------------------------------------------ effects
 
@@ -430,14 +473,11 @@ class SessionActor:
                 effect.source.send([ACKED, self._log.epoch, self._log.copies, effect.acks, self._log.machines])
             elif isinstance(effect, Readable):
                 self._readers.tell(effect.runs)
-            elif isinstance(effect, Refused) and isinstance(effect.source, Connection):
-                effect.source.send([Say.REFUSED, self._log.epoch, effect.refusals])
+                self._count(effect.runs)
             elif isinstance(effect, (Acked, Refused)):
-                write, log = effect.source, self._log
-                assert isinstance(write, PendingWrite)
-                if write.take(effect):
-                    write.asker.reply(write.request, [log.epoch, log.copies, log.machines, write.outcomes])
+                self._answer(effect)
             elif isinstance(effect, LookUp):
+                self._counts.cold_lookups += len(effect.asked)
                 self._lookups.look_up(effect)
             elif isinstance(effect, Loaded):
                 effect.waiter(effect.heads)
@@ -447,15 +487,37 @@ class SessionActor:
             else:
                 spawn(self._recall(effect.retry), "recall")
 
+    def _answer(self, effect: Acked | Refused) -> None:
+        """Send refusals, or the answer to a WRITE."""
+        source, log = effect.source, self._log
+        if isinstance(effect, Refused):
+            self._counts.refusals.update(Code(one.code).name for one in effect.refusals)
+            if isinstance(source, Connection):
+                source.send([Say.REFUSED, log.epoch, effect.refusals])
+        if isinstance(source, PendingWrite) and source.take(effect):
+            source.asker.reply(source.request, [log.epoch, log.copies, log.machines, source.outcomes])
+
+    def _count(self, runs: list[Run]) -> None:
+        """Count committed runs. All their messages count with the wait of the first one."""
+        messages = sum([len(run[7]) for run in runs])
+        self._counts.messages_in += messages
+        self._counts.waited(max(0, self._time.now_us() - runs[0][5]) / 1e6, messages)
+
     async def _recall(self, retry: Retry) -> None:
         """Ask a store for the log's records of a retry's numbers."""
-        records: list[Numbered] | None
-        try:
-            raw = await self._log.ask(
-                Say.RECALL, self._partition, self._log.committed,
-                retry.session, retry.sender_id, retry.first_n, retry.last_n,
-            )  # fmt: skip
-            records = [record for record in map(unpack_record, raw) if not isinstance(record, Unnumbered)]
-        except (Unavailable, RequestRefused):
-            records = None
-        self._handle(Recalled(retry, records))
+        self._counts.retries += len(retry.bodies)
+        asker = retry.source.asker if isinstance(retry.source, PendingWrite) else retry.source
+        assert isinstance(asker, Connection)
+        while retry.bodies:
+            records: list[Numbered] | None = None
+            with contextlib.suppress(Unavailable, RequestRefused):
+                async with asker.turn():
+                    numbers = retry.session, retry.sender_id, retry.first_n, retry.last_n
+                    raw = await self._log.ask(Say.RECALL, self._partition, self._log.committed, *numbers)
+                    records = [record for record in map(unpack_record, raw) if not isinstance(record, Unnumbered)]
+            runs, count = [one for one in records or () if isinstance(one, Run)], len(retry.bodies)
+            asker.spend(size := sum(sum(map(len, run.bodies)) for run in runs))
+            if size >= self._limits.history_bytes_max:  # the originals are larger than the retry, and these are the first ones
+                count = runs[-1].first_n + len(runs[-1].bodies) - retry.first_n
+            self._handle(Recalled(retry._replace(bodies=retry.bodies[:count]), records))
+            retry = retry._replace(first_n=retry.first_n + count, bodies=retry.bodies[count:])

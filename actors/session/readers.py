@@ -14,11 +14,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
+from itertools import islice
 from typing import Any
 
+from trilogue.actors.counts import Counts
 from trilogue.actors.process import spawn
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX, Limits
 from trilogue.actors.protocol.messages import Run, unpack_record
 from trilogue.actors.protocol.subscriptions import (
     Blocked,
@@ -47,8 +49,8 @@ Load = Callable[[list[str], Callable[[list[int]], None]], Awaitable[None]]
 class Readers:
     """All readers of one partition."""
 
-    def __init__(self, limits: Limits, load: Load, page: Page) -> None:
-        self._limits, self._load, self._page = limits, load, page
+    def __init__(self, limits: Limits, counts: Counts, load: Load, page: Page) -> None:
+        self._limits, self._counts, self._load, self._page = limits, counts, load, page
         self._page_again_s = limits.page_again_ms / 1000
         self._subscriptions = Subscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)
         self._draining: set[Connection] = set()
@@ -57,6 +59,10 @@ class Readers:
     def count(self) -> int:
         """How many sessions are followed. One that two subscriptions follow counts twice."""
         return self._subscriptions.count()
+
+    def lag(self, head_of: Callable[[str], int]) -> int:
+        """How many committed messages were not sent to their subscriptions yet, at least."""
+        return sum(max(1, head_of(session) - at) for session, at in islice(self._subscriptions.behind(), LAGGING_PLACES_MAX))
 
     def open(self, connection: Connection, number: int, messages: int, size_bytes: int) -> None:
         """Begin a subscription, or add credit to it. Its sessions follow later (`follow`). Raises `InvalidRange`."""
@@ -72,6 +78,10 @@ class Readers:
         limits, subscriptions = self._limits, self._subscriptions
         if subscriptions.count(connection) + len(places) > limits.subscriptions_per_connection_max:
             raise InvalidRange(f"{limits.subscriptions_per_connection_max} sessions are followed at most on one connection")
+        if (principal := connection.principal) is not None and (rights := connection.rights) is not None:
+            most = rights.subscriptions_max
+            if sum(map(subscriptions.count, principal.connections)) + len(places) > most:
+                raise InvalidRange(f"{rights.name} may follow {most} sessions in a partition: end some subscriptions")
         for session, _, _ in places:
             if subscriptions.is_in(connection, number, session):
                 raise InvalidRange(f"subscription {number} has session {session!r} already")
@@ -113,6 +123,7 @@ class Readers:
                 if effect.runs is not packed_runs:
                     packed_runs, packed = effect.runs, pack_item(effect.runs)
                 connection.send_packed(pack_items(_DELIVER, pack_item(effect.subscriptions), packed))
+                self._counts.messages_out += len(effect.subscriptions) * sum([len(run[7]) for run in effect.runs])
                 if not connection.writable and connection not in self._draining:
                     self._draining.add(connection)
                     self._subscriptions.handle(Blocked(connection))
@@ -120,7 +131,15 @@ class Readers:
             elif isinstance(effect, End):
                 self._end(effect)
             else:
-                spawn(self._read_page(effect), "page for subscriptions")
+                reading = spawn(self._read_page(effect), "page for subscriptions")
+                self._charge(self._subscriptions.first_to_wait(effect.session, effect.after), reading)
+
+    @staticmethod
+    def _charge(asker: Any, reading: asyncio.Task[None]) -> None:
+        """A principal's page counts as an answer that it is owed. It takes no turn: others may wait for the same page."""
+        if asker.principal is not None:
+            asker.owes(1)
+            reading.add_done_callback(lambda _: asker.owes(-1))
 
     @staticmethod
     def _end(end: End) -> None:

@@ -19,6 +19,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+from trilogue.actors.counts import Counts
 from trilogue.actors.process import spawn
 from trilogue.actors.protocol.errors import InvalidRange, InvalidSession, ProtocolError, Unavailable, UsageError
 from trilogue.actors.protocol.ids import check_session
@@ -42,6 +43,7 @@ class Reads:
     def __init__(
         self,
         limits: Limits,
+        counts: Counts,
         readers: Readers,
         owns: Callable[[str], bool],
         is_hot: Callable[[str], bool],
@@ -49,10 +51,10 @@ class Reads:
         page: Page,
         note: Note,
         now_us: Callable[[], int],
-        holders: Callable[[int], list[Any] | None],
+        holders: Callable[[int, Connection], list[Any] | None],
     ) -> None:
         self._limits, self._readers, self._want, self._page, self._note = limits, readers, want, page, note
-        self._now_us = now_us
+        self._counts, self._now_us = counts, now_us
         self._holders = holders
         self._owns, self._is_hot = owns, is_hot
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
@@ -75,13 +77,14 @@ class Reads:
                     self._check_heads(sessions)
                     answer_later(connection, request, lambda: self._heads(sessions))
                 case Say.HOLDERS, [int(partition)]:
-                    if (holders := self._holders(partition)) is None:
+                    if (holders := self._holders(partition, connection)) is None:
                         raise _NotHere(f"partition {partition} is not here: look it up again")
                     connection.reply(request, holders)
                 case Say.SUBSCRIBE, [int(number), list(sessions), int(messages), int(size)]:
                     places = self._places(sessions)
                     self._readers.open(connection, number, messages, size)
                     self._beginning.add((connection, number, request))
+                    connection.owes(1)
                     spawn(self._subscribe(connection, request, number, places), "a subscription")
                 case _:
                     raise ProtocolError(f"a SessionActor knows no request {say} of this shape")
@@ -100,6 +103,7 @@ class Reads:
     async def load(self, sessions: list[str], then: Callable[[list[int]], T]) -> T:
         """Call `then` with the last readable seq of each session, and return its result. `then` runs in the same turn of the
         event loop in which these seqs are known. Raises `Unavailable` when no store answers."""
+        self._counts.lookups += len(sessions)
         if all(map(self._is_hot, sessions)):
             return await self._load(sessions, then)
         async with self._loading:
@@ -134,6 +138,7 @@ class Reads:
         page = await self._page(session, start, min(limit, head - start), size)
         if isinstance(page, int) and after is None:
             page = await self._page(session, page - 1, limit, size) if page <= head else []
+        self._counts.messages_out += sum([len(run[7]) for run in page]) if isinstance(page, list) else 0
         return [page, head]
 
     async def _trim(self, session: str, before: int) -> int:
@@ -169,6 +174,7 @@ class Reads:
         except Unavailable as error:
             self._readers.refuse(connection, request, number, Code.UNAVAILABLE, str(error))
         self._beginning.discard(this)
+        connection.owes(-1)
 
     # ------------------------------------------------------------------ checks
 
@@ -178,10 +184,12 @@ class Reads:
 
     def _check_read(self, session: Any, after: Any, limit: Any) -> None:
         self._check_session(session)
+        if isinstance(after, list | dict) or isinstance(limit, list | dict):  # it may be too deep to be shown
+            raise ProtocolError("a read has an unknown shape")
         if type(after) is not int or after < 0:
-            raise InvalidRange(f"after={after!r}: a seq is 0 or more")
+            raise InvalidRange(f"after={after!r:.40}: a seq is 0 or more")
         if type(limit) is not int or not 0 < limit <= self._limits.history_messages_max:
-            raise InvalidRange(f"a page of {limit!r} messages: 1 to {self._limits.history_messages_max}")
+            raise InvalidRange(f"a page of {limit!r:.40} messages: 1 to {self._limits.history_messages_max}")
 
     def _check_heads(self, sessions: list[Any]) -> None:
         if len(sessions) > self._limits.heads_sessions_max:

@@ -25,11 +25,15 @@ import asyncio
 import logging
 import os
 import uuid
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from time import monotonic
 from typing import Any
 
+from trilogue.actors.checkup import checkup
 from trilogue.actors.clocks import boot_us, wall_us
-from trilogue.actors.config import StoreConfig
+from trilogue.actors.config import StoreConfig, trust_of
 from trilogue.actors.handshake import VERSION
 from trilogue.actors.index.keeper import IndexKeeper
 from trilogue.actors.journal import (
@@ -47,8 +51,10 @@ from trilogue.actors.protocol.errors import (
     DirectoryInUse,
     ProtocolError,
     ServerUnusable,
+    Unavailable,
 )
 from trilogue.actors.protocol.holdings import Interval
+from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.log_clock import SteadyClock
 from trilogue.actors.protocol.silence import Silence
 from trilogue.actors.protocol.store import (
@@ -65,7 +71,7 @@ from trilogue.actors.protocol.store import (
     WriteJoin,
 )
 from trilogue.actors.protocol.vocabulary import APPEND, HEARTBEAT, Code, Say
-from trilogue.actors.server import Server, answer_later, listen_preferring
+from trilogue.actors.server import Server, answer_later, answer_logs, listen_preferring
 from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, refused
@@ -116,7 +122,7 @@ class StoreActor:
             "pid": os.getpid(),
         }
         self._server = Server(
-            config.token, self._info, guarded(self._on_message), lambda _: None, lambda *_: None, config.limits
+            trust_of(config), self._info, guarded(self._on_message), lambda _: None, lambda *_: None, config.limits
         )
         self._flush = guarded(self._flush_now)
         spawn(self._run(), config.name)
@@ -139,7 +145,7 @@ class StoreActor:
             "version": VERSION,
             "pid": os.getpid(),
             "niceness": os.nice(0),
-            "address": self._server.address,
+            **self._server.status(),
             "state": self._state_text(),
             "directory": self._config.directory,
             "url": self._config.url,
@@ -186,6 +192,7 @@ class StoreActor:
             raise  # the process ends; the next one finds the directory free, or fails in the same way
         except DataError as problem:
             self._settle(problem)
+            logger.error("refuses to serve: %s", problem)
             watched: Watched | None = refused(self._config, problem)
         else:
             self._serve(journal)
@@ -208,6 +215,7 @@ class StoreActor:
         settle_process()
         self._info.update(store=identity.store, incarnation=identity.incarnation)
         self._settle(None)
+        logger.info("is open: incarnation %d, with frames of partitions %s", identity.incarnation, self._held.partitions())
         spawn(self._reader.keep_up(), "the indexes")
         spawn(self._scrubber.run(), "the scrubber")
 
@@ -305,6 +313,10 @@ class StoreActor:
             connection.reply(request, ["store", self._config.name])
         elif say == Say.STATUS:
             answer_later(connection, request, self.status)
+        elif say == Say.LOGS:
+            answer_logs(connection, request, arguments)
+        elif say == Say.CHECKUP:
+            answer_later(connection, request, lambda: asyncio.to_thread(checkup, self._config.directory, self._config.tls))
         elif say == Say.CLOCK:
             connection.reply(request, list(self._clock.read(wall_us(), boot_us())))
         elif say in VOTES:
@@ -326,9 +338,23 @@ class StoreActor:
             connection.reply(request, self._held.state.lacks(arguments[0]))
         elif say in READS and (reader := self._reader) is not None:
             read = reader.reading(say, arguments)
+            if connection.principal is not None:
+                read = partial(self._read_for_principal, read, say, *arguments[:2])
             answer_later(connection, request, lambda: reader.answer(read, connection if say == Say.RECORDS else None))
         else:
             raise ProtocolError(f"a store knows no request {say} of this shape")
+
+    def _read_for_principal(self, read: Callable[[], Any], say: int, partition: int, upto: int) -> Any:
+        """A principal is not believed up to which frame the log is committed: the index must take in no other frames."""
+        if not 0 <= partition < self._partitions or upto > self._held.committed_upto(partition):
+            raise Unavailable(
+                f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
+            )
+        if say != Say.SESSIONS:
+            return read()
+        sessions, above = read()
+        above = f"{RESERVED}\U0010ffff" if above.startswith(RESERVED) else above
+        return [[one for one in sessions if not one[0].startswith(RESERVED)], above]
 
     def _on_vote(self, connection: Connection, request: int, say: int, arguments: list[Any]) -> None:
         if self._acceptor is not None:
@@ -427,6 +453,7 @@ class StoreActor:
         self._buffers, self._writes, self._tells = [], [], []
         journal = self._journal
         assert journal is not None
+        began_s = monotonic()
         if buffers:
             try:
                 positions = journal.append(buffers)
@@ -435,14 +462,18 @@ class StoreActor:
                 return
         else:
             positions = []
+        took_s = monotonic() - began_s
         for source, message, _ in tells:
             source.send(message)
+        if buffers:
+            self._server.counts.waited(took_s)
         # After the answers, which wait for the disk alone. No read comes in between: this is one turn of the loop.
         self._held.stored(writes, positions)
 
     def _on_full(self, tells: list[Tell]) -> None:
         """Nothing of this batch counts as stored: close the connections that wait for an answer, and refuse all writes."""
         self._full = True
+        logger.error("is %s", self._state_text())
         for source, _, _ in tells:
             source.close(f"{self._config.name} is full: nothing of this counts as stored")
 

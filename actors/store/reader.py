@@ -145,8 +145,9 @@ class StoreReader:
                     partition, upto, lambda index, _: index.sessions(above, count, _for_a_while_below(count))
                 )
             case Say.RECALL, [int(partition), int(upto), str(session), str(sender_id), int(first_n), int(last_n)]:
+                page_bytes = self._limits.history_bytes_max
                 return lambda: self._ask(
-                    partition, upto, lambda index, read: index.recall(session, sender_id, first_n, last_n, read)
+                    partition, upto, lambda index, read: index.recall(session, sender_id, first_n, last_n, read, page_bytes)
                 )
         raise ProtocolError(f"a read {say} of unknown shape")
 

@@ -53,6 +53,7 @@ def _now_us() -> int:
 
 async def _places(client: Client, group: str) -> list[tuple[Access, Names]]:
     count = await partitions_of(client)
+    Access(client, 0).links.routes.trust.need_all_rights("run handlers, or look after them")
     return [(Access(client, number), Names(check_group(group), number, count)) for number in range(count)]
 
 
@@ -103,6 +104,7 @@ async def has_retention(client: Client) -> bool:
 async def groups(client: Client) -> list[str]:
     """The names of all groups that have begun, and were not removed."""
     access = Access(client, 0)
+    access.links.routes.trust.need_all_rights("look after handlers")
     sessions = [one.session async for one in access.named(CHECKPOINTS)]
     there = [session for session, (_, body) in zip(sessions, await access.newest(sessions), strict=True) if body != REMOVED]
     return sorted(session.removeprefix(CHECKPOINTS).rpartition("~")[0] for session in there)

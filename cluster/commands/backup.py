@@ -47,6 +47,7 @@ ONLY, NEXT = store_name(1), store_name(2)
 
 async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
     """Copy everything; {"to", "partitions": {partition: frames}, "bytes"}. Raises `Unavailable`, or a `DataError` for `to`."""
+    known.trust.need_all_rights("make a backup")
     make_directory(to)
     if any(to.iterdir()):
         raise DirectoryInUse(f"{to} is not empty: a backup needs a directory of its own")
@@ -71,7 +72,7 @@ async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
         journal.close()
     member = Member(ONLY, identity.store, journal.incarnation)
     await _found_register(directory, record, status, member)
-    write_whole(to / "token", known.token.encode() + b"\n", mode=0o600)
+    write_whole(to / "token", "\n".join(known.trust.tokens()).encode() + b"\n", mode=0o600)
     write_record(to, record._replace(places=None, urls=(), drained=(), gone=(), on=(), cpus=0, memory=MEMORY_DEFAULT))
     return {"to": str(to), "partitions": copied, "bytes": journal.bytes_written}
 
@@ -79,12 +80,12 @@ async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
 async def _frames(known: Known, status: dict[str, Any], partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
     """The partition's committed frames, a page at a time, and how many there are in all. If a store fails, the next goes on."""
     owner = status["partitions"][partition]["address"]
-    upto, holders = await ask(owner, known.token, Say.HOLDERS, partition)
+    upto, holders = await ask(owner, known.trust, Say.HOLDERS, partition)
     index, crc = 1, 0
     problem: Exception = Unavailable(f"no store has the whole of partition {partition} yet: try again later")
     for holder in holders:
         try:
-            async with connection_to(holder, known.token) as connection:
+            async with connection_to(holder, known.trust) as connection:
                 while index <= upto:
                     frames = await connection.request(Say.FRAMES, partition, index, upto)
                     if not frames:

@@ -2,13 +2,15 @@
 
 Here are the commands' names, options and exit codes: 0 fine, 1 the answer is no, 2 wrong usage, 130 interrupted. An error is
 one line on standard error, never a traceback. Slow modules are imported only by the command that needs them. Groups of commands
-(`handlers`, `bench`, and those of other packages) come through the entry-point group `trilogue.commands`.
+(`handlers`, `tokens`, `bench`, and those of other packages) come through the entry-point group `trilogue.commands`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
@@ -16,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 import typer
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
+from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
 from trilogue.cluster.terminal import (
     INTERRUPTED,
     Interrupted,
@@ -135,6 +138,8 @@ def up(
     ] = None,
     cpus: Annotated[float | None, _option("N", "CPUs that Ray reserves for each store and SessionActor (0).")] = None,
     memory: Annotated[str | None, _option("SIZE", "Memory that Ray reserves for each of them (1MiB).")] = None,
+    tls: Annotated[str | None, _option("DIR", "Certificates, on each machine (`trilogue certs`); stays until `off`.")] = None,
+    mutual: Annotated[bool | None, _flag("Whether clients need a certificate, too.", "--mutual/--no-mutual")] = None,
     allow_tmpfs: Annotated[bool, _flag("Take a data directory that a power cut empties.", "--allow-tmpfs")] = False,
     timeout: Annotated[float, _option("S", "How long that may take.", min=1)] = 90.0,
     json: Json = False,
@@ -148,7 +153,7 @@ def up(
     settings = settings_of(
         partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
-        cpus=cpus, memory=memory,
+        cpus=cpus, memory=memory, tls=tls, mutual=mutual,
     )  # fmt: skip
 
     def left() -> str:
@@ -181,6 +186,101 @@ def status(address: Address = None, data: Data = None, json: Json = False) -> No
     with says("asking the actors how they are"):
         found = finish(gather(locate(address, data)))
     end_with(found, json, lambda _: show.status(found, named_by(address, data)), healthy(found))
+
+
+@app.command(help="Watch the system: what is wrong, rates and waits of partitions and stores, machines. Ctrl-C ends it.")
+def top(
+    seconds: Annotated[int | None, _option("N", "Watch for so long, then print one picture.", min=1)] = None,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    from trilogue.cluster.asking import locate
+    from trilogue.cluster.watch.top import top as watch
+
+    with contextlib.suppress(KeyboardInterrupt):
+        finish(watch(locate(address, data), seconds))
+
+
+@app.command(help="Check clocks, disks, limits, versions, Ray and ports, also before a start. Exit code 1: mend something.")
+def doctor(address: Address = None, data: Data = None, json: Json = False) -> None:
+    from trilogue.cluster.asking import data_unless_running, locate
+    from trilogue.cluster.commands import show
+    from trilogue.cluster.watch.doctor import examine_machine, examine_system
+
+    with says("examining"):
+        resting = finish(data_unless_running(address, data))
+        found = finish(examine_system(locate(address, data)) if resting is None else examine_machine(resting))
+    topics, ok = [one.topic for one in found], not any(one.advice for one in found)
+    found.sort(key=lambda one: (not one.advice, topics.index(one.topic)))
+    end_with({"ok": ok, "findings": [one._asdict() for one in found]}, json, show.findings, ok)
+
+
+@app.command(help="Print what has happened, on all machines. When the system is down: on this one.")
+def logs(
+    last: Annotated[int, _option("N", "So many of the newest events.", min=1, max=LOG_EVENTS_MAX)] = 100,
+    level: Annotated[str, _option("LEVEL", "Only from this level up: info, warning or error.", "--level")] = "info",
+    follow: Annotated[bool, _flag("Go on with what comes.", "--follow", "-f")] = False,
+    json: Annotated[bool, _flag("One JSON object an event.", "--json")] = False,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    from trilogue.actors.logs import LEVELS, line_of, read_logs
+    from trilogue.cluster.asking import data_unless_running, locate
+    from trilogue.cluster.watch.logs import events_of
+
+    if level.upper() not in LEVELS:
+        raise UsageError(f"--level {level}: write info, warning or error")
+
+    async def print_all(least: int, text_of: Callable[[Any], str]) -> None:
+        resting = await data_unless_running(address, data)
+        if resting is not None and (resting / "logs").is_dir() and not follow:
+            for event in read_logs(resting / "logs", "", least, last):
+                typer.echo(text_of(event))
+            return
+        async for event in events_of(locate(address, data), least, last, follow=follow):
+            typer.echo(text_of(event))
+
+    with says("waiting for events"):
+        finish(print_all(LEVELS[level.upper()], json_text if json else line_of))
+
+
+@app.command(help="Print all metrics as Prometheus reads them, or serve them; or write the dashboard and the alert rules.")
+def metrics(
+    listen: Annotated[str | None, _option("HOST:PORT", "Serve them here until Ctrl-C, to anybody who asks.")] = None,
+    grafana: Annotated[Path | None, _option("DIR", "Write the dashboard and the alert rules here.", parser=named_path)] = None,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    from trilogue.cluster.asking import locate
+    from trilogue.cluster.settings import split_listen
+    from trilogue.cluster.watch.dashboard import write_files
+    from trilogue.cluster.watch.endpoint import SystemCollector
+
+    if grafana is not None:
+        files = write_files(grafana)
+        typer.echo(f"import {files['dashboard']} into Grafana, and add {files['alerts']} to the rule_files of Prometheus")
+    if listen is not None:
+        host, port = split_listen(listen)
+        typer.echo(f"the metrics are at http://{SystemCollector(locate(address, data)).serve(host, port)}/metrics")
+        with contextlib.suppress(KeyboardInterrupt):
+            threading.Event().wait()
+    elif grafana is None:
+        typer.echo(SystemCollector(locate(address, data)).text(), nl=False)
+
+
+@app.command(help="Make a small authority and the system's certificate, or a client's. The same command again renews it.")
+def certs(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Where they are kept.", parser=named_path)],
+    client: Annotated[str | None, _option("NAME", "Make this client's certificate, for `up --mutual`.")] = None,
+    days: Annotated[int, _option("N", "How long it is valid.", min=1, max=3_650)] = 365,
+    json: Json = False,
+) -> None:
+    from trilogue.cluster.commands.certs import issue
+
+    made = issue(directory.absolute(), client, days)
+    use = f"TRILOGUE_TLS_DIR={made}" if client else f"copy it to each machine; a start needs `{to_paste('up', '--tls', made)}`"
+    said = f"{made} is valid for {counted(days, 'day')}: {use}"
+    end_with({"directory": str(made), "days": days}, json, lambda _: typer.echo(said), True)
 
 
 @app.command(help="Show the machines of the system, and what is on each.")
@@ -379,8 +479,10 @@ def rescue(
             raise UsageError("nobody can be asked here: say --yes")
         return typer.confirm("Are the lost stores gone for good, and shall this be done?", default=False, err=True)
 
+    known = locate(address, data)
+    known.trust.need_all_rights("rescue the system")
     with says("rescuing", "the same command again goes on"), show.lines() as say:
-        report = finish(bring_back(locate(address, data), lost or [], confirm, say, accept_loss=accept_loss))
+        report = finish(bring_back(known, lost or [], confirm, say, accept_loss=accept_loss))
     if report is None:
         raise Unavailable("nothing was changed")
     end_with(report, json, lambda _: show.rescued(report, named_by(address, data)), report["ok"])

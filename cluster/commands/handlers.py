@@ -46,6 +46,7 @@ def run(
     data: Data = None,
 ) -> None:
     known = locate(address, data)
+    known.trust.need_all_rights("run handlers")
     finish(check_answers(known))
     sys.path.insert(0, os.getcwd())
     if workers > 0:

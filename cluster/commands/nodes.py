@@ -52,11 +52,12 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 async def ask_supervisor(known: Known, say: Say, *items: Any) -> Any:
     """Ask the Supervisor that leads. Raises `Unavailable`, also for a refusal."""
+    known.trust.need_all_rights("change the system")
     supervisor = leading((await gather(known))["actors"])
     if not supervisor:
         raise Unavailable("no Supervisor answers, and nothing is changed without it: try again in a while")
     wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # it writes the change down on each machine
-    return await ask(supervisor["address"], known.token, say, *items, timeout_ms=wait_ms)
+    return await ask(supervisor["address"], known.trust, say, *items, timeout_ms=wait_ms)
 
 
 async def drain(known: Known, machine: str, *, undo: bool, timeout_s: float, progress: Progress) -> dict[str, Any]:

@@ -100,7 +100,7 @@ async def rescue(
         for name in layout.stores:
             address = status["actors"].get(name, {}).get("address")
             if address:
-                connections[name] = await stack.enter_async_context(connection_to(address, known.token))
+                connections[name] = await stack.enter_async_context(connection_to(address, known.trust))
         work = Rescue(layout, connections, tuple(dict.fromkeys(lost)), limits)
         facts = await work.look()
         if not facts.whole and not accept_loss:

@@ -13,12 +13,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.cluster.asking import up_again
 from trilogue.cluster.commands.status import leading
 from trilogue.cluster.settings import kept_in_words, option_text
 from trilogue.cluster.terminal import silence, to_paste
+from trilogue.cluster.watch.metrics import refilling
 
 if TYPE_CHECKING:
     from trilogue.cluster.commands.rescue import Facts
@@ -123,6 +125,7 @@ def started(outcome: Outcome) -> None:
             for name, (was, now) in outcome.changed.items()
         ),
         f"  address  {next(iter(run.addresses), '')}   (token: {run.token_file})",
+        *[f"  TLS      {run.tls}"] * bool(run.tls),
         f"  data     {run.data}",
         f"  logs     {run.logs}",
         "next:",
@@ -198,6 +201,35 @@ def _stores(stores: Sequence[dict[str, Any]]) -> Table:
 
 def _style(one: dict[str, Any]) -> str | None:
     return None if one["state"] == "open" else "yellow"
+
+
+def problems_in_words(found: dict[str, Any]) -> list[str]:
+    """All that is wrong now, the worst first."""
+    register, problems = found["register"], list[str]()
+    if (register["may_lose"] or 0) < 0:
+        problems.append(f"the register is {register_in_words(register, found['missing'])}")
+    problems += (f"partition {one['partition']}: {one['state']}" for one in found["partitions"] if one["state"] != "open")
+    problems += (f"{one['name']}: {one['state']}" for one in found["stores"] if one["state"] != "open")
+    problems += filter(None, [head_in_words(found), found["missing"] and f"not answering: {', '.join(found['missing'])}"])
+    for name, one in found["actors"].items():
+        if one["state"] == "open" and one.get("whole_copies", 0) < one.get("copies_wanted", 0):
+            filling = f"; {', '.join(refilling(one))} is being filled" * bool(refilling(one))
+            problems.append(f"partition {one['partition']} has {one['whole_copies']} of {one['copies_wanted']} copies{filling}")
+        if one.get("is_paused"):
+            problems.append(f"partition {one['partition']} holds its clients back: the stores do not keep up")
+        if one.get("frames_bad"):
+            problems.append(f"{name} has damaged frames, which other stores fill in")
+    return [*problems, *clocks_in_words(found)]
+
+
+def findings(report: dict[str, Any]) -> None:
+    """Show what the doctor has found."""
+    table = Table(box=None, pad_edge=False, show_header=False)
+    for one in report["findings"]:
+        mark = Text("mend", "bold yellow") if one["advice"] else Text("ok", "green")
+        found = Text.assemble(one["found"], (f"\n-> {one['advice']}" if one["advice"] else "", "yellow"))
+        table.add_row(mark, one["topic"], Text(one["where"]), found)
+    Paper().print(table)
 
 
 def head_in_words(found: Mapping[str, Any]) -> str:

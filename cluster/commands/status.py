@@ -15,14 +15,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
+from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.charter import FOUNDERS
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.replication.store_answers import newest
 from trilogue.client.discovery import SUPERVISORS
 from trilogue.cluster.asking import Known, ask_all, is_answer
+from trilogue.cluster.files import find_run_file, record_of
 from trilogue.cluster.placement import protection
 
 FORMAT: Final = 1
@@ -39,7 +42,7 @@ async def gather(known: Known) -> dict[str, Any]:
     found = known.addresses
     # Each actor that answers knows addresses of others: of those that have moved, or of all when only one was given.
     for _ in range(HOPS):
-        new, told = await asyncio.gather(*(ask_all(found, known.token, say) for say in (Say.STATUS, Say.WHERE)))
+        new, told = await asyncio.gather(*(ask_all(found, known.trust, say) for say in (Say.STATUS, Say.WHERE)))
         answers |= new
         routes += filter(is_answer, told.values())
         there = {address: answer for address, answer in answers.items() if is_answer(answer)}
@@ -53,6 +56,27 @@ async def gather(known: Known) -> dict[str, Any]:
         raise known.silent(answers)
     actors = {str(answer["name"]): answer for answer in there.values()}
     return _shape(known, dict(sorted(actors.items())), newest(routes) if routes else {})
+
+
+class Watcher:
+    """Asks for the status again and again, also when the actors move. `name` is the system's label."""
+
+    def __init__(self, known: Known) -> None:
+        self.known, self.name, self._first = known, "", known.addresses
+
+    async def status(self) -> dict[str, Any]:
+        """As `gather`."""
+        try:
+            status = await gather(self.known)
+        except Unavailable:
+            run = find_run_file(Path(self.known.run.data)) if self.known.run is not None else None
+            addresses = [*self.known.addresses, *self._first, *(run.addresses if run is not None else ())]
+            self.known = self.known._replace(addresses=[*dict.fromkeys(addresses)])
+            raise
+        self.known = self.known._replace(addresses=status["addresses"])
+        record = record_of(leading(status["actors"]).get("record", {}))
+        self.name = record.label if record is not None else self.name
+        return status
 
 
 def leading(actors: Mapping[str, dict[str, Any]]) -> dict[str, Any]:

@@ -33,18 +33,15 @@ TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.001, 86_400
 
 async def send(known: Known, session: str, text: str, sender: str | None, outbox: Path | None, timeout_s: float) -> Ack:
     """Send `text` and wait for the ack. Raises `Unavailable` after `timeout_s`: it may have been stored."""
-    from trilogue.client import Client
-
     check_session(session)
     if not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
         raise UsageError(f"--timeout {timeout_s:g}: between {TIMEOUT_S_MIN:g} and {TIMEOUT_S_MAX:,} seconds")
     if outbox is None:
         await check_answers(known)
-    client = Client(
-        sender=sender if sender is not None else _user(),
+    rights = known.trust.rights
+    client = known.client(
+        sender=sender if sender is not None else rights.name if rights is not None else _user(),
         outbox=outbox,
-        address=",".join(known.addresses),
-        token=known.token,
         connect_timeout_s=timeout_s,
         close_timeout_s=DEFAULT_LIMITS.command_close_ms / 1000,
     )

@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.cluster.asking import Known, locate, run_file_behind, wait_for
 from trilogue.cluster.commands.nodes import ask_supervisor
@@ -18,6 +18,7 @@ from trilogue.cluster.commands.status import gather, has_become
 from trilogue.cluster.files import (
     RayRun,
     RunFile,
+    data_home,
     data_run_file,
     find_run_file,
     make_directory,
@@ -101,7 +102,7 @@ def _change(settings: Settings, known: RunFile, timeout_s: float, progress: Prog
     """Let the Supervisor change the running system, if anything is to change, and wait until all partitions are open:
     {setting: (before, now)}."""
     asked = changes(settings)
-    where = Known(known.addresses, known.token(), known)
+    where = Known.of(known)
     changed = run(ask_supervisor(where, Say.CHANGE, asked)) if asked else {}
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]
@@ -196,15 +197,15 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
 
 def _known(address: str | None, data: Path | None) -> RunFile | None:
     if address is None and not os.environ.get("TRILOGUE_ADDRESS"):
-        try:
-            return locate(None, data).run
-        except Unavailable:
-            return find_run_file(data)
+        known = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
+        if known is None or not os.environ.get("TRILOGUE_TOKEN_FILE"):
+            return known
     found = locate(address, data)
+    found.trust.need_all_rights("end the system")
     known = run(run_file_behind(found))
     if known is None:
         raise LaunchError(f"the system at {found.addresses[0]} was not started on this machine: run `trilogue down` there")
-    if found.token != known.token():
+    if not {*found.trust.tokens()} & {*Known.of(known).trust.tokens()}:
         # The run file was found by the address alone: no actor has checked the token yet.
         raise NotAuthorized(
             f"TRILOGUE_TOKEN_FILE holds another token than the system at {found.addresses[0]} has: nothing was ended; "

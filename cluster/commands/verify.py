@@ -49,7 +49,7 @@ async def verify(known: Known, bars: Bars) -> dict[str, Any]:
             try:
                 if one is None:
                     raise Unavailable("it does not answer")
-                connections[store] = await stack.enter_async_context(connection_to(one["address"], known.token))
+                connections[store] = await stack.enter_async_context(connection_to(one["address"], known.trust))
                 held = await connections[store].request(Say.PARTITIONS)
             except (TrilogueError, Refused) as error:
                 connections.pop(store, None)

@@ -6,7 +6,6 @@ from a lost one, which no store has. Damage from which a store has recovered is 
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -22,12 +21,11 @@ from trilogue.actors.protocol.compaction import header_of
 from trilogue.actors.protocol.errors import Corrupt, DataError, ProtocolError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store.contents import StoreContents
-from trilogue.client.paths import whole_path
-from trilogue.cluster.asking import locate
+from trilogue.cluster.asking import data_unless_running, locate
 from trilogue.cluster.commands.judge import Findings, PartitionJudge
 from trilogue.cluster.commands.show import Bars
 from trilogue.cluster.commands.verify import verify
-from trilogue.cluster.files import ClusterRecord, data_home, find_run_file, read_record, store_names
+from trilogue.cluster.files import ClusterRecord, read_record, store_names
 from trilogue.cluster.placement import own_directory
 from trilogue.cluster.settings import redis_credentials
 from trilogue.cluster.terminal import run
@@ -51,16 +49,12 @@ class _Store(NamedTuple):
 
 def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dict[str, Any]:
     """The report of `trilogue verify`: from the running stores, or, when the system is down, from their directories."""
-    try:
-        return run(verify(locate(address, data), bars))
-    except Unavailable:
-        if address is not None or (data is None and os.environ.get("TRILOGUE_ADDRESS")):
-            raise
-        known = find_run_file(None) if data is None else None
-        directory = whole_path(data) if data is not None else Path(known.data) if known is not None else data_home()
-        if read_record(directory) is None:
-            raise
+    directory = run(data_unless_running(address, data))
+    if directory is not None and read_record(directory) is not None:
         return verify_down(directory, bars)
+    known = locate(address, data)
+    known.trust.need_all_rights("read the stores")
+    return run(verify(known, bars))
 
 
 def verify_down(data: Path, bars: Bars) -> dict[str, Any]:

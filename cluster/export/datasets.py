@@ -54,6 +54,7 @@ class Part(NamedTuple):
     partition: int
     ranges: pa.Table
     host: str = ""
+    tls: str = ""
 
 
 # ---------------------------------------------------------------------- the plan
@@ -91,7 +92,7 @@ async def plan(
     """What each task reads, and {partition: the hosts of its stores}."""
     found = await find(address, token)
     address = ",".join(found.addresses)
-    async with Client(address=address, token=found.token) as client:
+    async with Client(address=address, token=found.token, tls=found.tls) as client:
         tables = tables_of(client)
         partitions = await tables.partitions()
 
@@ -105,7 +106,7 @@ async def plan(
                 [pa.array(column) for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES
             )
             hosts = [one.rpartition(":")[0] for one in await stores.addresses()]
-            return Part(address, found.token, partition, table), hosts
+            return Part(address, found.token, partition, table, tls=found.tls), hosts
 
         named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
         plans = await asyncio.gather(*(planned(p) for p in range(partitions) if named is None or p in named))
@@ -163,7 +164,7 @@ async def _blocks(part: Part, is_again: bool, limits: Limits) -> AsyncGenerator[
             yield Span(session, first_seq - 1, last_seq)
 
     cutter = Cutter(limits)
-    async with Client(address=part.address, token=part.token) as client:
+    async with Client(address=part.address, token=part.token, tls=part.tls) as client:
         tables = tables_of(client)
         stores = tables.stores_of(part.partition, part.host or None)
         try:

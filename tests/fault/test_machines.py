@@ -167,6 +167,22 @@ def test_a_backup_that_was_taken_under_load_is_whole_on_other_machines_g2_g3(mac
     assert json.loads(machines.trilogue(1, "send", "machine-1-0", "after", "--json"))["seq"] > acked > 0
 
 
+def test_a_machine_that_was_away_while_the_token_was_exchanged_gets_the_new_one_g2_g11(machines: Machines) -> None:
+    files = [machines.root / "disks" / str(machine) / "data" / "token" for machine in machines.addresses]
+    old = files[0].read_text()
+    machines.trilogue(1, "send", "room", "before")
+    machines.run(3, "-m", "ray.scripts.scripts", "stop")
+    machines.trilogue(2, "tokens", "rotate")
+    machines.trilogue(1, "tokens", "retire")
+    assert [file.read_text() == old for file in files] == [False, False, True]
+    machines.start_ray(3)
+    until_apart(machines)
+    assert {file.read_text() for file in files} == {files[0].read_text()} != {old}
+    assert "before" in machines.trilogue(3, "tail", "room")
+    events = map(json.loads, machines.trilogue(3, "logs", "--json", "--last", "2000").splitlines())
+    assert {event["machine"] for event in events} == {*machines.addresses.values()}
+
+
 def test_a_machine_that_is_gone_for_good_holds_up_no_start_g11(machines: Machines) -> None:
     machines.trilogue(1, "send", "room", "before")
     machines.off(3)

@@ -57,5 +57,5 @@ def test_without_a_server_a_test_is_skipped_with_a_loud_word_and_fails_in_ci(mon
     with pytest.raises(pytest.skip.Exception, match="NOT TESTED: no redis-server"):
         missing("redis-server")
     monkeypatch.setenv("CI", "true")
-    with pytest.raises(pytest.fail.Exception, match="make redis"):
+    with pytest.raises(pytest.fail.Exception, match="make servers"):
         missing("redis-server")

@@ -38,7 +38,8 @@ class System:
 
     async def start(self, root: Path) -> None:
         store = store_actor.StoreActor(StoreConfig("store-1", str(root), "c", 7, PARTITIONS, TOKEN, "127.0.0.1:0", True))
-        book = FixedBook({"store-1": await store.ready()})
+        self.store_address = await store.ready()
+        book = FixedBook({"store-1": self.store_address})
         self.known = Known([], TOKEN, None)
         for number in range(PARTITIONS):
             config = SessionConfig(f"session-{number}", PARTITIONS, "c", 7, ("store-1",), 1, 1, TOKEN, "127.0.0.1:0")

@@ -10,7 +10,7 @@ fixtures are there for every test::
 
 A test that uses `new_server` runs for each server of `SERVERS` that is on this machine: for the first in `make test`, for the
 others in `make fault`. One that needs a certain server is parametrised over `redis_binary` with `indirect=True`. The set-up
-fetches both (`tests/support/fetch_redis.sh`, `make redis`); REDIS_SERVER and VALKEY_SERVER name others.
+fetches both (`tests/support/fetch_servers.sh`, `make servers`); REDIS_SERVER and VALKEY_SERVER name others.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NewServer = Callable[..., RedisServer]
 
 def missing(name: str) -> None:
     """Skip the test with a loud word; in CI it fails, because there the set-up should have fetched the server."""
-    word = f"NOT TESTED: no {name} on this machine. `make redis` fetches it, or name one in {name.upper().replace('-', '_')}"
+    word = f"NOT TESTED: no {name} on this machine. `make servers` fetches it, or name one in {name.upper().replace('-', '_')}"
     if os.environ.get("CI"):
         pytest.fail(word, pytrace=False)
     pytest.skip(word)

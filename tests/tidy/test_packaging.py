@@ -20,6 +20,8 @@ FOLDERS = ("actors", "client", "cluster", "bench")
 DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), ROOT / "tests" / "README.md"]
 
 CLIENT_NAMES = {
+    "Rights",
+    "new_token",
     "Client",
     "SyncClient",
     "Subscription",

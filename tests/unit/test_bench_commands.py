@@ -68,7 +68,7 @@ def test_without_a_redis_server_one_line_says_how_to_get_one(
 ) -> None:
     monkeypatch.setattr(scenarios, "find_server", lambda: None)
     assert run(["bench", "redis-recipe"]) == 1
-    assert "make redis" in capsys.readouterr().err
+    assert "make servers" in capsys.readouterr().err
 
 
 # ------------------------------------------------------------------ directories and systems

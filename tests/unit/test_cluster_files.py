@@ -180,7 +180,7 @@ def test_an_address_needs_a_token_unless_the_run_file_knows_it(tmp_path: Path, m
     run_file(tmp_path / "data").write(user_run_file())
     assert locate(ADDRESS, None).token == "secret"
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "nowhere"))
-    with pytest.raises(Unavailable, match="cannot read the token file"):
+    with pytest.raises(NotAuthorized, match="nowhere cannot be read"):
         locate(ADDRESS, None)
 
 

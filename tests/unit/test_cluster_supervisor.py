@@ -111,8 +111,10 @@ class World:
         if name in self.actors:  # the Supervisors are the test's own
             asyncio.run_coroutine_threadsafe(self.lose(name), self._loop).result(DEADLINE_S)
 
-    def change(self, record: ClusterRecord) -> Desired:
-        self.written = replace(self.written, record=record._replace(changes=record.changes + 1))
+    def change(self, record: ClusterRecord, token: str = "") -> Desired:
+        self.written = replace(
+            self.written, token=token or self.written.token, record=record._replace(changes=record.changes + 1)
+        )
         return self.written
 
     def newest(self) -> Desired:

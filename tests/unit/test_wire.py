@@ -570,9 +570,6 @@ def test_connection_beyond_the_bound_is_turned_away_and_told_why() -> None:
             first = await dial(one.address)
             with pytest.raises(Unavailable, match="over 1 connections here"):
                 await dial(one.address)
-            reader, writer = await asyncio.open_connection(*split_address(one.address))
-            assert b"over 1 connections" in await reader.read(), "and its socket is closed"
-            writer.close()
             assert not first.closed
             first.close()
 

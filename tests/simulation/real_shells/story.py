@@ -326,7 +326,8 @@ def _play_here(
     end, clock = os._exit, time.monotonic
     began_s, world = clock(), None
     signal.alarm(HANGS_S)
-    logging.disable(logging.NOTSET if trace else logging.CRITICAL)
+    logging.disable(logging.NOTSET if trace else logging.WARNING)
+    logging.basicConfig(handlers=[logging.lastResort], format="%(message)s", force=True)  # why a process ends
     try:
         before()
         story = kind(seed, plan, root)

@@ -1,23 +1,23 @@
 #!/usr/bin/env bash
-# Put redis-server, and valkey-server as a second one (7.2 and newer: WAITAOF), into the environment given ($1, default .venv).
+# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus and promtool into the environment given ($1, default .venv).
 #
 # The set-up calls it. The packages are the distribution's own, fetched and checked by apt-get with lists of its own, and unpacked into
-# $1/redis: no root is needed, nothing is installed or started, nothing outside $1 is changed. What is on the PATH already is left to be
+# $1/servers: no root is needed, nothing is installed or started, nothing outside $1 is changed. What is on the PATH already is left to be
 # used. It never fails the set-up: what cannot be had is said in one line, and the tests that need it say so again.
 set -u
 venv=$(cd "${1:-.venv}" && pwd) || exit 0
-home=$venv/redis
+home=$venv/servers
 
 have() { [ -x "$venv/bin/$1" ] || command -v "$1" >/dev/null 2>&1; }
 
 wanted=()
-for server in redis-server valkey-server; do have "$server" || wanted+=("$server"); done
+for server in redis-server valkey-server prometheus promtool; do have "$server" || wanted+=("$server"); done
 [ ${#wanted[@]} -gt 0 ] || exit 0
 
 missing() {
     rm -rf "$home/apt"
     for server in "${wanted[@]}"; do
-        have "$server" || echo "no $server: $1. Tests that need it will be skipped; \`make redis\` tries again" >&2
+        have "$server" || echo "no $server: $1. Tests that need it will be skipped; \`make servers\` tries again" >&2
     done
     exit 0
 }
@@ -35,6 +35,15 @@ options=(
 )
 update() { timeout 120 apt-get "${options[@]}" update >"$home/apt/update.log" 2>&1; }
 offered() { apt-cache "${options[@]}" madison "$1" 2>/dev/null | grep -q .; }
+wrap() {
+    local program libraries
+    program=$(compgen -G "$home/*/usr/bin/$1" | head -1)
+    [ -n "$program" ] || return 1
+    libraries=$(find "${program%/usr/bin/*}" -name '*.so*' -printf '%h\n' | sort -u | paste -sd:)
+    printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "$libraries" "$program" >"$venv/bin/$1"
+    chmod +x "$venv/bin/$1"
+    "$venv/bin/$1" --version >/dev/null 2>&1 || { rm -f "$venv/bin/$1"; return 1; }
+}
 
 update || missing "apt-get could not read its sources"
 . /etc/os-release
@@ -45,15 +54,13 @@ if [ "${ID:-}" = debian ] && [ -n "${VERSION_CODENAME:-}" ] && ! offered valkey-
 fi
 
 for server in "${wanted[@]}"; do
+    wrap "$server" && continue  # it came with another one
     offered "$server" || continue
     timeout 120 apt-get "${options[@]}" -y --no-install-recommends --download-only install "$server" \
         >"$home/apt/install.log" 2>&1 || continue
     mkdir -p "$home/$server"
     for package in "$home"/apt/archives/*.deb; do dpkg-deb -x "$package" "$home/$server"; done
     rm -f "$home"/apt/archives/*.deb
-    libraries=$(find "$home/$server" -name '*.so*' -printf '%h\n' | sort -u | paste -sd:)
-    printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "$libraries" "$home/$server/usr/bin/$server" >"$venv/bin/$server"
-    chmod +x "$venv/bin/$server"
-    "$venv/bin/$server" --version || rm -f "$venv/bin/$server"
+    wrap "$server"
 done
 missing "apt-get cannot have it from this machine's sources"

@@ -1,0 +1,103 @@
+"""An actor's log for people: one line for each event. Rules:
+
+1. An event has a time, a level, the system, the actor, and a text; that of a writer also its partition and epoch.
+2. It goes as JSON to `DATA/logs/ACTOR.jsonl`, which outlives the process, and as text to standard error, which Ray keeps.
+3. Of one kind of event, `LOG_REPEATS_MAX` a minute are written. The next one after that says how many were left out.
+4. A log that cannot be written stops nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from itertools import islice, takewhile
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+from time import monotonic
+from typing import Any, Final
+
+from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_REPEATS_MAX, LOG_TEXT_MAX
+
+Event = dict[str, Any]
+LEVELS: Final = {"INFO": logging.INFO, "WARNING": logging.WARNING, "ERROR": logging.ERROR}
+
+about: Event = {}
+"""Stands in each event of this process."""
+
+
+class EventLog(RotatingFileHandler):
+    """Writes the events of one actor."""
+
+    def __init__(self, directory: Path, actor: str) -> None:
+        super().__init__(directory / f"{actor}.jsonl", maxBytes=LOG_FILE_BYTES, backupCount=1, delay=True)
+        self.directory = directory
+        self._kinds: dict[tuple[str, int], tuple[float, int]] = {}  # by line of code: when its minute began, and how many came
+
+    def emit(self, record: logging.LogRecord) -> None:
+        kind, now_s, left_out = (record.pathname, record.lineno), monotonic(), 0
+        began_s, count = self._kinds.get(kind, (now_s, 0))
+        if now_s - began_s >= 60:
+            began_s, count, left_out = now_s, 0, count - LOG_REPEATS_MAX
+        self._kinds[kind] = began_s, count + 1
+        if count >= LOG_REPEATS_MAX:
+            return
+        text = record.getMessage()[:LOG_TEXT_MAX]
+        if left_out > 0:
+            text += f" ({left_out:,} of this kind were left out)"
+        elif count == LOG_REPEATS_MAX - 1:
+            text += " (no more of this kind for a minute)"
+        time = datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        event = {"time": time, "level": record.levelname, **about, "text": text}
+        with contextlib.suppress(OSError):
+            os.write(2, f"{line_of(event)}\n".encode())
+        super().emit(logging.makeLogRecord({"msg": json.dumps(event)}))
+
+    def handleError(self, record: logging.LogRecord) -> None:
+        """Rule 4."""
+
+
+def begin_logs(data: str, system: str, actor: str) -> None:
+    """Write this process's events from now on."""
+    directory, logger = Path(data, "logs"), logging.getLogger("trilogue")
+    with contextlib.suppress(OSError):
+        directory.mkdir(mode=0o700, exist_ok=True)
+    about.update(system=system, actor=actor)
+    logger.handlers, logger.propagate = [EventLog(directory, actor)], False
+    logger.setLevel(logging.INFO)
+
+
+def line_of(event: Mapping[str, Any]) -> str:
+    """The event as one line. Peers choose some words of it, so nothing in it can steer a terminal."""
+    where = "".join(f" {name}={event[name]}" for name in ("partition", "epoch") if name in event)
+    line = (
+        f"{event['time'][:23]}Z {event['level']:7} {event.get('system', '')} {event.get('actor', '')}{where}: {event['text']}"
+    )
+    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in line)
+
+
+def read_own_logs(after: str, level: int, last: int) -> list[Event]:
+    """As `read_logs`, of all actors that have run on this machine."""
+    logs = [one for one in logging.getLogger("trilogue").handlers if isinstance(one, EventLog)]
+    return read_logs(logs[0].directory, after, level, last) if logs else []
+
+
+def read_logs(directory: Path, after: str, level: int, last: int) -> list[Event]:
+    """The `last` events after this time that have this level at least, the oldest first."""
+    events, last = list[Event](), min(last, LOG_EVENTS_MAX)
+    for path in directory.glob("*.jsonl*"):
+        with contextlib.suppress(OSError):
+            newer = takewhile(lambda event: event["time"] > after, _newest_first(path.read_bytes()))
+            events += islice((event for event in newer if LEVELS.get(event["level"], level) >= level), last)
+    return sorted(events, key=lambda event: event["time"])[-last:]
+
+
+def _newest_first(content: bytes) -> Iterator[Event]:
+    for line in reversed(content.splitlines()):
+        with contextlib.suppress(ValueError, RecursionError):  # a power cut may have torn it
+            match json.loads(line):
+                case {"time": str(), "level": str(), "text": str(text)} as event:
+                    yield {**event, "text": text.encode(errors="replace").decode()}

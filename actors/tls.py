@@ -1,0 +1,149 @@
+"""TLS 1.3 for one connection, by OpenSSL: bytes in, bytes out.
+
+A directory of certificates has the files of a Kubernetes secret: `ca.crt` (the authorities that are believed), and `tls.crt`
+and `tls.key`, which a client needs only for mutual TLS. Rules:
+
+1. Addresses change, so the actors' certificate names none. It is for `trilogue`, or for what the file `name` there says.
+2. Each new connection uses the files as they are then. While they cannot be used, the last good ones count.
+3. An acceptor begins with a fixed *preamble* in the clear: so a side without TLS, or a side that misses it, can say what is
+   wrong. No side ever falls back.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError
+
+logger = logging.getLogger(__name__)
+
+AUTHORITY, CERTIFICATE, KEY, NAME_FILE = FILES = "ca.crt", "tls.crt", "tls.key", "name"
+NAME: Final = "trilogue"
+RECORD_BYTES: Final = 16_384
+HOW: Final = "TRILOGUE_TLS_DIR, or tls="
+
+_contexts: dict[tuple[str, bool, bool], tuple[list[object], ssl.SSLContext, str]] = {}
+
+
+class Tls:
+    """One side of a connection. `write` hands bytes to the socket. Raises `NotAuthorized` if the files cannot be used."""
+
+    def __init__(
+        self, directory: str, write: Callable[[bytes], object], preamble: bytes = b"", *, accepts: bool, mutual: bool = False
+    ) -> None:
+        context, name = _context(directory, accepts, mutual)
+        self._directory, self._write = directory, write
+        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._ssl = context.wrap_bio(self._in, self._out, accepts, None if accepts else name)
+        self._awaited = b"" if accepts else preamble
+        self._early: list[bytes] | None = []  # what is to be sent after the TLS handshake
+        self._has_failed = False
+        if accepts:
+            write(preamble)
+        else:
+            self.take(b"")
+
+    def send(self, data: bytes) -> None:
+        """Encrypt `data`, and write it."""
+        if self._early is not None:
+            self._early.append(data)
+        elif not self._has_failed:
+            self._ssl.write(data)
+            self._write(self._out.read())
+
+    def take(self, data: bytes) -> bytes:
+        """Decrypt what has come, as far as it is whole. Raises `NotAuthorized` or `ProtocolError`."""
+        if awaited := self._awaited:
+            if data[: len(awaited)] != awaited[: len(data)]:
+                raise NotAuthorized(f"the system speaks no TLS: start it with --tls DIR, or name no certificates here ({HOW})")
+            data, self._awaited = data[len(awaited) :], awaited[len(data) :]
+        self._in.write(data)
+        parts: list[bytes] = []
+        try:
+            if self._early is not None:
+                self._ssl.do_handshake()
+                early, self._early = self._early, None
+                for one in early:
+                    self.send(one)
+            while self._in.pending:
+                parts.append(self._ssl.read(RECORD_BYTES))
+                if not parts[-1]:
+                    raise ssl.SSLZeroReturnError
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            self._has_failed = True
+            raise self._explained(error) from None
+        finally:
+            if self._out.pending:  # also an alert, which tells the peer what is wrong
+                self._write(self._out.read())
+        return b"".join(parts)
+
+    def _explained(self, error: ssl.SSLError) -> TrilogueError:
+        own, reason = Path(self._directory), str(getattr(error, "reason", "closed")).lower().replace("_", " ")
+        if isinstance(error, ssl.SSLCertVerificationError):
+            what = f"{own / AUTHORITY} does not vouch for the other side's certificate ({error.verify_message})"
+            return NotAuthorized(f"{what}: use the system's own authority, and renew what has expired")
+        if "certificate required" in reason:
+            return NotAuthorized(f"the system wants a certificate, and {own} has none: `trilogue certs DIR --client NAME`")
+        if "alert" in reason and any(word in reason for word in ("certificate", "unknown ca", "decrypt error")):
+            what = f"the other side refuses the certificate {own / CERTIFICATE} ({reason.partition('alert ')[2]})"
+            return NotAuthorized(f"{what}: use a valid one of the system's own authority")
+        return ProtocolError(f"TLS has failed: {reason}")
+
+
+def check_actors_files(directory: str, mutual: bool) -> None:
+    """Raise `NotAuthorized` unless two actors with this directory could talk to each other now."""
+    _load(Path(directory), True, mutual)
+    there, back = list[bytes](), list[bytes]()
+    acceptor, connector = Tls(directory, back.append, accepts=True, mutual=mutual), Tls(directory, there.append, accepts=False)
+    while there or back:
+        acceptor.take(there.pop(0)) if there else connector.take(back.pop(0))
+
+
+def _context(directory: str, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext, str]:
+    """The context of the files as they are now, and the name in the actors' certificate."""
+    key, marks = (directory, accepts, mutual), [_mark(os.path.join(directory, name)) for name in FILES]
+    known = _contexts.get(key)
+    if known is None or known[0] != marks:
+        try:
+            _contexts[key] = marks, *_load(Path(directory), accepts, mutual)
+        except NotAuthorized as error:
+            if known is None:
+                raise
+            _contexts[key] = marks, *known[1:]
+            logger.warning("the former certificates stay in use: %s", error)
+    return _contexts[key][1:]
+
+
+def _mark(path: str) -> object:
+    try:
+        found = os.stat(path)
+    except (OSError, ValueError):
+        return None
+    return found.st_ino, found.st_ctime_ns, found.st_size
+
+
+def _load(directory: Path, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext, str]:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.hostname_checks_common_name = False
+    if accepts:
+        context.num_tickets = 0
+        context.verify_mode = ssl.CERT_REQUIRED if mutual else ssl.CERT_NONE
+    try:
+        context.load_verify_locations(directory / AUTHORITY)
+        if accepts or (directory / CERTIFICATE).exists():
+            context.load_cert_chain(directory / CERTIFICATE, directory / KEY, password="")  # never ask at the terminal
+        name = (directory / NAME_FILE).read_text().strip() if (directory / NAME_FILE).exists() else NAME
+        context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), accepts, None if accepts else name)  # checks the name
+    except (OSError, ValueError) as error:
+        needs = f"{AUTHORITY}, {CERTIFICATE} and {KEY}" if accepts else AUTHORITY
+        what = f"the certificates in {directory} cannot be used ({getattr(error, 'strerror', error)})"
+        raise NotAuthorized(f"{what}: it needs {needs}, as `trilogue certs` makes them") from None
+    return context, name

@@ -1,0 +1,89 @@
+"""`trilogue tokens`: makes tokens with rights, and exchanges the system's own one. No token is ever printed."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.trust import new_token, read_token
+from trilogue.cluster.asking import data_unless_running, locate
+from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by, named_path
+from trilogue.cluster.commands.nodes import ask_supervisor
+from trilogue.cluster.files import write_whole
+from trilogue.cluster.settings import FOREVER, bytes_text, seconds_of, size_of
+from trilogue.cluster.terminal import run as finish
+from trilogue.cluster.terminal import says, to_paste
+
+app = typer.Typer(help="Make tokens with rights, and exchange the system's own one.", no_args_is_help=True)
+USUAL: Final = Rights("")
+
+
+def _patterns(what: str) -> Any:
+    return typer.Option(metavar="PATTERN", help=f"{what}; may be given again.")
+
+
+def _bound(what: str) -> Any:
+    return typer.Option(metavar="N", min=1, help=f"{what}, in each actor.")
+
+
+@app.command(help="Make a token that may do only what you name. Patterns are those of a shell: 'room-*'.")
+def new(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Whose it is. Tokens of one name share their limits.")],
+    to: Annotated[Path, typer.Option(metavar="FILE", parser=named_path, help="The file to write.")],
+    read: Annotated[list[str] | None, _patterns("Sessions that it may read")] = None,
+    write: Annotated[list[str] | None, _patterns("Sessions that it may send to")] = None,
+    trim: Annotated[list[str] | None, _patterns("Sessions that it may trim")] = None,
+    sender: Annotated[list[str] | None, _patterns("Names under which it may send (NAME)")] = None,
+    watch: Annotated[bool, typer.Option("--watch", help="Allow status, nodes, top, metrics and logs.")] = False,
+    valid_for: Annotated[str, typer.Option(metavar="TIME", help="It expires after 30d, 12h, 90m or 45s.")] = FOREVER,
+    connections: Annotated[int, _bound("Open connections")] = USUAL.connections_max,
+    subscriptions: Annotated[int, _bound("Sessions that it follows")] = USUAL.subscriptions_max,
+    requests_per_s: Annotated[int, _bound("Requests and runs a second")] = USUAL.requests_per_s,
+    bytes_per_s: Annotated[str, typer.Option(metavar="SIZE", help="In and out, in each actor.")] = bytes_text(
+        USUAL.bytes_per_s
+    ),
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    if not (read or write or trim or watch):
+        raise UsageError("this token could do nothing: give --read, --write, --trim or --watch")
+    valid_s = seconds_of(valid_for, "--valid-for")
+    rights = Rights(
+        name, read or (), write or (), trim or (), sender or (), watch, connections, subscriptions, requests_per_s,
+        size_of("--bytes-per-s", bytes_per_s), valid_s and round(time.time()) + valid_s,
+    )  # fmt: skip
+    resting = finish(data_unless_running(address, data))
+    own = read_token(resting / "token") if resting is not None else locate(address, data).token
+    if to.exists() and to.read_bytes().strip() == own.encode():
+        raise UsageError(f"{to} holds the token that this command uses: name another file")
+    write_whole(to, f"{new_token(own, rights)}\n".encode(), mode=0o600)
+    said = f"the token of {name} is in {to}: programs and commands use it with TRILOGUE_TOKEN_FILE={to}"
+    end_with({"to": str(to), **asdict(rights)}, json, lambda _: typer.echo(said), True)
+
+
+@app.command(help="Give the running system a new token. The old one stays valid until `retire`.")
+def rotate(address: Address = None, data: Data = None, json: Json = False) -> None:
+    then = to_paste("tokens", "retire", *named_by(address, data))
+    said = f"two tokens are valid. Hand out the token file again, and make tokens with rights anew; then `{then}`"
+    _rotate(address, data, json, said, is_new=True)
+
+
+@app.command(help="End the older token, and all tokens with rights that were made from it, also on open connections.")
+def retire(address: Address = None, data: Data = None, json: Json = False) -> None:
+    _rotate(address, data, json, "only the newest token is valid", is_new=False)
+
+
+def _rotate(address: str | None, data: Path | None, json: bool, said: str, *, is_new: bool) -> None:
+    known = locate(address, data)
+    known.trust.need_all_rights("exchange tokens")
+    with says("exchanging the token", "`trilogue doctor` says how many are valid"):
+        finish(ask_supervisor(known, Say.ROTATE, is_new))
+    end_with({"tokens": 1 + is_new}, json, lambda _: typer.echo(said), True)

@@ -1,0 +1,1 @@
+"""Seeing inside a running system: metrics, a dashboard and alerts, `top`, `doctor` and `logs`."""

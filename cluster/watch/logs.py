@@ -1,0 +1,43 @@
+"""`trilogue logs`: the events of all machines (``actors.logs``), in the order of their times."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+from trilogue.actors.logs import Event
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_EVENTS_MAX
+from trilogue.actors.protocol.vocabulary import Say
+from trilogue.cluster.asking import Known, ask
+from trilogue.cluster.commands.status import Watcher
+
+
+async def events_of(known: Known, level: int, last: int, *, follow: bool) -> AsyncIterator[Event]:
+    """The `last` events of the machines on which an actor answers; with `follow`, then all new ones.
+
+    Raises `NotAuthorized`, and `Unavailable` if nothing answers at first.
+    """
+    watcher, seen = Watcher(known), dict[str, str]()  # by machine: the time of its newest event
+
+    async def of_machine(machine: str, address: str) -> list[Event]:
+        asked = (seen[machine], level, LOG_EVENTS_MAX) if machine in seen else ("", level, last)
+        events: list[Event] = []
+        with contextlib.suppress(Unavailable):
+            events = await ask(address, known.trust, Say.LOGS, *asked, timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
+            seen[machine] = events[-1]["time"] if events else asked[0]
+        return [{**event, "machine": machine} for event in events]
+
+    async def new_events() -> list[Event]:
+        addresses = {address.rpartition(":")[0]: address for address in (await watcher.status())["addresses"]}
+        found = await asyncio.gather(*(of_machine(*one) for one in addresses.items()))
+        return sorted((event for events in found for event in events), key=lambda event: event["time"])
+
+    for event in (await new_events())[-last:]:
+        yield event
+    while follow:
+        await asyncio.sleep(DEFAULT_LIMITS.watch_ms / 1000)
+        with contextlib.suppress(Unavailable):
+            for event in await new_events():
+                yield event

@@ -1,0 +1,218 @@
+"""A system with mutual TLS, as its operator and as intruders see it. The last test looks for secrets in all output."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import yaml
+
+from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+from local_system.waiting import eventually
+from prometheus import program, prometheus
+from trilogue.client import Client, NotAuthorized, Rights, SyncClient, new_token
+from trilogue.cluster.commands import cli
+
+APP = "from trilogue.cluster import App\napp = App('g')\napp.on('room-*')(lambda event, ctx: None)\n"
+WATCHING = ["status", "nodes", "top", "logs", "metrics"]
+OPERATING = [
+    "doctor", "verify", "backup --to copy", "drain 10.0.0.1", "rescue --yes", "down", "tokens rotate", "tokens retire",
+    "tokens new x --watch --to x", "handlers status", "handlers stop g", "handlers retry g --all", "handlers run shop:app",
+]  # fmt: skip
+ON_SESSIONS = ["send vault hello", "tail vault", "trim vault --before 1", "export --to out", "export --to out --session vault"]
+printed: list[str] = []
+secrets: set[str] = set()
+
+
+@pytest.fixture(scope="module")
+def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalSystem]:
+    certs = tmp_path_factory.mktemp("certs")
+    for words in ([f"{certs}/ours"], [f"{certs}/ours", "--client", "ann"], [f"{certs}/theirs"]):
+        assert cli.run(["certs", *words]) == 0
+    with LocalSystem(1, ("--tls", f"{certs}/ours/system", "--mutual")) as system:
+        (system.root / "certs").symlink_to(certs)
+        (system.root / "shop.py").write_text(APP)
+        secrets.update([system.token, *(path.read_text().splitlines()[2] for path in certs.rglob("*.key"))])
+        yield system
+
+
+@pytest.fixture
+def trilogue(system: LocalSystem, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Runs a command line in this process, on a machine that has no run file; returns its output, or its error."""
+    monkeypatch.chdir(system.root)
+    monkeypatch.setenv("XDG_STATE_HOME", str(system.root / "elsewhere"))
+    monkeypatch.setenv("TRILOGUE_ADDRESS", ",".join(system.run_file()["addresses"]))
+
+    def run(line: str, token: str = "data/token", tls: str = "certs/ours/clients/ann", codes: tuple[int, ...] = (0,)) -> str:
+        with monkeypatch.context() as patch:
+            patch.setenv("TRILOGUE_TOKEN_FILE", token)
+            patch.setenv("TRILOGUE_TLS_DIR", tls)
+            code = cli.run(line.split())
+        out, err = capsys.readouterr()
+        printed.append(out + err)
+        assert code in codes, f"{line}: {out}{err}"
+        return out or err
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("how", "says"),
+    [
+        ({"token": ""}, "no token for"),
+        ({"token": "wrong"}, "the token is wrong"),
+        ({"token": "expired"}, "the token of eve (has expired|may not)"),
+        ({"token": "reader"}, "the token of eve may not"),
+        ({"tls": ""}, "speaks only TLS"),
+        ({"tls": "certs/theirs/system"}, "does not vouch"),
+        ({"tls": "certs/ours/authority"}, "wants a certificate"),
+    ],
+)
+def test_every_command_gives_an_intruder_one_clear_refusal(system: LocalSystem, trilogue: Any, how: Any, says: str) -> None:
+    Path("wrong").write_text("0" * 64)
+    Path("expired").write_text(new_token(system.token, Rights("eve", read=["*"], expires_s=1)))
+    trilogue("tokens new eve --read room-* --to reader")
+    secrets.add(Path("reader").read_text().strip().rpartition(".")[2])
+    for line in (*WATCHING, *OPERATING, *ON_SESSIONS):
+        said = trilogue(line, **how, codes=(1,))
+        assert re.fullmatch(f"trilogue: .*{says}.*", said.splitlines()[-1]), f"{line}: {said}"
+    assert system.is_well()
+
+
+def test_tokens_with_rights_do_their_work(trilogue: Any) -> None:
+    trilogue("tokens new ann --read * --write vault --trim vault --watch --valid-for 12h --to ann")
+    said = {line: trilogue(line, "ann") for line in (*WATCHING, *ON_SESSIONS)}
+    assert "ann  hello" in said["tail vault"]
+    assert re.search(r"Z INFO +default session-\d partition=0 epoch=1: is open after", trilogue("logs --last 2000", "ann"))
+    assert "store-4" in said["top"]
+    found = json.loads(trilogue("doctor --json", codes=(0, 1)))["findings"]
+    assert {"clock", "fsync", "open files", "versions", "Ray", "ports", "certificate"} <= {one["topic"] for one in found}
+
+
+def test_tokens_and_certificates_are_exchanged_under_load_without_an_error_g3_g4_g5(system: LocalSystem, trilogue: Any) -> None:
+    old, tls = system.token, "certs/ours/clients/ann"
+    new_anns = "tokens new ann --read busy --write busy --to ann"
+    trilogue(new_anns)
+
+    def exchange() -> None:
+        for line in ("tokens rotate", new_anns, "certs certs/ours", "certs certs/ours --client ann"):
+            trilogue(line)
+        assert "two tokens are valid already" in trilogue("tokens rotate", codes=(1,))
+        with SyncClient(token=old, tls=tls) as left_behind:
+            left_behind.heads(["busy"])
+            trilogue("tokens retire")
+            eventually(lambda: "was retired" in left_behind.trouble, COMMAND_TIMEOUT_S, "its connection is ended")
+        for name in ("supervisor", "store-1", system.owner_of(0)["name"]):  # Ray starts them with the first token
+            system.signal(pid := system.pid_of(name), signal.SIGKILL)
+            system.until_replaced(name, pid, COMMAND_TIMEOUT_S)
+
+    async def load() -> None:
+        async with Client("ann", token=Path("ann"), tls=tls) as ann, Client(token=Path("data/token"), tls=tls) as reader:
+            exchanging, count = asyncio.ensure_future(asyncio.to_thread(exchange)), 0
+            async with reader.subscribe("busy") as messages:
+                while not exchanging.done():
+                    count += 1
+                    assert (await ann.send("busy", b"%d" % count)).seq == count
+                    assert (await anext(messages)).body == b"%d" % count
+                    await asyncio.sleep(0.01)
+            await exchanging
+
+    asyncio.run(load())
+    secrets.add(system.token)
+    eventually(system.is_well, COMMAND_TIMEOUT_S, "all actors have the new token")
+    for address in system.status()["addresses"]:
+        with pytest.raises(NotAuthorized, match="was retired"):
+            SyncClient(address=address, token=old, tls=tls).open()
+
+
+@contextlib.contextmanager
+def running(system: LocalSystem, line: str) -> Iterator[str]:
+    """A command that runs until it is ended; gives its first line."""
+    command = [sys.executable, "-m", "trilogue.cluster", *line.split()]
+    with subprocess.Popen(command, env=system.environment, cwd=system.root, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process.stdout.readline()
+        finally:
+            process.terminate()
+
+
+def test_prometheus_finds_every_series_of_the_dashboard_and_the_alerts_on_both_ways(system: LocalSystem, trilogue: Any) -> None:
+    trilogue("metrics --grafana grafana")
+    trilogue("send room-1 hello")
+    rules, board = system.root / "grafana/trilogue-alerts.yml", Path("grafana/trilogue-dashboard.json").read_text()
+    names = set(re.findall(r"ray_trilogue_\w+", board + rules.read_text()))
+    queries = [target["expr"] for panel in json.loads(board)["panels"] for target in panel.get("targets", ())]
+    [port] = Path(system.run_file()["ray"]["temp_dir"]).glob("session_latest/metrics_export_port_*")
+    node = {"targets": [f"127.0.0.1:{port.read_text()}"]}
+    with running(system, "handlers run shop:app --workers 1"), running(system, "metrics --listen 127.0.0.1:0") as said:
+        jobs = {
+            "ray": {"static_configs": [node], "authorization": {"credentials_file": str(system.data / "ray_token")}},
+            "plain": {"static_configs": [{"targets": [said.split("/")[2]]}]},
+        }
+        with prometheus(system.root, jobs, rules) as ask:
+
+            def lacking() -> list[str]:
+                time.sleep(2)  # a hundred queries
+                asked = [f'{name}{{system="$system"}}' for name in names] + queries
+                asked = [one.replace('"$system"', f'"default",job="{job}"') for one in asked for job in jobs]
+                return [one for one in asked if not ask("query", query=one.replace("$__rate_interval", "5m"))["result"]]
+
+            eventually(lambda: not lacking(), COMMAND_TIMEOUT_S, lambda: f"these have a result: {lacking()}")
+            assert {rule["health"] for rule in ask("rules")["groups"][0]["rules"]} == {"ok"}
+
+
+@pytest.mark.parametrize(
+    ("alert", "series", "well", "ill"),
+    [
+        ("Silent", "partition_open", "1x200", "1x100"),
+        ("PartitionClosed", "partition_open", "1x200", "0x200"),
+        ("NoMajority", "register_spare_votes", "0x200", "-1x200"),
+        ("CopiesBelowTarget", "missing_copies", "0x195 1x5", "1x200"),
+        ("RefillDoesNotEnd", "refilling_stores", "0x170 1x30", "1x200"),
+        ("DiskFullInADay", "disk_free_bytes", "10000-1x200", "10000-10x200"),
+        ("Clock", "clock_jump_seconds", "1x200", "-60x200"),
+        ("SessionsParked", "handler_parked_sessions", "0x200", "1x200"),
+    ],
+)
+def test_each_alert_fires_for_the_ill_system_alone(tmp_path: Path, alert: str, series: str, well: str, ill: str) -> None:
+    assert cli.run(["metrics", "--grafana", str(tmp_path)]) == 0
+    values = [
+        {"series": f'ray_trilogue_{series}{{system="{name}"}}', "values": one} for name, one in (("well", well), ("ill", ill))
+    ]
+    firing = {
+        "expr": 'sum by (alertname, system) (ALERTS{alertstate="firing"})', "eval_time": "200m",
+        "exp_samples": [{"labels": f'{{alertname="Trilogue{alert}", system="ill"}}', "value": 1}],
+    }  # fmt: skip
+    test = {
+        "rule_files": ["trilogue-alerts.yml"],
+        "tests": [{"interval": "1m", "input_series": values, "promql_expr_test": [firing]}],
+    }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump(test))
+    done = subprocess.run([program("promtool"), "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_secrets_are_in_no_output_log_argument_or_environment(system: LocalSystem, trilogue: Any) -> None:
+    for line in ("status --json", "logs --json --last 2000", "metrics", "doctor --json"):
+        trilogue(line, codes=(0, 1))
+    places = {f"output {number}": text for number, text in enumerate(printed)}
+    for process in system.processes():
+        with contextlib.suppress(psutil.Error):
+            places[f"process {process.name()} {process.pid}"] = f"{process.cmdline()} {process.environ()}"
+    for root in (system.data, system.root / "state", Path(system.run_file()["ray"]["temp_dir"])):
+        files = (path for path in root.rglob("*") if path.is_file() and path.suffix != ".trl")
+        places |= {str(path): path.read_text("latin-1") for path in files}
+    secrets.add((system.data / "ray_token").read_text())
+    holders = {place for place, text in places.items() if any(secret in text for secret in secrets)}
+    assert holders == {str(system.data / "token"), str(system.data / "ray_token")}

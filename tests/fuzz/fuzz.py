@@ -1,0 +1,85 @@
+"""Fuzzes the ``targets`` with atheris, guided by coverage. Exit code 1: a crash, a hang, or too much memory.
+
+.venv/bin/python tests/fuzz/fuzz.py --seconds 300 --keep      each target for so long; what is new stays in corpus/
+.venv/bin/python tests/fuzz/fuzz.py --runs 1000 hello         its corpus, and so many new inputs
+A corpus has one input on each line, in base64. Add the line of a finding to it, then mend the code.
+"""
+
+from __future__ import annotations
+
+import argparse
+import base64
+import gc
+import logging
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from types import FunctionType
+
+HERE = Path(__file__).parent
+INSTRUMENTED = {
+    "hello": ("actors.wire", "actors.handshake", "actors.tls"),
+    "principal": ("actors.server", "actors.session", "actors.protocol.rights", "actors.protocol.s", "actors.store.reader"),
+    "payloads": ("actors.protocol.messages", "actors.protocol.comp", "actors.protocol.ranges", "actors.journal.records"),
+    "journal": ("actors.journal.scan", "actors.journal.journal"),
+    "files": ("cluster.files", "actors.journal.identity", "actors.logs"),
+    "options": ("cluster.settings", "actors.journal.media.redis_place", "actors.trust", "client.discovery"),
+}
+"""For each target, how the names of the modules begin whose coverage guides it."""
+BOUNDS = ("-max_len=2048", "-timeout=300", "-rss_limit_mb=1024")
+
+
+def fuzz(name: str, *, seconds: int = 0, runs: int = 0, keep: bool = False) -> tuple[bool, str]:
+    """Fuzz one target in another process. Returns whether it has held, and what that process has said."""
+    kept = HERE / "corpus" / f"{name}.txt"
+    lines = kept.read_bytes().split() if kept.exists() else []
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if os.path.isdir("/dev/shm") else None) as root:
+        (inputs := Path(root, "inputs")).mkdir()
+        for number, line in enumerate(lines):
+            (inputs / str(number)).write_bytes(base64.b64decode(line))
+        how = [f"-max_total_time={seconds}"] if seconds else [f"-runs={len(lines) + runs}", "-seed=1"]
+        command = [sys.executable, __file__, "--inside", name, str(inputs), *how, *BOUNDS, f"-artifact_prefix={root}/found-"]
+        done = subprocess.run(command, env={**os.environ, "TMPDIR": root}, capture_output=True, text=True, errors="replace")
+        found = "".join(f"\nthe input: {base64.b64encode(path.read_bytes()).decode()}" for path in Path(root).glob("found-*"))
+        if keep:
+            kept.write_bytes(b"".join(sorted({base64.b64encode(path.read_bytes()) + b"\n" for path in inputs.iterdir()})))
+    return done.returncode == 0, done.stderr[-1500:] + done.stdout[-3000:] + found
+
+
+def inside(name: str, inputs: str, *flags: str) -> None:
+    """Never returns."""
+    import atheris
+
+    sys.path.append(str(HERE.parent / "support"))
+    import targets
+
+    prefixes = tuple(f"trilogue.{one}" for one in INSTRUMENTED[name])
+    for function in [one for one in gc.get_objects() if type(one) is FunctionType]:
+        if (function.__module__ or "").startswith(prefixes) and function.__code__.co_filename.endswith(".py"):
+            atheris.instrument_func(function)
+    target = getattr(targets, name)
+    for number, seed in enumerate(targets.SEEDS[target]):
+        Path(inputs, f"seed-{number}").write_bytes(seed)
+    logging.disable(logging.WARNING)
+    atheris.Setup([sys.argv[0], inputs, *flags], target)
+    atheris.Fuzz()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", default=[*INSTRUMENTED])
+    parser.add_argument("--seconds", type=int, default=0)
+    parser.add_argument("--runs", type=int, default=1000)
+    parser.add_argument("--keep", action="store_true")
+    asked, failed = parser.parse_args(), False
+    for name in asked.names:
+        held, said = fuzz(name, seconds=asked.seconds, runs=asked.runs, keep=asked.keep)
+        print(f"{name}: {said.splitlines()[-1] if held else said}", flush=True)
+        failed |= not held
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(inside(*sys.argv[2:]) if sys.argv[1:2] == ["--inside"] else main())

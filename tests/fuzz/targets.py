@@ -1,0 +1,251 @@
+"""All that reads bytes from outside, as functions of bytes. Each may refuse them only with the errors that it names."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import copy
+import json
+import struct
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from itertools import islice
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import msgpack
+
+from one_loop import TOKEN, System
+from trilogue.actors.journal import FenceRecord, Journal, open_identity
+from trilogue.actors.journal.media.memory import MemoryDisk, MemoryMedium
+from trilogue.actors.journal.records import FrameFound, decode_control
+from trilogue.actors.logs import line_of, read_logs
+from trilogue.actors.protocol.compaction import header_of
+from trilogue.actors.protocol.errors import DataError, NotAuthorized, ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.frames import decode_frame, encode_frame
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
+from trilogue.actors.protocol.messages import unpack_records
+from trilogue.actors.protocol.ranges import decode_record
+from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.trust import Trust, rights_in
+from trilogue.actors.wire import TLS_PREAMBLE, Connection, Refused, connect, pack, split_address
+from trilogue.client import Rights, new_token
+from trilogue.client.bulk import runs_in
+from trilogue.client.discovery import split_addresses
+from trilogue.cluster.commands.certs import issue
+from trilogue.cluster.files import ClusterRecord, Places, actor_names, fields_of, read_record, read_run_file
+from trilogue.cluster.settings import settings_of
+
+LOOP = asyncio.new_event_loop()
+ROOT = Path(tempfile.mkdtemp())  # inside the directory that `fuzz` removes
+TLS = str(issue(ROOT))
+SECRET = b"\x07nobody may read this\xf3"
+EVE = f"eve/{'0' * 32}"
+
+
+def frames_of(data: bytes) -> list[bytes]:
+    """Each msgpack item of `data` as a wire frame with the right CRC, and the rest as one more: a fuzzer guesses no CRC."""
+    unpacker, ends = msgpack.Unpacker(), [0]
+    unpacker.feed(data)
+    with suppress(ValueError, msgpack.UnpackException):
+        while len(ends) < 8:
+            unpacker.skip()
+            ends.append(unpacker.tell())
+    payloads = filter(None, (data[start:end] for start, end in zip(ends, [*ends[1:], len(data)], strict=True)))
+    return [struct.pack("<HBBII", 0x4C54, 2, 0, len(one), crc32(one)) + one for one in payloads]
+
+
+def nothing(*_: Any, **__: Any) -> Any:
+    return None
+
+
+class Nowhere(asyncio.Transport):
+    write = close = is_closing = is_reading = resume_reading = set_write_buffer_limits = nothing
+
+
+def hello(data: bytes) -> None:
+    """A stranger talks to either side of a connection, with and without TLS: nothing of it is handed on."""
+
+    async def talk(how: int, said: bytes) -> None:
+        heard: list[Any] = []
+        trust = Trust(TOKEN, tls=TLS if how & 1 else "")
+        connection = Connection(trust, lambda _, one: heard.append(one), nothing, DEFAULT_LIMITS, {} if how & 2 else None)
+        connection.connection_made(Nowhere())
+        for piece in frames_of(said) if how & 4 else (said[: how >> 3], said[how >> 3 :]):
+            connection.data_received(piece)
+        connection.close()
+        assert (heard, connection.version) == ([], 0)
+
+    LOOP.run_until_complete(talk(sum(data[:1]), data[1:]))
+
+
+@cache
+def _system() -> System:
+    async def start() -> None:
+        await system.start(ROOT / "store")
+        system.client = await system.new_client().open()
+        await system.client.send("closed", SECRET)
+
+    system = System()
+    LOOP.run_until_complete(start())
+    return system
+
+
+def principal(data: bytes) -> None:
+    """A token for the sessions o* says anything on each port: no actor ends, and another session is not read or changed."""
+    system = _system()
+    token = new_token(TOKEN, Rights(f"eve-{crc32(data)}", read=["o*"], write=["o*"], trim=["o*"], senders=["eve"]))
+
+    async def talk(address: str) -> None:
+        connection = await connect(address, token, on_message=nothing, on_closed=nothing)
+        for frame in frames_of(data):
+            connection.send_packed(frame)
+        with suppress(Unavailable, Refused, NotAuthorized):  # its own ids may be in the way
+            await connection.request(Say.PING)
+        assert await system.client.heads(["closed"]) == {"closed": 1}
+        connection.close()
+
+    async def on_each_port() -> None:
+        await asyncio.gather(*map(talk, [*system.known.addresses, system.store_address]))
+        assert await system.bodies("closed") == [SECRET]
+
+    def watched(connection: Connection, packed: bytes) -> None:
+        if connection.rights is not None and SECRET in packed and SECRET not in data:
+            leaks.append(packed)
+        send_packed(connection, packed)
+
+    leaks: list[Any] = []
+    send_packed, Connection.send_packed = Connection.send_packed, watched
+    LOOP.set_exception_handler(lambda _, context: leaks.append(context))
+    try:
+        LOOP.run_until_complete(on_each_port())
+    finally:
+        Connection.send_packed = send_packed
+    assert leaks == []
+
+
+def _frame(payload: bytes, index: int = 1, prev_crc: int = 0, flags: int = 0) -> tuple[bytes, int]:
+    return encode_frame(
+        log_id=7, partition=0, epoch=1, index=index, prev_crc=prev_crc, count=1, committed_upto=0, payload=payload, flags=flags
+    )
+
+
+def payloads(data: bytes) -> None:
+    """Frames, their records, the journal's own records, and values of the register."""
+    for read in (unpack_records, runs_in, decode_record, lambda one: header_of(one, MIB)):
+        with suppress(ProtocolError):
+            read(data)
+    for bit in range(8):
+        frame, _ = _frame(data, flags=1 << bit)
+        with suppress(ProtocolError):
+            header_of(frame, MIB)
+        with suppress(ProtocolError):
+            decode_control(decode_frame(frame, MIB), data, segment=1, offset=1)
+
+
+def _open(disk: MemoryDisk, replay: Callable[[Any], None]) -> Journal:
+    medium = MemoryMedium(disk, ROOT, 1024)
+    return Journal.open(medium, open_identity(medium, cluster="c", log_id=7, fresh_store="5" * 32), replay)
+
+
+@cache
+def _disk() -> MemoryDisk:
+    disk, crc = MemoryDisk(), 0
+    log = _open(disk, nothing)
+    log.append([FenceRecord(0, 1, "w", "a")])
+    for index in range(1, 17):
+        frame, crc = _frame(bytes([index]) * 64, index, crc)
+        log.append([frame])
+    return disk
+
+
+def journal(data: bytes) -> None:
+    """A log's files are overwritten, copied into each other, cut and deleted: it opens, and replays only true frames."""
+    disk = copy.deepcopy(_disk())
+    for how, number, at, other, size in islice(struct.iter_unpack("<BBHHB", data[: len(data) // 7 * 7]), 8):
+        number, source = 1 + number % len(_disk().segments), _disk().segments[1 + (how >> 2) % len(_disk().segments)]
+        segment, at = disk.segments.get(number, bytearray()), at % 1024
+        if how % 4 < 2:
+            patch = source[other % 1024 :][:size] if how % 4 else bytes([other % 256]) * size
+            segment[at : at + len(patch)] = patch
+        elif how % 4 == 2:
+            del segment[at:]
+        else:
+            disk.segments.pop(number, None)
+
+    def replay(entry: Any) -> None:
+        assert not isinstance(entry, FrameFound) or entry.payload == bytes([entry.header.index]) * 64
+
+    _open(disk, replay)
+
+
+def files(data: bytes) -> None:
+    """cluster.json, run.json, store.json, and a log of events."""
+    for name in ("cluster.json", "events.jsonl"):
+        (ROOT / name).write_bytes(data)
+    with suppress(DataError):
+        assert len(actor_names(read_record(ROOT))) < 3_000
+    with suppress(DataError, Unavailable):
+        read_run_file(ROOT / "cluster.json")
+    disk = MemoryDisk()
+    disk.identity = data
+    with suppress(DataError):
+        _open(disk, nothing)
+    assert all(line_of(event).isprintable() for event in read_logs(ROOT, "", 0, 10))
+
+
+def options(data: bytes) -> None:
+    """URLs, addresses, times, sizes, names and tokens, as a shell hands them over."""
+    text = data.decode(errors="surrogateescape")
+    for name in ("stores", "listen", "keep_for", "keep_bytes", "memory", "name", "on", "tls"):
+        with suppress(UsageError):
+            settings_of(data=ROOT, **{name: [text] if name == "stores" else text})
+    with suppress(UsageError, Unavailable):
+        split_address(split_addresses(text, "--address")[0])
+    with suppress(NotAuthorized):
+        Trust(text).need_all_rights("do it")
+    with suppress(NotAuthorized):
+        if (rights := rights_in(base64.urlsafe_b64encode(data).decode())) is not None:
+            rights.write_refusal("room", "eve")
+
+
+def _packed(*items: Any) -> bytes:
+    return b"".join(map(msgpack.packb, items))
+
+
+_HELLO, _RUN = [b"TRLG", 4, bytes(32)], [1, "room", EVE, 1, 1, 5, [5], [b"x"]]
+_RECORD = ClusterRecord("c", 7, 1, 3, 4, "now", 4, 3, 1, places=Places({"store-1": "h"}, {"store-1": 1}))
+SEEDS: dict[Callable[[bytes], None], list[bytes]] = {
+    hello: [
+        b"\6" + _packed([*_HELLO, bytes(32), "e30"]), b"\4" + _packed(_HELLO, [0, bytes(32), {}]), b"\2" + pack([5, "bye"]),
+        b"\1" + TLS_PREAMBLE + b"\x15\3\3\0\2\2\x30", b"\3\x16\3\1\0\4\1\0\0\0", b"\4" + _packed(_HELLO, [1, "no"]),
+    ],
+    principal: [
+        _packed(*messages) for session in ("open", "closed") for messages in (
+            [[21, [[session, EVE, 1, [5], [b"x"]], [session, EVE, 2, [5], [b"y"], ["key"]]]], [22, [[session, EVE, 3]]]],
+            [[23, 9, session, 0, 5], [24, 9, session, 1], [25, 9, [session]], [29, 9, session, 2], [30, 9, 0]],
+            [[26, 9, 1, [[session, 0]], 5, 500], [27, 1, 1, 1], [28, 1]], [[91, 9, [[session, EVE, 4, [5], [b"z"]]]]],
+            [[61, 9, 0, 9, [[session, 0, 5, True]]], [61, 9, 1, 9, [[session, 0, 5, True]]], [62, 9, 0, 1, ""], [3, 9]],
+            [[51, 9, 0, 1, 5], [51, 9, 1, 1, 5], [33, 9, 0, 99, "w", "a"]], [[23, 9, session, (1 << 64) - 1, 1], _HELLO],
+        )
+    ],
+    payloads: [
+        _packed([_RUN, [6, *_RUN[1:], ["k"]], [2, "s", EVE, 1, 5], [5, "s", 1, 5], [4, 1, 5], [8, [[1, 2]], 5]]), _packed(_RUN),
+        _packed([[7, "s", EVE, 1, 1, 5, 1, [[0, "k", b"d"]]], [3, "s", EVE, 1, 1, 5, b"d"]]), _frame(b"\x90")[0],
+        _packed([1, "w", "a", [[1, [["store-1", "u", 1]]]]]), _packed(["w", "a", 1, 1, 0, [[1, 2]]]),
+        _packed([1, "s", 1, 0, 0, bytes(8), bytes(8)]),
+    ],
+    journal: [bytes([how, 1, 128, 0, 0, 1, 128]) for how in range(4)],
+    files: [
+        _disk().identity, json.dumps({"format": 6, **fields_of(_RECORD)}).encode(),
+        b'{"format":1,"cluster":"c","data":"d","token_file":"t","started_by":"up","logs":"","ray":{"address":"a"},'
+        b'"actors":{"a":"h:1"},"processes":{"a":1}}', b'{"time":"2026","level":"INFO","actor":"a","epoch":1,"text":"t"}',
+    ],
+    options: [
+        b"rediss://host:6379/0?replicas=1&ca_file=/a", b"file://~/a", b"[::1]:80,a:1", b"30d", b"1.5GiB", b"disk=ssd",
+        b"trl1.e30.00", b'{"name":"eve","write":["r[a-z]*"],"senders":["e?e"],"watch":true,"expires_s":5}', "a:²".encode(),
+    ],
+}  # fmt: skip

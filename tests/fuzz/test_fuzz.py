@@ -1,0 +1,18 @@
+"""Each target takes its corpus and some new inputs. `make fuzz` tries for half an hour."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).parent
+
+
+@pytest.mark.parametrize("target", sorted(path.stem for path in (HERE / "corpus").glob("*.txt")))
+def test_no_bytes_from_outside_cause_a_crash_a_hang_or_a_leak(target: str) -> None:
+    pytest.importorskip("atheris", reason="NOT TESTED: there is no atheris for this machine")
+    done = subprocess.run([sys.executable, HERE / "fuzz.py", "--runs", "300", target], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

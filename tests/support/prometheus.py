@@ -1,0 +1,60 @@
+"""A real Prometheus."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import random
+import subprocess
+import urllib.parse
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from local_system.waiting import eventually
+from redis_server import missing
+from trilogue.bench.redis_server import find_server
+from trilogue.cluster.placement import PORTS, free_port
+
+DEADLINE_S = 600.0
+
+
+def program(name: str) -> Path:
+    """`prometheus` or `promtool`; without it the test is skipped, or fails in CI."""
+    if (found := find_server(name)) is None:
+        missing(name)
+    return found
+
+
+@contextlib.contextmanager
+def prometheus(root: Path, jobs: dict[str, dict[str, Any]], rules: Path) -> Iterator[Callable[..., Any]]:
+    """Gives a function that asks its API: ``ask("query", query="up")``. `jobs` say how each one finds its targets."""
+    address, opener = (
+        f"127.0.0.1:{free_port(random.sample(PORTS, 50))}",
+        urllib.request.build_opener(urllib.request.ProxyHandler({})),
+    )
+    config = {
+        "global": {"scrape_interval": "5s", "scrape_timeout": "5s", "evaluation_interval": "5s"},
+        "rule_files": [str(rules)],
+        "scrape_configs": [{"job_name": name, **how} for name, how in jobs.items()],
+    }
+    (root / "prometheus.yml").write_text(json.dumps(config))
+
+    def ask(what: str, **arguments: Any) -> Any:
+        with opener.open(f"http://{address}/api/v1/{what}?{urllib.parse.urlencode(arguments)}", timeout=DEADLINE_S) as answer:
+            return json.load(answer)["data"]
+
+    def is_up() -> bool:
+        assert process.poll() is None, (root / "prometheus.log").read_text()
+        with contextlib.suppress(OSError):
+            return bool(ask("rules"))
+        return False
+
+    options = f"--config.file={root}/prometheus.yml", f"--storage.tsdb.path={root}/series", f"--web.listen-address={address}"
+    with (root / "prometheus.log").open("w") as log, subprocess.Popen([program("prometheus"), *options], stderr=log) as process:
+        try:
+            eventually(is_up, DEADLINE_S, "Prometheus answers")
+            yield ask
+        finally:
+            process.kill()

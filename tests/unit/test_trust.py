@@ -1,0 +1,169 @@
+"""Who gets in: TLS, tokens that are exchanged or expire, and strangers."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import shutil
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from trilogue.actors import handshake
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
+from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.server import Server
+from trilogue.actors.tls import Tls, check_actors_files
+from trilogue.actors.trust import Trust
+from trilogue.actors.wire import Connection, connect, split_address
+from trilogue.client import NotAuthorized, ProtocolError, Rights, new_token
+from trilogue.cluster.commands.certs import issue
+from trilogue.cluster.files import ClusterRecord
+from trilogue.cluster.machines import System, keep, system_in
+
+
+def in_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    @functools.wraps(test)
+    def run(**fixtures: Any) -> None:
+        asyncio.run(asyncio.wait_for(test(**fixtures), 600))
+
+    return run
+
+
+async def echo(trust: Trust | str, limits: Limits = DEFAULT_LIMITS) -> Server:
+    server = Server(trust, {}, lambda peer, said: peer.reply(said[1], said[2:]), lambda _: None, lambda *_: None, limits)
+    await server.listen("127.0.0.1:0")
+    return server
+
+
+async def dial(server: Server, trust: Trust | str) -> Connection:
+    return await connect(server.address, trust, on_message=lambda *_: None, on_closed=lambda *_: None)
+
+
+@pytest.fixture
+def certs(tmp_path: Path) -> dict[str, str]:
+    """Directories by what they are. `impostor` believes our authority, and has a certificate of another one."""
+    ours, theirs = tmp_path / "ours", tmp_path / "theirs"
+    made = {
+        "system": issue(ours), "client": issue(ours, "ann"), "expired": issue(ours, "old", days=-1), "foreign": issue(theirs),
+        "impostor": issue(theirs, "eve"), "authority": ours / "authority", "empty": tmp_path, "none": "",
+    }  # fmt: skip
+    shutil.copy(ours / "authority" / "ca.crt", made["impostor"])
+    return {name: str(path) for name, path in made.items()}
+
+
+@pytest.mark.parametrize(("mutual", "client"), [(False, "authority"), (True, "client"), (True, "system")])
+@in_loop
+async def test_messages_of_any_size_pass_through_tls(certs: dict[str, str], mutual: bool, client: str) -> None:
+    connection = await dial(await echo(Trust("t", tls=certs["system"], mutual=mutual)), Trust("t", tls=certs[client]))
+    bodies = [bytes([size % 251]) * size for size in (0, 1, 16_384, 3 * MIB, 5)]
+    assert await asyncio.gather(*(connection.request(Say.PING, body) for body in bodies)) == [[body] for body in bodies]
+
+
+def test_nobody_on_the_way_can_read_or_change_what_is_sent_however_it_is_cut(certs: dict[str, str]) -> None:
+    there, back, heard = bytearray(), bytearray(), b""
+    acceptor = Tls(certs["system"], back.extend, b"hello", accepts=True)
+    connector = Tls(certs["authority"], there.extend, b"hello", accepts=False)
+    connector.send(b"a secret")
+    while there or back:
+        assert b"secret" not in there
+        heard += acceptor.take(bytes([there.pop(0)])) if there else connector.take(bytes([back.pop(0)]))
+    assert heard == b"a secret"
+    connector.send(b"pay 1")
+    there[8] ^= 1
+    with pytest.raises(ProtocolError, match="TLS has failed"):
+        acceptor.take(bytes(there))
+
+
+@pytest.mark.parametrize(
+    ("system", "client", "says"),
+    [
+        ("system", "none", "speaks only TLS"),
+        ("none", "client", "speaks no TLS"),
+        ("system", "foreign", "does not vouch for the other side's certificate"),
+        ("client", "client", "does not vouch for the other side's certificate"),
+        ("system", "impostor", r"refuses the certificate .*eve/tls.crt \(unknown ca\)"),
+        ("system", "expired", "certificate expired"),
+        ("system", "authority", "wants a certificate"),
+        ("system", "empty", "it needs ca.crt"),
+    ],
+)
+@in_loop
+async def test_each_wrong_certificate_gets_one_clear_refusal(
+    certs: dict[str, str], system: str, client: str, says: str
+) -> None:
+    server = await echo(Trust("t", tls=certs[system], mutual=True))
+    with pytest.raises(NotAuthorized, match=says):
+        await dial(server, Trust("t", tls=certs[client]))
+    assert not server.connections
+
+
+def test_a_start_refuses_certificates_with_which_actors_could_not_talk(certs: dict[str, str]) -> None:
+    check_actors_files(certs["system"], True)
+    for name in ("client", "authority", "empty"):
+        with pytest.raises(NotAuthorized):
+            check_actors_files(certs[name], False)
+
+
+@in_loop
+async def test_new_certificates_count_at_once_and_half_of_them_not_at_all(certs: dict[str, str]) -> None:
+    server = await echo(Trust("t", tls=certs["system"]))
+    before = await dial(server, Trust("t", tls=certs["client"]))
+    for name, believer in (("tls.key", "client"), ("tls.crt", "foreign")):
+        Path(shutil.copy(Path(certs["foreign"], name), certs["empty"])).replace(Path(certs["system"], name))
+        await dial(server, Trust("t", tls=certs[believer]))
+    assert await before.request(Say.PING) == []
+
+
+@in_loop
+async def test_a_retired_token_ends_the_connections_of_those_only_who_have_no_new_one(tmp_path: Path) -> None:
+    file = tmp_path / "token"
+    file.write_text("old")
+    server = await echo(Trust("", str(file)))
+    stays = [await dial(server, trust) for trust in (Trust("", str(file)), "new\nold")]
+    file.write_text("new\nold")
+    stays += [await dial(server, token) for token in ("new", new_token("new", Rights("ann")))]
+    ends = [await dial(server, token) for token in ("old", new_token("old", Rights("eve")), "old")]
+    ends[-1].pause_reading()  # it never answers the challenge
+    await asyncio.sleep(10)
+    assert len(server.connections) == 7
+    file.write_text("new")
+    await asyncio.sleep(10)
+    assert [one.closed for one in (*stays, *ends[:2])] == [False] * 4 + [True] * 2
+    assert len(server.connections) == 4
+    file.unlink()
+    with pytest.raises(NotAuthorized, match="was retired"):
+        await dial(server, "old")
+
+
+@in_loop
+async def test_a_connection_outlives_its_token_only_with_a_new_one_of_the_same_rights(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handshake, "wall_us", lambda: 99_000_000)
+    server, token = await echo("t"), new_token("t", Rights("ann", read=["*"], expires_s=100))
+    idle, renews, shrinks = trusts = [Trust(token) for _ in range(3)]
+    connections = [await dial(server, trust) for trust in trusts]
+    renews.token, shrinks.token = (new_token("t", Rights("ann", read=[one], expires_s=200)) for one in ("*", "room"))
+    monkeypatch.setattr(handshake, "wall_us", lambda: 100_000_000)
+    await asyncio.sleep(3)
+    assert [one.closed for one in connections] == [True, False, True]
+    with pytest.raises(NotAuthorized, match="the token of ann has expired"):
+        await dial(server, idle)
+
+
+@in_loop
+async def test_silent_strangers_take_no_room_from_those_who_have_a_token() -> None:
+    server = await echo("t", Limits(strangers_max=4, connections_max=2))
+    strangers = [await asyncio.open_connection(*split_address(server.address)) for _ in range(20)]
+    assert await (await dial(server, "t")).request(Say.PING) == []
+    assert (server.status()["strangers"], server.counts.turned_away) == (3, 17)
+    for _, writer in strangers:
+        writer.close()
+
+
+def test_a_machine_that_has_missed_a_rotation_brings_no_retired_token_back(tmp_path: Path) -> None:
+    record = ClusterRecord("c", 7, 1, 3, 4, "now", 4, 3, 1)
+    keep(str(tmp_path), System(record._replace(changes=3, token_changes=2), "new"))
+    keep(str(tmp_path), System(record._replace(changes=9), "old"))
+    assert system_in(str(tmp_path)) == System(record._replace(changes=9, token_changes=2), "new")

@@ -11,6 +11,9 @@ Rules:
 4. If answers differ, a partition's writer is the one with the higher epoch. A SessionActor that says OPEN is an answer, too.
 5. One look-up runs at a time. It asks a few addresses at the same time, then more, and ends with the first good answer. Later
    answers count, too. The address that was asked longest ago is asked first, and none is asked twice at the same time.
+6. Machines take turns in that order, since all addresses of one fall silent together. An address that has failed, and that the
+   last answer did not name, is *stale*. A look-up asks one of these, and the others only if nobody else answers: after a year
+   they are many, and would use up the pace of rule 1.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
@@ -102,6 +106,8 @@ class Routes:
         self._loop = asyncio.get_running_loop()
         self._look_up_at = 0.0
         self._asked: set[str] = set()  # addresses that have not answered yet, in this look-up or an earlier one
+        self._failed: set[str] = set()  # addresses that gave no answer the last time
+        self._named: set[str] = set()  # by the last answer
         self._news = asyncio.Event()  # set by the next change of `writers`
         self._kept: dict[str, Connection] = {}  # for questions, by address
         self._questions = 0  # how many wait for an answer
@@ -157,6 +163,7 @@ class Routes:
             if found.trust != self.trust:
                 self.close()
             self.trust = found.trust
+            self._named.update(found.addresses)
             self.addresses = dict.fromkeys([*found.addresses, *self.addresses])
             await self._ask_around()
 
@@ -173,7 +180,7 @@ class Routes:
                 raise Unavailable(str(error)) from None
 
         asked = set[str]()
-        while addresses := [address for address in self.addresses if address not in asked]:
+        while addresses := self._next_to_ask(asked):
             asked.update(addresses)
             asks = [partial(ask, address) for address in sorted(addresses, key=self._asked.__contains__)]
             with contextlib.suppress(Unavailable):
@@ -183,6 +190,20 @@ class Routes:
             raise Unavailable('no address is known: give address="HOST:PORT"')
         raise max(problems, key=_weight)
 
+    def _next_to_ask(self, asked: set[str]) -> list[str]:
+        """Those that this look-up has not asked yet, in the order of rule 6."""
+        turns, stale, places = dict[str, int](), list[str](), Counter[str]()
+        for address in self.addresses:
+            if address in asked:
+                continue
+            if address in self._failed and address not in self._named:
+                stale.append(address)
+            else:
+                places[machine := address.rpartition(":")[0]] += 1
+                turns[address] = places[machine]
+        likely = sorted(turns, key=turns.__getitem__)
+        return [*likely[: WHERE_AT_ONCE - 1], *stale[:1], *likely[WHERE_AT_ONCE - 1 :]] if likely else stale
+
     async def _ask_where(self, address: str) -> None:
         self.addresses.pop(address, None)
         self.addresses[address] = None  # at the end now
@@ -191,6 +212,9 @@ class Routes:
             self._learn(address, await self.ask(address, Say.WHERE, timeout_ms=self._limits.where_timeout_ms))
         except Refused as refused:
             raise Unavailable(f"{address} cannot say where the sessions are: {refused.text}") from None
+        except Unavailable:
+            self._failed.add(address)
+            raise
         finally:
             self._asked.discard(address)
 
@@ -215,6 +239,7 @@ class Routes:
                     self.note(partition, Route(epoch, where))
         new = [where for where in others if where not in self.addresses]
         self.addresses = dict.fromkeys([*new, *self.addresses][:ADDRESSES_MAX])
+        self._named, self._failed = {*others}, (self._failed & self.addresses.keys()) - {address}
         if "writers" not in answer:
             raise Unavailable(f"{address} does not know now who serves the partitions")
 

@@ -81,7 +81,7 @@ class Limits:
 
     # watching
     watch_ms: int = 1_000  # so often `top`, `logs --follow` and the plain endpoint ask the actors, at most
-    metrics_ms: int = 2_000  # so often an actor hands its metrics to Ray
+    metrics_ms: int = 5_000  # so often an actor hands its metrics to Ray
     handlers_metrics_ms: int = 60_000  # so often those of handlers are found out
 
     # the client's submissions

@@ -6,10 +6,12 @@ import asyncio
 from collections import defaultdict
 from typing import Any
 
+from trilogue.actors.asking import ask_until
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.vocabulary import Say
-from trilogue.cluster.asking import Known, ask
+from trilogue.actors.wire import Refused
+from trilogue.cluster.asking import Known, check_answers, connection_to
 from trilogue.cluster.commands.status import gather, leading
 from trilogue.cluster.terminal import Progress
 
@@ -51,13 +53,22 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 async def ask_supervisor(known: Known, say: Say, *items: Any) -> Any:
-    """Ask the Supervisor that leads. Raises `Unavailable`, also for a refusal."""
+    """Ask the Supervisor that leads, and again if it ends or moves meanwhile. Raises `Unavailable`, also for a refusal."""
     known.trust.need_all_rights("change the system")
-    supervisor = leading((await gather(known))["actors"])
-    if not supervisor:
-        raise Unavailable("no Supervisor answers, and nothing is changed without it: try again in a while")
     wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # it writes the change down on each machine
-    return await ask(supervisor["address"], known.trust, say, *items, timeout_ms=wait_ms)
+
+    async def once() -> Any:
+        supervisor = leading((await gather(known))["actors"])
+        if not supervisor:
+            raise Unavailable("no Supervisor answers, and nothing is changed without it: try again in a while")
+        async with connection_to(supervisor["address"], known.trust) as connection:
+            return await connection.request(say, *items, timeout_ms=wait_ms)
+
+    await check_answers(known)
+    try:
+        return await ask_until(asyncio.get_running_loop().time() + DEFAULT_LIMITS.ray_notice_ms / 1000, once)
+    except Refused as refusal:
+        raise Unavailable(refusal.text) from None
 
 
 async def drain(known: Known, machine: str, *, undo: bool, timeout_s: float, progress: Progress) -> dict[str, Any]:

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.long
 COUNT = 3
 CUT_S = 30.0
 AWAY_S = 15.0
+STALL_S = 2.0  # of a longer one, the logs are shown
 ROUNDS = int(os.environ.get("TRILOGUE_ROUNDS", "1"))
 LABEL = ("--labels", "disk=ssd")
 
@@ -353,6 +354,8 @@ def live_a_year(machines: Machines, homes: Sequence[int], sender: Sender, year: 
         late = f"the sender was {late_s:.2f} s late, before that {before_s:.2f}"
         print(f"year {year}, machine {lost} off: waited {max(waited_s.values()):.2f} s; {late}")
         sender.ask("slow")  # Ray needs the processors now
+        if max(waited_s.values()) > STALL_S:
+            print(machines.trilogue(3 if lost == 2 else 2, "logs", "--last", "30"))
         machines.on(lost, address, is_new=is_new)
         machines.start_ray(lost, *(LABEL if lost in homes else ()))
         until_apart(machines, 3 if lost == 2 else 2)

@@ -85,6 +85,20 @@ async def test_who_is_dead_or_silent_delays_no_look_up() -> None:
 
 
 @in_loop
+async def test_the_addresses_of_all_machines_that_a_long_lived_client_has_known_delay_no_look_up() -> None:
+    clock, named = asyncio.get_running_loop().time, list[str]()
+    async with actors(Cluster()) as [good], routes_to(good.server.address) as routes:
+        good.answer = lambda *_: {"cluster": "test", "partitions": 1, "writers": {}, "addresses": named}  # type: ignore[method-assign]
+        for year in range(12):
+            named[:] = [good.server.address, *(f"10.0.0.{year}:{port}" for port in range(1, 6))]
+            for _ in range(4):
+                began_s = clock()
+                await routes.refresh()
+                assert clock() - began_s < 0.3, year
+                await asyncio.sleep(6)
+
+
+@in_loop
 async def test_a_later_answer_counts_too_and_wakes_who_waits_for_it() -> None:
     cluster, old = Cluster(), Cluster()
     old.writers[0] = (1, "10.0.0.1:1")

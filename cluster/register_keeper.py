@@ -207,7 +207,7 @@ class RegisterKeeper:
         health = self._watch.health
         assert health is not None
         if wanted is not None:
-            logger.info("the register moves from charter %d to %s: %s", charter.number, wanted, health.gone)
+            logger.info("the register moves to %s; gone: %s", ", ".join(wanted), ", ".join(health.gone) or "none")
             charter = await self._register.move_charter(wanted, self._keys, timeout_ms=self._limits.register_move_ms)
             self._moves += 1
             self._watch.look(charter, acceptors, self._now_ms(), machines)

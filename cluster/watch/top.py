@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.counts import BUCKETS_S
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.asking import Known
 from trilogue.cluster.commands.nodes import machines_of
@@ -78,7 +78,7 @@ class Top:
         stored, delivered = f"{sum(one.taken for one in newest):,.0f}", f"{sum(one.given for one in newest):,.0f}"
         yield Text.assemble(
             (f" trilogue {self._name} ", "bold reverse"), "  ", (stored, "bold cyan"), " stored/s   ", (delivered, "bold cyan"),
-            " delivered/s   ", (str(status["failovers"] or 0), "bold"), " failovers\n",
+            " delivered/s   ", counted(status["failovers"] or 0, "failover"), "\n",
         )  # fmt: skip
         problems = [self.trouble] if self.trouble else problems_in_words(status)
         yield from (Text(f" ▲ {text}", "bold yellow") for text in problems)

@@ -5,7 +5,7 @@ It carries out the effects of ``protocol.writer`` that have an answer, for one a
 1. Each request ends with one event. If its store is lost there is none: the writer gets `StoreLost` anyway.
 2. The register is asked until it answers: silence never means "no".
 3. A store names the frames that it lacks one by one, by index and CRC, the newest first (`LACKS`). Each is fetched from any
-   store that has it, and sent to the store (`FILL`), at `copy_bytes_per_s` at most.
+   store that has it, and sent to the store (`FILL`) together with those right below it, at `copy_bytes_per_s` at most.
 """
 
 from __future__ import annotations
@@ -198,13 +198,23 @@ class StoreRequests:
             if frame is None:
                 break
             self.stuck = ""
-            lacked = index, crc
+            lacked, frames = (index, crc), self._with_those_below(frame, fetched)
             writer = self._attempt.epoch, self._order.writer
-            base, index, crc = await target.request(Say.FILL, partition, *writer, [frame])
+            base, index, crc = await target.request(Say.FILL, partition, *writer, frames)
             if (index, crc) == lacked:
                 break
-            await asyncio.sleep(len(frame) / self._limits.copy_bytes_per_s)
+            await asyncio.sleep(sum(map(len, frames)) / self._limits.copy_bytes_per_s)
         return int(base)
+
+    def _with_those_below(self, frame: bytes, fetched: dict[tuple[int, int], bytes]) -> list[bytes]:
+        """The frame, and as many fetched ones that lead to it as make one write. Each write costs the store a sync."""
+        frames, room = [frame], self._limits.frame_bytes_target - len(frame)
+        while True:
+            header = header_of(frames[-1], len(frames[-1]))
+            below = fetched.get((header.index - 1, header.prev_crc))
+            if below is None or (room := room - len(below)) < 0:
+                return frames
+            frames.append(below)
 
     async def _fetch(
         self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes]

@@ -16,7 +16,7 @@
 7. For each partition the store remembers when it last heard the writer that it obeys: by a request, or by a heartbeat. A spare
    asks for this (`HEARD`) before it takes over. A closed connection counts as silence.
 8. If frames are missing, because the store is new or because of damage, it names them to the partition's writer (`LACKS`),
-   which gets them from other stores (`FILL`). It accepts only the frame that it has named.
+   which gets them from other stores (`FILL`). It accepts only frames whose CRC it knows.
 """
 
 from __future__ import annotations

@@ -158,29 +158,36 @@ async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: i
     return waits_ns
 
 
-async def plain_waits(parent: Parent, target: Target, probes: int) -> list[int]:
-    """How long single sends take, in ns."""
-    parent.enter("sending one by one")
-    hold_garbage()
-    async with target.client() as client:
-        return await _timed(parent, lambda: client.send("plain/probe", BODY), probes)
-
-
-async def handled_waits(parent: Parent, target: Target, probes: int) -> tuple[list[int], list[int]]:
-    """How long single messages take until they are handled, in ns: alone, before and after; and beside a parked and a slow
-    session."""
+async def waits(parent: Parent, target: Target, probes: int) -> dict[str, list[int]]:
+    """How long single messages take, in ns: until the ack of a `plain` one, until one is `handled`, and the same `beside` a
+    parked and a slow session."""
     parent.enter("handling one by one")
     hold_garbage()
+    found: dict[str, list[int]] = {"plain": [], "handled": []}
+
+    async def in_turn(count: int) -> None:
+        """A machine's speed changes within seconds. The worker stands still for the plain ones, or it would slow them down."""
+        for done in range(0, count, limits.PROBES_IN_A_TURN):
+            times, worker = min(limits.PROBES_IN_A_TURN, count - done), (await worker_pids(client))[0]
+            os.kill(worker, signal.SIGSTOP)
+            try:
+                found["plain"] += await _timed(parent, lambda: client.send("plain/probe", BODY), times)
+            finally:
+                os.kill(worker, signal.SIGCONT)
+            await probe()
+            found["handled"] += await _timed(parent, probe, times)
+
     async with target.client() as client, _prober(client) as probe:
-        alone = await _timed(parent, probe, probes // 2)
+        await in_turn(probes // 2)
         with contextlib.suppress(SessionParked):
             await app.state(client, "trouble/parked", after=await client.send("trouble/parked", b"no number"))
         await asyncio.gather(*(client.post("trouble/slow", b"0.5") for _ in range(limits.SLOW_MESSAGES)))
-        beside = await _timed(parent, probe, probes)
+        found["beside"] = await _timed(parent, probe, probes)
         await app.state(client, "trouble/slow", after=1)
         await operating.order(client, NAMES.group, "trouble/parked", "skip")
         await operating.order(client, NAMES.group, "trouble/slow", "pause")
-        return alone + await _timed(parent, probe, probes // 2), beside
+        await in_turn(probes // 2)
+    return found
 
 
 async def stalls(parent: Parent, target: Target, kills: int) -> list[int]:

@@ -68,6 +68,7 @@ IDLE_TIMEOUT_S: Final = 600.0
 
 # handlers
 SLOW_MESSAGES: Final = 1_000  # of half a second each: more than the probes beside them take
+PROBES_IN_A_TURN: Final = 50
 PROBES_BEFORE_A_KILL: Final = 200
 
 # the floor

@@ -453,9 +453,8 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
     plain, load = (evenly(warm_up + messages, sessions, BODY_BYTES, bench.seed, name) for name in ("plain/", handled.PREFIX))
     with bench.system() as system:
         target = system.target
-        waits_ns = {"plain": carry_out(progress, handled.plain_waits, target, probes // 2)}
         with handled.app.start(workers=2):
-            waits_ns["handled"], waits_ns["beside"] = carry_out(progress, handled.handled_waits, target, probes)
+            waits_ns = carry_out(progress, handled.waits, target, probes)
             stalls_ns = carry_out(progress, handled.stalls, target, kills)
             idle_percent = _idle_group(system, progress, seconds)
             run = measure(system, progress, settings, handled.pour, load, warm_up)
@@ -465,7 +464,6 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
             restart_s = time.monotonic() - began_s
         _until_idle(system, progress)
         idle_percent["system_alone"] = _percents(progress, seconds, [[*chain(*target.pids.values())]])[0]
-        waits_ns["plain"] += carry_out(progress, handled.plain_waits, target, probes // 2)
         sent = carry_out(progress, send_all, target, plain, warm_up=warm_up, is_read_back=False)
     run.report.verdict.add(sent.verdict)
     curves = {name: np.array(waits) for name, waits in waits_ns.items()}

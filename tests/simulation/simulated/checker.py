@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import struct
 import zlib
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import msgpack
@@ -51,7 +52,7 @@ class Log(NamedTuple):
 def read_log(frames: list[bytes]) -> Log:
     """The messages of a log, the numbers that are none, and what is wrong with its bytes or its keys."""
     log = Log([], set(), {}, [], {}, set(), {})
-    placed, skipped, aliases, wrong, its_key, _, begins = log
+    placed, skipped, aliases, wrong, its_key, _, _ = log
     gone_at: dict[tuple[str, str, int], int] = {}
     now_us = 0
     runs: dict[str, list[tuple[int, int, int, bool]]] = {}  # session -> frame, first seq, last seq, gone
@@ -62,19 +63,7 @@ def read_log(frames: list[bytes]) -> Log:
     times: dict[tuple[str, int], int] = {}  # of each message that has a key
     over: set[tuple[str, int]] = set()
     leaps: list[list[int]] = []
-    before = 0
-    for index, frame in enumerate(frames, 1):
-        outer = struct.unpack_from(HEADER, frame)
-        payload = frame[64 : 64 + outer[10]]
-        if zlib.crc32(frame[:60]) != outer[13] or zlib.crc32(payload) != outer[12]:
-            wrong.append(f"damaged: frame {index}'s bytes")
-        thin = outer[3] == THIN
-        head, payload = (payload[:64], payload[64:]) if thin else (frame[:64], payload)
-        fields = struct.unpack_from(HEADER, head)
-        own_index, prev_crc, header_crc = fields[7], fields[8], fields[13]
-        if own_index != index or prev_crc != before or zlib.crc32(head[:60]) != header_crc:
-            wrong.append(f"damaged: frame {index} does not chain")
-        before = header_crc
+    for index, thin, payload in _payloads(frames, wrong):
         for record in msgpack.unpackb(payload):
             if record[0] in (2, 4, 5):  # skips, floors and trims tell the time, too (seed 4506)
                 now_us = record[-1]
@@ -123,6 +112,33 @@ def read_log(frames: list[bytes]) -> Log:
             else:
                 skipped.add((record[1], record[2], record[3]))
     log.old.update(number for number, stored_us in gone_at.items() if _age_us(leaps, stored_us, now_us) >= KEY_HONOURED_US)
+    _find_beginnings(log, runs, before_seq, floor)
+    return log
+
+
+def _payloads(frames: list[bytes], wrong: list[str]) -> Iterator[tuple[int, bool, bytes]]:
+    """Each frame's index, whether it is compacted, and its records."""
+    before = 0
+    for index, frame in enumerate(frames, 1):
+        outer = struct.unpack_from(HEADER, frame)
+        payload = frame[64 : 64 + outer[10]]
+        if zlib.crc32(frame[:60]) != outer[13] or zlib.crc32(payload) != outer[12]:
+            wrong.append(f"damaged: frame {index}'s bytes")
+        thin = outer[3] == THIN
+        head, payload = (payload[:64], payload[64:]) if thin else (frame[:64], payload)
+        fields = struct.unpack_from(HEADER, head)
+        own_index, prev_crc, header_crc = fields[7], fields[8], fields[13]
+        if own_index != index or prev_crc != before or zlib.crc32(head[:60]) != header_crc:
+            wrong.append(f"damaged: frame {index} does not chain")
+        before = header_crc
+        yield index, thin, payload
+
+
+def _find_beginnings(
+    log: Log, runs: dict[str, list[tuple[int, int, int, bool]]], before_seq: dict[str, int], floor: int
+) -> None:
+    """Note where each session begins, and what is gone though nobody has trimmed it."""
+    _, _, _, wrong, _, _, begins = log
     for session, its_runs in runs.items():
         trim = before_seq.get(session, 1)
         for index, first, last, gone in its_runs:
@@ -132,7 +148,6 @@ def read_log(frames: list[bytes]) -> Log:
                 )
         kept = [first for index, first, _, _ in its_runs if index > floor]
         begins[session] = max(trim, kept[0] if kept else its_runs[-1][2] + 1)
-    return log
 
 
 def _age_us(leaps: list[list[int]], stored_us: int, now_us: int) -> int:

@@ -444,7 +444,7 @@ class Connection(asyncio.Protocol):
         whole = msgpack.Unpacker(read_size=len(payload) + 1, max_buffer_size=len(payload) + 1)
         whole.feed(payload)
         whole.skip()
-        return _unpack(payload, max_array_len=self._limits.heads_sessions_max, max_ext_len=0)
+        return _unpack(payload, max_array_len=DEFAULT_LIMITS.heads_sessions_max, max_ext_len=0)
 
     def _holds_back(self) -> bool:
         """Hold the next frame back, if rule 7 says so."""

@@ -7,11 +7,13 @@ Rules:
 3. After a takeover, it asks until a store answers. Later, if none answers for a second, the submissions that wait are refused
    for now. Otherwise they would pile up.
 4. Sessions are asked for in the order of their names: among a million, a store finds thousands twice as fast that way.
+5. Answers are used in the order of the questions: a client sends a message again if later ones have overtaken it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable
 from functools import partial
@@ -35,6 +37,7 @@ class Lookups:
     def __init__(self, log: ReplicatedLog, limits: Limits, tell: Callable[[LookedUp], None], now_us: Callable[[], int]) -> None:
         self._log, self._tell, self._now_us = log, tell, now_us
         self._turn_states_max, self._wait_s = limits.turn_states_max, limits.states_wait_ms / 1000
+        self._last: asyncio.Task[None] | None = None
 
     async def time_at_end(self, upto: int, waits: Callable[[str], None]) -> tuple[int, Times]:
         """When the last record of the log was stored, in µs, and the log's leaps.
@@ -50,24 +53,32 @@ class Lookups:
 
     def look_up(self, order: LookUp) -> None:
         """Carry the order out in the background."""
-        spawn(self._look_up(order), "look-up of sessions")
+        self._last = spawn(self._look_up(order, self._last), "look-up of sessions")
 
-    async def _look_up(self, order: LookUp) -> None:
-        asked, clock = sorted(order.asked), asyncio.get_running_loop().time
-        while asked:
-            try:
-                _, covered, told, _ = await ask_until(clock() + self._wait_s, partial(self._ask, order.upto, asked))
-            except Unavailable:
-                self._tell(LookedUp(asked, None, self._now_us()))
-                return
-            if covered > self._log.committed:
-                _end(covered)
-            require(covered >= order.upto and 0 < len(told) <= len(asked), "a store tells what it was asked for")
-            for first in range(0, len(told), self._turn_states_max):
-                part = slice(first, first + self._turn_states_max)
-                self._tell(LookedUp(asked[: len(told)][part], told[part], self._now_us()))
-                await asyncio.sleep(0)
-            asked = asked[len(told) :]
+    async def _look_up(self, order: LookUp, before: asyncio.Task[None] | None) -> None:
+        found = await self._ask_for_all(order.upto, sorted(order.asked))
+        if before is not None:
+            await before
+        answered = [one for one in order.asked if one.session in found]
+        for first in range(0, len(answered), self._turn_states_max):
+            part = answered[first : first + self._turn_states_max]
+            self._tell(LookedUp(part, [found[one.session] for one in part], self._now_us()))
+            await asyncio.sleep(0)
+        if len(answered) < len(order.asked):
+            self._tell(LookedUp([one for one in order.asked if one.session not in found], None, self._now_us()))
+
+    async def _ask_for_all(self, upto: int, asked: list[Question]) -> dict[str, Told]:
+        """The states of these sessions; of fewer if the stores stop answering."""
+        found, clock = dict[str, Told](), asyncio.get_running_loop().time
+        with contextlib.suppress(Unavailable):
+            while asked:
+                _, covered, told, _ = await ask_until(clock() + self._wait_s, partial(self._ask, upto, asked))
+                if covered > self._log.committed:
+                    _end(covered)
+                require(covered >= upto and 0 < len(told) <= len(asked), "a store tells what it was asked for")
+                found.update(zip((one.session for one in asked), told, strict=False))
+                asked = asked[len(told) :]
+        return found
 
     async def _ask(self, upto: int, asked: list[Question]) -> tuple[int, int, list[Told], Times]:
         answer = await self._log.ask(Say.STATES, self._log.partition, upto, asked)

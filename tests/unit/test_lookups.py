@@ -10,14 +10,14 @@ import pytest
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.log_clock import Times
-from trilogue.actors.protocol.submissions import LookedUp, LookUp, Told
+from trilogue.actors.protocol.submissions import LookedUp, LookUp, Question, Told
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import lookups
 from trilogue.actors.session.lookups import Lookups
 
 ALICE = "alice/" + "0" * 32
 LIMITS = Limits(turn_states_max=2)
-ORDER = LookUp(5, [("s", [ALICE], []), ("t", [], []), ("u", [], [])])
+ORDER = LookUp(5, [Question("s", [ALICE], []), Question("t", [], []), Question("u", [], [])])
 
 
 class Stores:
@@ -49,11 +49,13 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return ended
 
 
-def look_up(stores: Stores) -> list[LookedUp]:
+def look_up(stores: Stores, *orders: LookUp) -> list[LookedUp]:
     told: list[LookedUp] = []
 
     async def until_over() -> None:
-        Lookups(cast(ReplicatedLog, stores), LIMITS, told.append, lambda: 7).look_up(ORDER)
+        one = Lookups(cast(ReplicatedLog, stores), LIMITS, told.append, lambda: 7)
+        for order in orders or [ORDER]:
+            one.look_up(order)
         await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()})
 
     asyncio.run(until_over())
@@ -69,6 +71,15 @@ def test_answer_in_parts_is_told_in_parts_and_the_rest_is_asked_for() -> None:
         LookedUp(ORDER.asked[2:], [Told(2, {}, True, {}, True)], 7),
     ]
     assert stores.asked == [[3, 5, [("s", [ALICE], []), ("t", [], []), ("u", [], [])]], [3, 5, [("u", [], [])]]]
+
+
+def test_sessions_are_asked_for_by_name_and_told_in_the_order_in_which_they_came() -> None:
+    s, t, u = ORDER.asked
+    states = [[seq, {}, True, {}, True] for seq in range(3)]
+    told = look_up(
+        Stores(Unavailable("later"), [1, 5, states[:1], []], [1, 5, states[1:], []]), LookUp(5, [u, t]), LookUp(5, [s])
+    )
+    assert [(event.asked, [one.last_seq for one in event.told]) for event in told] == [([u, t], [2, 1]), ([s], [0])]
 
 
 def test_many_sessions_are_told_in_several_turns_of_the_loop() -> None:

@@ -11,6 +11,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -252,7 +253,7 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
         ray_run, token_file = RayRun(str(ray.get_runtime_context().gcs_address)), str(Path(desired.data) / "token")
         record, actors = desired.record, dict(where["actors"])
         known = RunFile(record.cluster, desired.data, token_file, desired.started_by, ray_run, actors=actors, tls=record.tls)
-    return Cluster(desired, known, created=False, owns_ray=False)
+    return Cluster(desired, replace(known, actors=known.actors | where["actors"]), created=False, owns_ray=False)
 
 
 def join_system(known: Known | None) -> None:

@@ -226,7 +226,7 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
     needs. Raises `LaunchError` at once when it does not answer, or wants a token.
     """
     if address != AUTO:
-        _check_reachable(address)
+        check_reachable(address)
     if environment:
         os.environ.update(environment)
     else:
@@ -246,7 +246,7 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
         raise LaunchError(f"cannot join Ray at {address}: {one_line(error)}") from None
 
 
-def _check_reachable(address: str) -> None:
+def check_reachable(address: str) -> None:
     """Raise `LaunchError` unless something listens at `address`: Ray itself would try for 80 seconds."""
     host, _, port = address.rpartition(":")
     if "://" in address:

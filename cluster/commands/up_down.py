@@ -7,6 +7,7 @@ Data is never removed, and only processes that `up` started are ended.
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,7 +20,6 @@ from trilogue.cluster.files import (
     RayRun,
     RunFile,
     data_home,
-    data_run_file,
     find_run_file,
     make_directory,
     read_record,
@@ -28,8 +28,8 @@ from trilogue.cluster.files import (
     writable_user_run_file,
 )
 from trilogue.cluster.launcher import find_running
-from trilogue.cluster.machines import adopt, living_nodes
-from trilogue.cluster.ray_head import AUTO, end_head, head_environment, join, start_head
+from trilogue.cluster.machines import adopt, living_nodes, note, on_each
+from trilogue.cluster.ray_head import AUTO, check_reachable, end_head, head_environment, join, start_head
 from trilogue.cluster.settings import Settings, changes, check_running, settings_of
 from trilogue.cluster.starting import (
     NeedsRescue,
@@ -72,30 +72,58 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
     """
     make_directory(settings.data)
     with start_lock(settings.data):
-        if (known := find_alive(settings.data, progress)) is not None:
-            check_same(settings, known, ray_address)
-        elif (known := _join(settings, ray_address, progress)) is not None:
-            check_same(settings, known, None)
-        else:
+        known = find_alive(settings.data, progress)
+        joins = known is None or _has_other_head(known, ray_address)
+        if joins:
+            known = _join(settings, ray_address, progress)
+        if known is None:
             return _start(settings, ray_address, timeout_s, progress)
+        check_same(settings, known, None if joins else ray_address)
         overshadowed = _other_system(settings.data)
+        changed = _change(settings, known, timeout_s, progress)
+        known = _tell_machines(known) if joins else find_run_file(settings.data) or known
         if known.started_by == "up" and (users := writable_user_run_file()) is not None:
             known.write(users)  # commands without --data mean the system of the last `up`
-        changed = _change(settings, known, timeout_s, progress)
-        return Outcome(find_run_file(settings.data) or known, True, overshadowed, changed)
+        return Outcome(known, True, overshadowed, changed)
+
+
+def _has_other_head(known: RunFile, ray_address: str | None) -> bool:
+    """Whether Ray's head is not where it was. One that uses Redis starts the system again by itself, at any address."""
+    if ray_address in (None, known.ray.address) or known.ray.temp_dir:
+        return False
+    try:
+        check_reachable(known.ray.address)
+    except LaunchError:
+        return True
+    return False
 
 
 def _join(settings: Settings, ray_address: str | None, progress: Progress) -> RunFile | None:
-    """Join the Ray at `ray_address`; the system that runs there on this data, though this machine has no run file of it yet."""
+    """Join the Ray at `ray_address`; the system that runs there on this data, though this machine does not know where."""
     if ray_address is None:
         return None
     progress(f"joining Ray at {ray_address}")
     join(ray_address)
     adopt(settings.data, living_nodes())
     running = find_running(settings_of(data=settings.data, name=settings.name), data_is_given=True)
-    if running is not None:
-        running.run_file.write(data_run_file(settings.data))
-    return running.run_file if running is not None else None
+    if running is None:
+        return None
+    import ray
+
+    known = running.run_file
+    if not known.ray.temp_dir:
+        known = replace(known, ray=RayRun(ray_address if ray_address != AUTO else str(ray.get_runtime_context().gcs_address)))
+    note(known)
+    return known
+
+
+def _tell_machines(known: RunFile) -> RunFile:
+    """Write down on each machine of the system where its actors and Ray's head are now."""
+    actors = {name: str(one["address"]) for name, one in run(gather(Known.of(known)))["actors"].items()}
+    known, hosts = replace(known, actors=actors), {address.rpartition(":")[0] for address in actors.values()}
+    note(known)
+    on_each([node for node in living_nodes() if node.host in hosts], note, known)
+    return known
 
 
 def _change(settings: Settings, known: RunFile, timeout_s: float, progress: Progress) -> dict[str, tuple[Any, Any]]:
@@ -119,17 +147,17 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
     users = writable_user_run_file()
     check_free(settings)
 
-    def note(ray_run: RayRun) -> None:
+    def begun(ray_run: RayRun) -> None:
         # If another system runs, commands without --data go on using that one until this one is up.
         note_start(settings, ray_run, "up", None if overshadowed else users)
 
     try:
         if ray_address is not None:
             ray_run = RayRun(ray_address)
-            note(ray_run)
+            begun(ray_run)
         else:
             progress("starting Ray")
-            ray_run = start_head(settings.data, note, timeout_s)
+            ray_run = start_head(settings.data, begun, timeout_s)
             join(ray_run.address, head_environment(Path(ray_run.token_file)))
         start_system(settings, ray_run, "up", timeout_s=timeout_s, users=users, progress=progress)
     except NeedsRescue:

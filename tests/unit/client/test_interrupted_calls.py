@@ -181,6 +181,7 @@ def test_an_interrupted_wait_for_a_state_gets_it_the_next_time(actor: FakeSessio
 
 
 def test_an_interrupted_call_leaves_nothing_behind_that_python_would_warn_of(actor: FakeSessionActor) -> None:
+    gc.collect()  # what earlier tests have left
     with opened(actor) as client, warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
 

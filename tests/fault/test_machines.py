@@ -98,6 +98,7 @@ def test_a_pulled_cable_is_a_lost_machine_and_status_tells_the_truth_meanwhile_g
 ) -> None:
     senders = {machine: Sender(machines, machine) for machine in (1, 2)}
     for lost, watcher in ((3, 1), (2, 1), (1, 2)):
+        senders[3 - watcher].ask("slow")
         pull_cable(machines, lost, watcher, senders[watcher])
         for sender in senders.values():
             sender.until_acked()
@@ -107,6 +108,7 @@ def test_a_pulled_cable_is_a_lost_machine_and_status_tells_the_truth_meanwhile_g
 def pull_cable(machines: Machines, lost: int, watcher: int, sender: Sender) -> None:
     """For half a minute, which is long enough that everybody notices it."""
     on_it = actors_on(machines, lost)
+    sender.ask("fast")
     sender.waits()
     machines.cut(lost)
     pulled = time.monotonic()
@@ -114,11 +116,12 @@ def pull_cable(machines: Machines, lost: int, watcher: int, sender: Sender) -> N
     eventually(lambda: set(machines.status(watcher)["missing"]) == on_it, COMMAND_TIMEOUT_S, lambda: f"missing: {on_it}")
     time.sleep(max(0.0, CUT_S - (time.monotonic() - pulled)))
     machines.heal(lost)
+    sender.ask("slow")  # Ray needs the processors now
     print(f"cable {lost} pulled for {time.monotonic() - pulled:.0f} s: the longest wait for an ack was {waited_s:.1f} s")
 
     def is_well() -> bool:
         for machine in machines.addresses:
-            if not machines.has_ray(machine):  # Ray ends a node that was cut off for a minute, as on a slow machine
+            if not machines.has_ray(machine):  # Ray may have ended the node
                 machines.start_ray(machine)
         return copies_are_apart(machines)
 

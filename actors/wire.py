@@ -537,7 +537,7 @@ class Connection(asyncio.Protocol):
         # A connector that is refused raises the error: it need not log it, too.
         if self._door is not None or isinstance(error, ProtocolError):
             logger.warning("connection with %s ended: %s", self.peer, error)
-        self._fail_authentication(error)
+        self._fail_authentication(type(error)(*error.args))  # without its traceback, which holds all buffers
         self.close(str(error))
 
     def _handshake_is_late(self) -> None:
@@ -559,7 +559,7 @@ class Connection(asyncio.Protocol):
     def _end(self, reason: str) -> None:
         if self.closed:
             return
-        self.closed, self._write = True, None
+        self.closed, self._write, self._tls = True, None, None  # OpenSSL's buffers must not wait for a garbage collection
         self._reason = reason
         self._timer.cancel()
         self._wake_writers()

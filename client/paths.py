@@ -20,6 +20,8 @@ def whole_path(path: str | os.PathLike[str]) -> Path:
     Ray job lead there, and Ray deletes that copy when the job has ended.
     """
     name = os.fspath(path)
+    if "\0" in name:
+        raise InvalidSettings(f"{name!r} is no path: leave the null character out")
     try:
         whole = Path(path).expanduser().absolute()
     except RuntimeError:

@@ -372,6 +372,8 @@ def _normal_urls(urls: Iterable[str], data: Path) -> tuple[str, ...]:
 
 def _normal_url(url: str, number: int, data: Path) -> str:
     if is_redis(url):
+        if not url.isprintable():
+            raise InvalidSettings("--store names a Redis server with a character that cannot be printed: write it again")
         return parse_place(url).url
     is_file = url.startswith(FILE)
     if not is_file or url == FILE or "\0" in url:

@@ -206,7 +206,7 @@ def unpack_record(item: Any) -> Record:
         elif types == _ALIAS_TYPES and item[0] == ALIAS and item[3] > 0 and item[4] > 0:
             return _new(Alias, item)
         elif types == _GONE_TYPES and item[0] == GONE and min(item[3], item[4], item[6]) > 0:
-            if all([*map(type, key)] == _KEYED_GONE_TYPES and 0 <= key[0] < item[6] for key in item[7]):
+            if all(type(key) is list and [*map(type, key)] == _KEYED_GONE_TYPES and 0 <= key[0] < item[6] for key in item[7]):
                 return _new(Gone, item)
         elif types == _TRIM_TYPES and item[0] == TRIM and item[2] > 0:
             return _new(Trim, item)

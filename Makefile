@@ -16,7 +16,7 @@ $(READY): pyproject.toml
 	tests/support/fetch_servers.sh .venv
 	touch $@
 
-servers: $(READY)  ## fetch Redis, Valkey and Prometheus for the tests and `bench redis-recipe`, if the set-up could not
+servers: $(READY)  ## fetch Redis, Valkey, Prometheus, Chromium and npm's packages for the tests and `bench redis-recipe`, if the set-up could not
 	tests/support/fetch_servers.sh .venv
 
 bench: $(READY)  ## set up, then measure the throughput on an embedded Ray, verified

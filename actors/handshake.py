@@ -30,11 +30,10 @@ from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.tls import HOW
 from trilogue.actors.trust import Trust, rights_in, secret_of, split_token
 
-VERSION: Final = 4
+VERSION: Final = 5
 """The newest version of what processes say to each other (``protocol.vocabulary``) that this program speaks."""
-OLDEST: Final = 3
+OLDEST: Final = 4
 """The oldest one that it still speaks: the one before."""
-RIGHTS_SINCE: Final = 4
 NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
@@ -107,7 +106,6 @@ class Handshake:
             case [b"TRLG", int(newest), bytes(nonce)] if len(nonce) == NONCE_BYTES and self._peer_nonce in (b"", nonce):
                 self._token = self._token or next(iter(self._trust.tokens()), "")
                 grant, secret = split_token(self._token)
-                self._oldest = max(self._oldest, RIGHTS_SINCE if grant else 0)
                 if newest < self._oldest:
                     raise NotAuthorized(self._too_old(peer, newest))
                 self._peer_nonce = nonce

@@ -81,7 +81,7 @@ def new_token(system_token: str, rights: Rights) -> str:
     """
     trust = Trust(system_token)
     trust.need_all_rights("make tokens")
-    rights = _checked(rights)
+    rights = check_rights(rights)
     said = {one.name: value for one in fields(rights) if (value := getattr(rights, one.name)) != one.default}
     grant = base64.urlsafe_b64encode(json.dumps(said, separators=(",", ":")).encode()).decode().rstrip("=")
     if len(grant) > GRANT_BYTES_MAX:
@@ -104,12 +104,13 @@ def secret_of(system_token: str, grant: str) -> str:
 def rights_in(grant: str) -> Rights | None:
     """The rights of a grant; None for none. Raises `NotAuthorized`, also for an unknown field: it may forbid something."""
     try:
-        return _checked(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
+        return check_rights(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
     except (ValueError, TypeError, RecursionError, UsageError):
         raise NotAuthorized("the token is damaged, or of a newer trilogue: copy it again, or ask for a new one") from None
 
 
-def _checked(rights: Rights) -> Rights:
+def check_rights(rights: Rights) -> Rights:
+    """The rights, with tuples of patterns. Raises `UsageError` if they make no sense."""
     check_sender(rights.name)
     for name in PATTERNS:
         patterns = getattr(rights, name)

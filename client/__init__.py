@@ -37,6 +37,7 @@ from trilogue.actors.protocol.errors import (
     ProofOfLoss,
     ProtocolError,
     ServerUnusable,
+    SessionClosed,
     SessionParked,
     SettingsDiffer,
     TrilogueError,
@@ -46,7 +47,7 @@ from trilogue.actors.protocol.errors import (
     WrongCluster,
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import Ack, Message
+from trilogue.actors.protocol.messages import Ack, Edit, Message
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.trust import new_token
 from trilogue.client.client import Client
@@ -56,11 +57,11 @@ from trilogue.client.sync import SyncClient, SyncSubscription
 
 __all__ = [
     "Client", "SyncClient", "Ack", "Message", "Subscription", "SyncSubscription", "ClientState", "Limits", "DEFAULT_LIMITS",
-    "Rights", "new_token",
+    "Edit", "Rights", "new_token",
     "TrilogueError",
     "UsageError", "InvalidSession", "InvalidSender", "InvalidRange", "InvalidKey", "MessageTooLarge", "InvalidSettings",
     "ConflictingRetry", "ConflictingKey", "OutboxInUse", "OutboxUnusable", "OutboxDiskFull", "ClientClosed", "Unsent",
-    "GivenUp", "HistoryTrimmed", "NumberTooHigh", "SessionParked",
+    "GivenUp", "HistoryTrimmed", "NumberTooHigh", "SessionClosed", "SessionParked",
     "NotAuthorized", "Forbidden", "ProtocolError", "Overloaded", "Unavailable", "ProofOfLoss",
     "DataError", "DirectoryInUse", "WrongCluster", "NewerFormat", "DirectoryUnusable", "ServerUnusable", "Corrupt",
     "LaunchError", "SettingsDiffer",

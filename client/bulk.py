@@ -32,7 +32,7 @@ import msgpack
 from trilogue.actors.asking import ask_until, first_answer
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
 from trilogue.actors.protocol.ids import RESERVED
-from trilogue.actors.protocol.messages import Run, part_of, unpack_record
+from trilogue.actors.protocol.messages import Edit, Run, part_of, unpack_record
 from trilogue.actors.protocol.vocabulary import Code, Piece, Say, error_of, is_final
 from trilogue.actors.wire import Refused
 from trilogue.client.history import History
@@ -354,6 +354,31 @@ class Bulk:
                 return
             if above.startswith(RESERVED) and not reserved:
                 above = max(above, f"{RESERVED}\U0010ffff")
+
+    async def edits(
+        self, stores: PartitionStores, after: tuple[str, int], above: int | None = None
+    ) -> tuple[list[Edit], tuple[str, int] | None]:
+        """Some edits in force after this (session, revision), and the next `after`; None: these are all.
+
+        They are of that session; with `above`, also of all later ones, but only in frames above that one.
+        """
+
+        def read(answer: Any) -> tuple[list[Edit], tuple[str, int] | None]:
+            match answer:
+                case [list(items), None | [str(), int()] as more]:
+                    edits = [edit for edit in map(unpack_record, items) if isinstance(edit, Edit)]
+                    return edits, (more[0], more[1]) if more else None
+            raise ProtocolError("EDITS was answered in an unknown shape")
+
+        return await stores.ask(read, Say.EDITS, *after, above)
+
+    async def all_edits(self, stores: PartitionStores, after: tuple[str, int], above: int | None = None) -> AsyncIterator[Edit]:
+        """As `edits`, to their end."""
+        more: tuple[str, int] | None = after
+        while more is not None:
+            edits, more = await self.edits(stores, more, above)
+            for edit in edits:
+                yield edit
 
     async def runs(
         self, stores: PartitionStores, spans: AsyncIterator[Span], *, passes_over_gone: bool = False

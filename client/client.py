@@ -21,21 +21,24 @@ from typing import TYPE_CHECKING
 
 from trilogue.actors.asking import ask_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
-from trilogue.actors.protocol.ids import check_key, check_sender, check_writable
+from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import Ack, Message
+from trilogue.actors.protocol.messages import Ack, Edit, Message
 from trilogue.actors.tasks import Tasks, Timer
 from trilogue.client import process
+from trilogue.client.bulk import Bulk
 from trilogue.client.discovery import find
 from trilogue.client.history import SEQ_MAX, History, check_count
 from trilogue.client.links import Links
-from trilogue.client.outbox import Deadlines, Lane, Outbox, Waiter, check_deadline, check_size
+from trilogue.client.outbox import Deadlines, Lane, Outbox, Waiter, as_bytes, check_deadline, check_size
 from trilogue.client.outbox_file import OutboxOnDisk
 from trilogue.client.paths import whole_path
+from trilogue.client.positions import Positions
 from trilogue.client.process import CLOSED, NOT_OPEN, Home
+from trilogue.client.relaying import Relays
 from trilogue.client.routes import Routes
 from trilogue.client.state import ClientState, Presence, States
-from trilogue.client.subscriptions import Missed, Sessions, Subscription, Subscriptions
+from trilogue.client.subscriptions import Missed, OnChange, Sessions, Subscription, Subscriptions
 from trilogue.client.writes import Writes
 
 if TYPE_CHECKING:
@@ -263,9 +266,9 @@ class Client:
     async def table(self, session: str, after: int = 0, limit: int | None = None) -> pyarrow.Table:
         """The session's messages after seq `after`, in order and without a hole, as a `pyarrow.Table`; at most `limit`.
 
-        Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary); names are
-        dictionary-encoded. It ends with the last message that the session had at the time of the call. It is read in pages of
-        about a MiB, so it takes little more memory than the table itself. Raises what `history` raises.
+        Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased);
+        names are dictionary-encoded. It ends with the last message that the session had at the time of the call. It is read in
+        pages of about a MiB, so it takes little more memory than the table itself. Raises what `history` raises.
         """
         return await self._open_tables().table(session, after, limit)
 
@@ -287,7 +290,9 @@ class Client:
         """
         return await self._open_history().trim(check_writable(session), before)
 
-    def subscribe(self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None) -> Subscription:
+    def subscribe(
+        self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None, on_change: OnChange = None
+    ) -> Subscription:
         """The session's messages after seq `after`, then each new one as it comes; `after=None`: new ones only.
 
         ``async for message in client.subscribe(…)``; in an ``async with`` it ends with the block. A mapping `{session: after}`
@@ -297,8 +302,11 @@ class Client:
         kept in the outbox's file. Where a session has such a cursor, reading begins there, and `after` is ignored.
         Raises `InvalidSession`, `InvalidRange`, and `UsageError` for a cursor without an outbox file. The iteration raises
         `HistoryTrimmed` where the next message of a session is gone (see `Subscription`).
+
+        A message comes once, also if it is edited later. `on_change` is called with a session's name whenever `edits` may have
+        something new: after an edit, and each time that the subscription has been made, also again after a lost connection.
         """
-        return self._open_subscriptions().subscribe(sessions, after, cursor)
+        return self._open_subscriptions().subscribe(sessions, after, cursor, on_change)
 
     def sync(self, cursors: Mapping[str, int]) -> Missed:
         """What was missed: each session's messages after the given seq, up to the last one at the time of the call.
@@ -313,6 +321,62 @@ class Client:
         mapping, and call `sync` again to read what is left of them.
         """
         return self._open_subscriptions().sync(cursors)
+
+    # ------------------------------------------------------------------ editing
+
+    async def replace(self, session: str, seq: int, body: bytes, *, sender: str | None = None) -> None:
+        """Give this message another body. It keeps its seq, and `Message.edit` says "replaced". The old body stays on disk.
+
+        A token with rights may replace its own sender's messages, and all of a session that it may trim. Raises `InvalidRange`
+        if the message is not there, or erased. After `Unavailable` it may be done, now or a little later.
+        """
+        self._home.check_open()
+        body = as_bytes(body)
+        check_size(len(body), self._limits)
+        await self._edit(session, seq, body, sender)
+
+    async def erase(self, session: str, seq: int, *, sender: str | None = None) -> None:
+        """As `replace`, for good: the message is empty from now on, and `Message.edit` says "erased". Again is harmless.
+
+        The partition's stores take all its bodies out of their files within about `erase_every_ms`.
+        """
+        self._home.check_open()
+        await self._edit(session, seq, None, sender)
+
+    async def edits(self, session: str, after: int = 0) -> list[Edit]:
+        """The edits that are in force, after the session's revision `after`, in order: for a reader that keeps messages.
+
+        Each has `seq`, `revision` and `body` (None: erased). Raises what `heads` raises.
+        """
+        self._home.check_open()
+        stores = self._bulk.stores_of(partition_of(check_session(session), await self._bulk.partitions()))
+        return [edit async for edit in self._bulk.all_edits(stores, (session, check_count("after", after, 0, SEQ_MAX)))]
+
+    async def _edit(self, session: str, seq: int, body: bytes | None, sender: str | None) -> None:
+        await self._relays.replace(
+            check_writable(session), check_count("seq", seq, 1, SEQ_MAX), body, self._outbox.name(sender)
+        )
+
+    # ------------------------------------------------------------------ what is unread
+
+    async def read(self, session: str, seq: int | None, *, member: str | None = None) -> None:
+        """Note that `member` (this client's sender) has read up to `seq`. A position never goes back.
+
+        0 only puts the session on the member's list, and None takes it off. Raises `InvalidRange` for a seq that the session
+        does not have yet. After `Unavailable` it may be noted.
+        """
+        self._home.check_open()
+        await self._positions.read(self._outbox.name(member), {check_session(session): seq})
+
+    async def unread(self, member: str | None = None) -> dict[str, int]:
+        """For each session on the member's list, how many seqs follow its position: also own messages, and trimmed ones.
+
+        It counts every `send` and `read` that had returned before the call, in any client. Sessions that the token may not read
+        are left out. Raises what `heads` raises.
+        """
+        self._home.check_open()
+        rights = self._outbox.rights()
+        return await self._positions.unread(self._outbox.name(member), rights.may("read") if rights is not None else None)
 
     # ------------------------------------------------------------------ opening and closing
 
@@ -390,6 +454,8 @@ class Client:
         self._links = Links(routes, self._outbox, self._tasks, self._presence)
         self._history = History(self._links)
         self._writes = Writes(self._history, self._tasks)
+        self._relays, self._bulk = Relays(self._history), Bulk(self._history)
+        self._positions = Positions(self._history, self._relays)
         self._subscriptions = Subscriptions(self._history, self._tasks, self._home, self._file)
         await self._reach(routes)
         self._links.begin()
@@ -491,6 +557,11 @@ class Client:
 
             self._tables = Tables(self._history)
         return self._tables
+
+
+def parts_of(client: Client) -> tuple[History, Relays, Positions, Bulk]:
+    """The parts of an open client that a gateway uses."""
+    return client._open_history(), client._relays, client._positions, client._bulk
 
 
 def _fresh_id() -> str:

@@ -1,7 +1,7 @@
 """Asks SessionActors about sessions: pages of their history, their heads, and trims. A session's *head* is its last seq. Rules:
 
 1. A page may be shorter than asked for; the next one begins where it ended. The result has no hole, or an error is raised.
-2. If a head is below a seq that this client has seen in an ack or a read, the answer came from an old SessionActor: the client
+2. If a head is below a seq that this client had seen before it asked, the answer came from an old SessionActor: the client
    finds out where the partition is, and asks again.
 3. If the first message of a page is gone, `HistoryTrimmed` is raised, and the pages before it are not returned. Only a call for
    the newest messages returns those that are left.
@@ -11,6 +11,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from functools import partial
+from itertools import compress
+from operator import ne
 from typing import Any
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
@@ -50,21 +53,22 @@ class History:
         if after:
             raise InvalidRange("last= counts from the newest message: leave after= out")
         runs, head = await self.links.ask(
-            session, lambda answer: self._read(session, answer), Say.NEWEST, session, min(last, self._messages_max)
+            session, partial(_read, session, self.links.heads.of(session)), Say.NEWEST, session, min(last, self._messages_max)
         )
         self.links.heads.note(session, head)
         after = max(head - last, 0)
         newest = None if isinstance(runs, int) else _following(runs, after, head)
         return newest if newest is not None else await self.left(session, after, head)
 
-    async def page(self, session: str, after: int, limit: int) -> tuple[list[Run], int]:
+    async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
         """One page of history, and the head. The runs follow `after` without a hole; there are none if the session ends there.
 
-        Raises `HistoryTrimmed` when the message after `after` is gone.
+        Raises `HistoryTrimmed` when the message after `after` is gone. A SessionActor of version 5 takes a `size` in bytes.
         """
+        seen = self.links.heads.of(session)
 
         def read(answer: Any) -> tuple[list[Run], int]:
-            runs, head = self._read(session, answer)
+            runs, head = _read(session, seen, answer)
             if isinstance(runs, int):
                 if runs <= after + 1:
                     raise Unavailable(f"session {session!r} begins with {runs}, so nothing after {after} was trimmed")
@@ -75,7 +79,7 @@ class History:
                 raise Unavailable(f"the history of session {session!r} after {after} came empty, though it goes up to {head}")
             return runs, head
 
-        runs, head = await self.links.ask(session, read, Say.HISTORY, session, after, min(limit, self._messages_max))
+        runs, head = await self.links.ask(session, read, Say.HISTORY, session, after, min(limit, self._messages_max), *size)
         self.links.heads.note(session, head)
         return runs, head
 
@@ -102,27 +106,34 @@ class History:
         groups: dict[int, list[str]] = {}
         for session in wanted:
             groups.setdefault(partition_of(session, partitions), []).append(session)
-        size = self.links.limits.heads_sessions_max
-        chunks = [group[at : at + size] for group in groups.values() for at in range(0, len(group), size)]
         found: dict[str, int] = {}
-        for answer in await asyncio.gather(*map(self._heads_chunk, chunks)):
-            found.update(answer)
+        for group, heads in zip(groups.values(), await self.heads_by_partition([*groups.values()]), strict=True):
+            found.update(zip(group, heads, strict=True))
         return {session: found[session] for session in wanted}
 
-    async def _heads_chunk(self, sessions: list[str]) -> dict[str, int]:
-        """The heads of sessions of one partition."""
+    async def heads_by_partition(self, groups: list[list[str]]) -> list[list[int]]:
+        """The heads of sessions whose names were checked. Each group is of one partition."""
 
-        def read(answer: Any) -> dict[str, int]:
+        async def of(group: list[str]) -> list[int]:
+            size, heads = self.links.limits.heads_sessions_max, list[int]()
+            for at in range(0, len(group), size):
+                heads += await self._heads_chunk(group[at : at + size])
+            return heads
+
+        return await asyncio.gather(*map(of, groups))
+
+    async def _heads_chunk(self, sessions: list[str]) -> list[int]:
+        seen = self.links.heads.of_all(sessions)
+
+        def read(answer: Any) -> list[int]:
             if type(answer) is not list or len(answer) != len(sessions) or {*map(type, answer)} != {int}:
                 raise Unavailable("HEADS was answered in an unknown shape")
-            for session, head in zip(sessions, answer, strict=True):
-                self._check(session, head)
-            return dict(zip(sessions, answer, strict=True))
+            for session, head, before in compress(zip(sessions, answer, seen, strict=True), map(ne, answer, seen)):
+                check_head(session, head, before)
+                self.links.heads.note(session, head)
+            return answer
 
-        heads = await self.links.ask(sessions[0], read, Say.HEADS, sessions)
-        for session, head in heads.items():
-            self.links.heads.note(session, head)
-        return heads
+        return await self.links.ask(sessions[0], read, Say.HEADS, sessions)
 
     async def _pages(self, session: str, after: int, limit: int) -> list[Message]:
         messages: list[Message] = []
@@ -144,17 +155,19 @@ class History:
                 after = trimmed.first_available - 1
         return []
 
-    def _read(self, session: str, answer: Any) -> tuple[list[Run] | int, int]:
-        """Take an answer to HISTORY or NEWEST apart: the runs, or the first seq that is not trimmed; and the head."""
-        raw, head = answer
-        runs = raw if type(raw) is int else runs_of(session, raw)
-        self._check(session, head)
-        return runs, head
 
-    def _check(self, session: str, head: int) -> None:
-        """Raise `Unavailable` if this client has seen a later seq of the session (rule 2)."""
-        if head < (seen := self.links.heads.of(session)):
-            raise Unavailable(f"session {session!r} ends at {head} there, but this client has seen {seen}")
+def _read(session: str, seen: int, answer: Any) -> tuple[list[Run] | int, int]:
+    """Take an answer to HISTORY or NEWEST apart: the runs, or the first seq that is not trimmed; and the head."""
+    raw, head = answer
+    runs = raw if type(raw) is int else runs_of(session, raw)
+    check_head(session, head, seen)
+    return runs, head
+
+
+def check_head(session: str, head: int, seen: int) -> None:
+    """Raise `Unavailable` if this client had seen a later seq of the session before it asked (rule 2)."""
+    if head < seen:
+        raise Unavailable(f"session {session!r} ends at {head} there, but this client has seen {seen}")
 
 
 def _following(runs: list[Run], after: int, upto: int) -> list[Message] | None:

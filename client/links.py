@@ -29,7 +29,7 @@ from trilogue.actors.protocol.backoff import reconnect_after_s
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import RUN, Message, Run, messages_of
+from trilogue.actors.protocol.messages import EDITS, Message, Run, messages_of
 from trilogue.actors.protocol.subscriptions import cost_bytes
 from trilogue.actors.protocol.vocabulary import ACKED, SUBMIT, Say, error_of, has_moved, is_final
 from trilogue.actors.tasks import Tasks, Timer
@@ -61,7 +61,7 @@ def runs_of(session: str, raw: Any) -> list[Run]:
     """The runs in an answer. Raises `ValueError` or `TypeError` when they are not runs of this session."""
     runs = [Run._make(item) for item in raw]
     for run in runs:
-        shape = run.kind == RUN and run.session == session and type(run.first_seq) is int and run.first_seq > 0
+        shape = run.kind in EDITS and run.session == session and type(run.first_seq) is int and run.first_seq > 0
         if not shape or not run.bodies or len(run.bodies) != len(run.sent_at_us):
             raise ValueError("a run of unknown shape, or of another session")
     return runs
@@ -91,6 +91,9 @@ class Reader(Protocol):
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
         """The SessionActor has ended this subscription. With the code TRIMMED, `gone` is a session and its first seq now."""
+
+    def changed(self, session: str) -> None:
+        """The session has a new revision."""
 
     def lost(self) -> None:
         """The connection is gone."""
@@ -394,6 +397,10 @@ class Link:
                 ended = self.readers.pop(number, None)
                 if ended is not None:
                     ended.ended(code, text, *gone)
+            case Say.CHANGED:
+                _, number, session = message
+                if number in self.readers:
+                    self.readers[number].changed(session)
             case Say.OPEN:
                 _, partition, epoch, _, _ = message
                 self._on_open(connection, partition, epoch)

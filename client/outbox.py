@@ -45,7 +45,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from heapq import heapify, heappop, heappush
-from itertools import count
+from itertools import count, repeat
 from math import isfinite
 from typing import Any, NamedTuple, Protocol
 
@@ -323,6 +323,11 @@ class Heads:
     def of(self, session: str) -> int:
         """The highest seq seen, 0 if none is remembered."""
         return max(self.recent.get(session, 0), self._older.get(session, 0))
+
+    def of_all(self, sessions: list[str]) -> list[int]:
+        """As `of`, for each session."""
+        recent = map(self.recent.get, sessions, repeat(0))
+        return [*map(max, recent, map(self._older.get, sessions, repeat(0)))] if self._older else [*recent]
 
     def note(self, session: str, seq: int) -> None:
         """Remember that `seq` exists in `session`."""
@@ -933,7 +938,7 @@ class Flow:
             elif code == Code.CONFLICTING_RETRY:
                 lane.conflicted = True
                 self._take_outcome(lane, first_n, Outcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
-            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY):
+            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED):
                 numbers = range(max(first_n, lane.first_n), min(first_n + messages, lane.submitted_n + 1))
                 self.give_up(lane, [n for n in numbers if n not in lane.refusals], error_of(code, text))
             else:

@@ -56,6 +56,7 @@ SYNC_BATCH_MESSAGES = 256
 SYNC_PAGES_AT_ONCE = 16
 
 Sessions = str | Mapping[str, int | None]
+OnChange = Callable[[str], object] | None
 Places = Mapping[str, int | None]
 """After which seq to begin in each session; None: with what comes from now on."""
 
@@ -183,6 +184,11 @@ class PartitionReader:
         elif self._link is not None and has_moved(code):
             self._link.leave(connection, text)
 
+    def changed(self, session: str) -> None:
+        """The session may have a new revision."""
+        if self._buffer.on_change is not None:
+            self._buffer.loop.call_soon(self._buffer.on_change, session)
+
     def lost(self) -> None:
         """The connection is gone."""
         self._over = True
@@ -230,6 +236,7 @@ class PartitionReader:
             if self._over:
                 return False
             for (session, after), started_after in zip(chunk, begun, strict=True):
+                self.changed(session)
                 if after is None:  # now it is known after which seq it begins: use what came before this answer
                     inbox = self._inboxes[session] = Inbox(started_after, self._early_max)
                     self._take(session, inbox, self._before.pop(session))
@@ -284,7 +291,8 @@ def _seqs(count: int, answer: Any) -> list[int]:
 class Buffer:
     """The messages that wait for the reader of one subscription. It decides how many more may come (rule 3)."""
 
-    def __init__(self, places: Callable[[], Awaitable[Places]], history: History, tasks: Tasks) -> None:
+    def __init__(self, places: Callable[[], Awaitable[Places]], history: History, tasks: Tasks, on_change: OnChange) -> None:
+        self.on_change = on_change
         self.error: TrilogueError | None = None
         self.changed = asyncio.Event()  # wakes the reader: a message came, or the end
         self.started = asyncio.Event()
@@ -626,17 +634,17 @@ class Subscriptions:
         self._history, self._tasks, self._home, self._file = history, tasks, home, file
         self._buffers: set[Buffer] = set()
 
-    def subscribe(self, sessions: Sessions, after: int | None, cursor: str | None) -> Subscription:
+    def subscribe(self, sessions: Sessions, after: int | None, cursor: str | None, on_change: OnChange) -> Subscription:
         """As `Client.subscribe`."""
         wanted = _checked(sessions, after)
         if cursor is None:
-            return self._follow(wanted)
+            return self._follow(wanted, on_change)
         if type(cursor) is not str or not 0 < len(cursor.encode()) <= CURSOR_NAME_BYTES_MAX:
             raise UsageError(f"cursor={cursor!r}: a name of 1 to {CURSOR_NAME_BYTES_MAX} bytes")
         file = self._file
         if file is None:
             raise UsageError(f"cursor={cursor!r} is kept in the outbox's file, and there is none: give Client(outbox=FILE)")
-        make = partial(self._make_buffer, partial(self._places, file, cursor, wanted))
+        make = partial(self._make_buffer, partial(self._places, file, cursor, wanted), on_change)
         return Subscription(self._home, make, self._buffers.discard, partial(file.confirm, cursor))
 
     def sync(self, cursors: Mapping[str, int]) -> Missed:
@@ -655,15 +663,15 @@ class Subscriptions:
             buffer.close(error)
         self._buffers.clear()
 
-    def _follow(self, sessions: Places) -> Subscription:
+    def _follow(self, sessions: Places, on_change: OnChange = None) -> Subscription:
         async def places() -> Places:
             return sessions
 
-        return Subscription(self._home, partial(self._make_buffer, places), self._buffers.discard)
+        return Subscription(self._home, partial(self._make_buffer, places, on_change), self._buffers.discard)
 
-    def _make_buffer(self, places: Callable[[], Awaitable[Places]]) -> Buffer:
+    def _make_buffer(self, places: Callable[[], Awaitable[Places]], on_change: OnChange) -> Buffer:
         self._home.check_open()
-        buffer = Buffer(places, self._history, self._tasks)
+        buffer = Buffer(places, self._history, self._tasks, on_change)
         self._buffers.add(buffer)
         return buffer
 

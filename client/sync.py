@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import Ack, Message
+from trilogue.actors.protocol.messages import Ack, Edit, Message
 from trilogue.client import process
 from trilogue.client.client import Client
 from trilogue.client.outbox import check_deadline
@@ -202,6 +202,26 @@ class SyncClient:
     def trim(self, session: str, *, before: int) -> int:
         """As `Client.trim`."""
         return self._call(lambda: self._client.trim(session, before=before))
+
+    def replace(self, session: str, seq: int, body: bytes, *, sender: str | None = None) -> None:
+        """As `Client.replace`."""
+        self._call(lambda: self._client.replace(session, seq, body, sender=sender))
+
+    def erase(self, session: str, seq: int, *, sender: str | None = None) -> None:
+        """As `Client.erase`."""
+        self._call(lambda: self._client.erase(session, seq, sender=sender))
+
+    def edits(self, session: str, after: int = 0) -> list[Edit]:
+        """As `Client.edits`."""
+        return self._call(lambda: self._client.edits(session, after))
+
+    def read(self, session: str, seq: int | None, *, member: str | None = None) -> None:
+        """As `Client.read`."""
+        self._call(lambda: self._client.read(session, seq, member=member))
+
+    def unread(self, member: str | None = None) -> dict[str, int]:
+        """As `Client.unread`."""
+        return self._call(lambda: self._client.unread(member))
 
     def subscribe(self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None) -> SyncSubscription:
         """As `Client.subscribe`, for ``for message in …`` and ``with …``."""

@@ -13,7 +13,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
-from trilogue.actors.protocol.messages import Run
+from trilogue.actors.protocol.messages import ERASED, Run
 from trilogue.client.bulk import Bulk, Span, each
 from trilogue.client.history import SEQ_MAX, check_count
 
@@ -60,7 +60,7 @@ SCHEMA: Final = pa.schema(
         pa.field("n", pa.int64(), nullable=False),
         pa.field("sent_at", _TIME, nullable=False),
         pa.field("stored_at", _TIME, nullable=False),
-        pa.field("body", pa.binary(), nullable=False),
+        pa.field("body", pa.binary()),  # null: erased
     ]
 )
 """The columns of a table of messages."""
@@ -113,7 +113,7 @@ class Columns:
         self.size_bytes = 0  # how large their bodies are
         self._heads: list[int] = []
         self._sent_at_us: list[int] = []
-        self._bodies: list[bytes] = []
+        self._bodies: list[bytes | None] = []
 
     @property
     def names(self) -> int:
@@ -122,14 +122,14 @@ class Columns:
 
     def take(self, run: Run) -> None:
         """Add the messages of a run."""
-        _, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
+        kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
         count = len(bodies)
         self._heads += (
             count, self._sessions.code(session), self._senders.code(sender_of(sender_id)), self._sender_ids.code(sender_id),
             first_seq - self.count, first_n - self.count, stored_at_us,
         )  # fmt: skip
         self._sent_at_us += sent_at_us
-        self._bodies += bodies
+        self._bodies += [None] if kind == ERASED else bodies
         self.count += count
         self.size_bytes += sum(map(len, bodies))
 

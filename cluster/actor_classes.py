@@ -32,7 +32,9 @@ from trilogue.actors.wire import join_address
 from trilogue.client import Client
 from trilogue.client.discovery import name_of_system
 from trilogue.cluster import supervisor
+from trilogue.cluster.asking import locate
 from trilogue.cluster.files import (
+    GATEWAYS,
     MEMORY_DEFAULT,
     NO_NAME,
     STANDBY,
@@ -233,6 +235,31 @@ async def _export_group(group: str, system: str) -> None:
             return await operating.status(client, group)
 
     await _export(system or NO_NAME, status, DEFAULT_LIMITS.handlers_metrics_ms)
+
+
+class Gateway:
+    """The gateway that `up --http` leaves on a machine."""
+
+    def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str]) -> None:
+        from trilogue.cluster.commands.gateway import Wish, serve
+
+        begin_logs(data, system, "gateway")
+        self._url: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        spawn(serve(locate(None, Path(data)), Wish(host, port, keys, origins), self._url.set_result), "gateway")
+
+    async def ready(self) -> str:
+        """Its URL, as soon as it serves."""
+        return await asyncio.shield(self._url)
+
+
+def create_gateway(record: ClusterRecord, node: str, *arguments: Any) -> Any:
+    """Create the gateway of this node; return its handle."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    remote: Any = ray.remote(num_cpus=0)(Gateway)
+    options = OPTIONS | {"scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=node, soft=False)}
+    return remote.options(name=GATEWAYS + node, namespace=record.namespace, **options).remote(record.label, *arguments)
 
 
 class RayAddressBook:

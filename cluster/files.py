@@ -33,6 +33,7 @@ from trilogue.client.discovery import SUPERVISORS, namespace_of
 from trilogue.client.discovery import run_file as user_run_file
 from trilogue.client.paths import users_directory, whole_path
 
+GATEWAYS: Final = "gateway/"  # and the id of its Ray node
 SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 6
 RUN_FORMAT: Final = 1

@@ -39,7 +39,7 @@ from trilogue.actors.process import guarded, settle_process, spawn, until_beat_s
 from trilogue.actors.protocol.errors import NewerFormat, NotAuthorized, ProtocolError, TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.ranges import record_key
-from trilogue.actors.protocol.vocabulary import SINCE, Code, Say
+from trilogue.actors.protocol.vocabulary import Code, Say
 from trilogue.actors.replication.store_answers import where
 from trilogue.actors.server import Server, answer_later, answer_logs, listen_preferring
 from trilogue.actors.trust import Trust
@@ -300,8 +300,6 @@ class Supervisor:
         links = {name: one.connection for name, one in self._watched.items() if one.connection is not None}
         if is_new and older:
             raise UsageError("two tokens are valid already: `trilogue tokens retire` ends the older one")
-        if behind := [name for name, link in links.items() if link.version < SINCE[Say.ROTATE]]:
-            raise UsageError(f"{', '.join(behind)} cannot take another token: upgrade trilogue there first")
         if is_new or older:
             text = f"{secrets.token_hex(32)}\n{newest}" if is_new else newest
             await self._change(lambda record: record._replace(token_changes=max(count, record.token_changes)), text)

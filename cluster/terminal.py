@@ -106,7 +106,7 @@ def _on_signal(*_: object) -> None:
     _Stop.cancel()
 
 
-def run(work: Coroutine[Any, Any, Result]) -> Result:
+def run(work: Coroutine[Any, Any, Result], runner: Callable[[Any], Result] | None = None) -> Result:
     """Run `work` to its end from plain code, also where an event loop is already running in this thread.
 
     In a command, a signal cancels `work` between two steps; `KeyboardInterrupt` is raised after that.
@@ -126,7 +126,7 @@ def run(work: Coroutine[Any, Any, Result]) -> Result:
         return await work
 
     try:
-        return asyncio.run(cancellable())
+        return (runner or asyncio.run)(cancellable())
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None
     finally:

@@ -27,6 +27,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.discovery import SUPERVISORS, own_namespace
 from trilogue.client.handlers.calls import Group
 from trilogue.cluster.actor_classes import WORKER_OPTIONS, Worker
+from trilogue.cluster.files import GATEWAYS
 from trilogue.cluster.machines import free_resources
 
 logger = logging.getLogger(__name__)
@@ -115,9 +116,9 @@ def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[Work
 
 
 def actors_of(namespace: str, group: str = "") -> list[WorkerActor]:
-    """The workers of a group, or of all groups, by place."""
+    """The workers of a group, by place; or those of all groups, and the gateways."""
     listed: Any = ray.util.list_named_actors(all_namespaces=True)
-    prefix, found = f"{PREFIX}{group}/" if group else PREFIX, []
+    prefix, found = f"{PREFIX}{group}/" if group else (PREFIX, GATEWAYS), []
     names = [one["name"] for one in listed if one["namespace"] == namespace and one["name"].startswith(prefix)]
     for name in sorted(names, key=lambda name: (len(name), name)):
         with contextlib.suppress(ValueError):  # it has just ended

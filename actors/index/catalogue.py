@@ -22,6 +22,8 @@
     senders   (segment, session, sender_id, first_n) -> last_n, and in which part these numbers are
     keys      (segment, session, key, seq) -> stored_at_us, digest: the idempotency keys of the session's messages
     trims     (segment, session, before): the session's messages below this seq are gone
+    properties (segment, session, revision) -> the session's properties, as msgpack
+    edits     (segment, session, revision) -> seq, and where the edit lies (`EditEntry`)
     counted   one row: the compactor's counts (``keeper``)
 """
 
@@ -41,12 +43,13 @@ from zlib import crc32
 import msgpack
 
 from trilogue.actors.clocks import wall_us
-from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, Part, Place, sender_crc, seq_at
+from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, EditEntry, Part, Place, sender_crc, seq_at
 from trilogue.actors.index.recent import Recent, RecentSession
 from trilogue.actors.protocol.errors import NewerFormat
 from trilogue.actors.protocol.keys import KnownKey
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.log_clock import Times, surely_ago
+from trilogue.actors.protocol.messages import NO_PROPERTIES, Properties
 from trilogue.actors.sqlite import FileKind, OtherFile, open_sqlite
 
 FILE: Final = "index.db"
@@ -72,11 +75,17 @@ _SCHEMA: Final = (
     " PRIMARY KEY (segment, session, key, seq)) STRICT, WITHOUT ROWID",
     "CREATE TABLE trims (segment INTEGER NOT NULL, session TEXT NOT NULL, before INTEGER NOT NULL, crc INTEGER NOT NULL,"
     " PRIMARY KEY (segment, session, before)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE properties (segment INTEGER NOT NULL, session TEXT NOT NULL, revision INTEGER NOT NULL, says BLOB NOT NULL,"
+    " crc INTEGER NOT NULL, PRIMARY KEY (segment, session, revision)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE edits (segment INTEGER NOT NULL, session TEXT NOT NULL, revision INTEGER NOT NULL, seq INTEGER NOT NULL,"
+    " erases INTEGER NOT NULL, frame INTEGER NOT NULL, start INTEGER NOT NULL, size INTEGER NOT NULL,"
+    " record_crc INTEGER NOT NULL, crc INTEGER NOT NULL, PRIMARY KEY (segment, session, revision)) STRICT, WITHOUT ROWID",
+    "CREATE INDEX edits_by_seq ON edits (segment, session, seq)",
     "CREATE TABLE counted (id INTEGER PRIMARY KEY CHECK (id = 1), says BLOB NOT NULL, crc INTEGER NOT NULL) STRICT",
 )
 _KIND: Final = FileKind(
     0x54524C49,  # "TRLI"
-    6,
+    7,
     (
         f"page_size = {PAGE_BYTES}",
         f"cache_size = -{CACHE_KIB}",
@@ -129,6 +138,11 @@ _TRIMS: Final = (
 _TRIMMED_BEHIND: Final = (
     "SELECT session, max(before) FROM trims WHERE segment = ? AND session > ? GROUP BY session ORDER BY session LIMIT ?"
 )
+_PROPERTIES: Final = "SELECT says, crc FROM properties WHERE segment = ? AND session = ? ORDER BY revision DESC LIMIT 1"
+_EDITS_OF: Final = "SELECT * FROM edits INDEXED BY edits_by_seq WHERE segment = ? AND session = ? AND seq BETWEEN ? AND ?"
+_EDITS_BEHIND: Final = (
+    "SELECT * FROM edits WHERE segment = ? AND (session, revision) > (?, ?) AND session <= ? ORDER BY session, revision LIMIT ?"
+)
 _FIRST_BEHIND: Final = (
     "SELECT first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ?1 AND session = ?2 AND first_seq >= coalesce("
     "(SELECT max(first_seq) FROM parts WHERE segment = ?1 AND session = ?2 AND at <= ?3), 0) ORDER BY first_seq, at"
@@ -149,12 +163,14 @@ SHRUNK_PAGES: Final = 16
 _TABLES: Final = {"parts": "session, first_seq, at, last_seq, entries, crc",
                   "senders": "session, sender_id, first_n, last_n, first_seq, at, crc",
                   "keys": "session, key, seq, stored_at_us, digest, crc",
-                  "trims": "session, before, crc"}  # fmt: skip
+                  "trims": "session, before, crc",
+                  "properties": "session, revision, says, crc",
+                  "edits": "session, revision, seq, erases, frame, start, size, record_crc, crc"}  # fmt: skip
 _INSERTS: Final = {
     table: f"INSERT INTO {table} VALUES (?{', ?' * (columns.count(',') + 1)})" for table, columns in _TABLES.items()
 }
 
-_ABOVE_ALL_NAMES: Final = chr(0x10FFFF) * 2
+ABOVE_ALL_NAMES: Final = chr(0x10FFFF) * 64
 
 
 Job = Iterator[None]
@@ -197,6 +213,7 @@ class Catalogue:
         self.path = path
         self.database = database
         self.segments: list[Segment] = []  # those that count, oldest first
+        self._filled: dict[tuple[str, int], list[int]] = {}  # (table, partition) -> the segments with rows in it
 
     @classmethod
     def open(cls, path: Path | None, mark: str) -> Catalogue:
@@ -271,7 +288,7 @@ class Catalogue:
         """The session's senders with their last numbers: all of them if they are fewer than `count`."""
         found: dict[str, int] = {}
         for segment in reversed(segments):
-            below = _ABOVE_ALL_NAMES
+            below = ABOVE_ALL_NAMES
             while len(found) < count and (row := self._one(_SENDER_BELOW, segment, session, below)):
                 below = row[0]
                 if below not in found:
@@ -302,7 +319,7 @@ class Catalogue:
 
     def trimmed(self, partition: int, session: str) -> int:
         """The seq below which trims have removed the session's messages; 0 if there was no trim."""
-        row = self._one(_TRIMS, partition, session)
+        row = self._one(_TRIMS, partition, session) if self.filled("trims", partition) else None
         if row is None:
             return 0
         before, crc = row
@@ -318,6 +335,45 @@ class Catalogue:
                 for session, before in self.database.execute(_TRIMMED_BEHIND, (segment.id, after, count)):
                     found[session] = max(before, found.get(session, 0))
         return sorted(found.items())[:count]
+
+    def filled(self, table: str, partition: int) -> list[int]:
+        """The segments that have any row in this table. Most have no trims, properties or edits: that saves their queries."""
+        if (found := self._filled.get((table, partition))) is None:
+            own = [one.id for one in self.segments if one.partition == partition]
+            query = f"SELECT 1 FROM {table} WHERE segment = ? LIMIT 1"
+            found = self._filled[table, partition] = [segment for segment in own if self._one(query, segment)]
+        return found
+
+    def use(self, segments: list[Segment]) -> None:
+        """These segments count from now on."""
+        self.segments, self._filled = sorted(segments, key=lambda one: one.upto), {}
+
+    def properties(self, partition: int, segments: list[int], session: str) -> Properties:
+        """The session's newest properties in these segments."""
+        for segment in reversed(self.filled("properties", partition)):
+            if segment in segments and (row := self._one(_PROPERTIES, segment, session)):
+                if crc_of(session, row[0]) != row[1]:
+                    raise CatalogueDamaged(f"the properties of session {session!r} fail their CRC")
+                return Properties(*msgpack.unpackb(row[0]))
+        return NO_PROPERTIES
+
+    def edits_of(self, partition: int, session: str, first: int, last: int) -> list[EditEntry]:
+        """The edits of these messages."""
+        return [entry for _, entry in self._edits(self.filled("edits", partition), _EDITS_OF, session, first, last)]
+
+    def edits_behind(
+        self, partition: int, above: int, after: tuple[str, int], last: str, count: int
+    ) -> list[tuple[str, EditEntry]]:
+        """The next `count` edits after this (session, revision), up to the session `last`, of each segment above that frame."""
+        segments = [one.id for one in self.segments if one.upto > above and one.id in self.filled("edits", partition)]
+        return [*self._edits(segments, _EDITS_BEHIND, *after, last, count)]
+
+    def _edits(self, segments: list[int], query: str, *arguments: Any) -> Iterator[tuple[str, EditEntry]]:
+        for segment in segments:
+            for _, session, *says, crc in self.database.execute(query, (segment, *arguments)):
+                if crc_of(session, *says) != crc:
+                    raise CatalogueDamaged(f"an edit of session {session!r} fails its CRC")
+                yield session, EditEntry(*says)
 
     def counted(self) -> bytes | None:
         """The compactor's counts, as `Segments.note_counted` has written them."""
@@ -431,6 +487,10 @@ class Segments:
         yield from self._insert("keys", (row for name in keyed for row in _key_rows(segment.id, name, sessions[name])))
         trims = ((segment.id, name, before, crc_of(name, before)) for name, before in sorted(recent.trims.items()))
         yield from self._insert("trims", trims)
+        packed = ((name, one.revision, msgpack.packb(one)) for name, one in sorted(recent.properties.items()))
+        yield from self._insert("properties", ((segment.id, *row, crc_of(row[0], row[2])) for row in packed))
+        edits = ((name, *entry) for name, entries in sorted(recent.edits.items()) for entry in entries)
+        yield from self._insert("edits", ((segment.id, *row, crc_of(*row)) for row in edits))
         self._register(segment, [])
 
     def merge(self) -> Job | None:
@@ -534,12 +594,11 @@ class Segments:
             self._database.execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", segment.row)
         self._take_out(instead_of)
         self._garbage.discard(segment.id)
-        self._catalogue.segments.append(segment)
-        self._catalogue.segments.sort(key=lambda one: one.upto)
+        self._catalogue.use([*self._catalogue.segments, segment])
 
     def _take_out(self, gone: list[Segment]) -> None:
         self._garbage.update(segment.id for segment in gone)
-        self._catalogue.segments = [segment for segment in self._catalogue.segments if segment not in gone]
+        self._catalogue.use([segment for segment in self._catalogue.segments if segment not in gone])
 
 
 class _transaction:

@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from trilogue.actors.protocol.compaction import NO_SENDER
+
 _ENTRY: Final = struct.Struct("<QQQIIII")
 ENTRY_BYTES: Final = _ENTRY.size
 _FIRST_SEQ: Final = struct.Struct("<Q")
@@ -45,6 +47,23 @@ class Place(NamedTuple):
     def at(self) -> int:
         """Its place in the log as one number, which grows from record to record."""
         return self.frame_index << POSITION_BITS | self.offset
+
+
+class EditEntry(NamedTuple):
+    """Where an edit lies. A revision below 0 stands for a body that was taken out of its run: its edit comes later."""
+
+    revision: int
+    seq: int
+    erases: int  # 0 or 1
+    frame_index: int
+    offset: int = 0
+    size: int = 0
+    crc: int = 0
+
+    @property
+    def place(self) -> Place:
+        """Its record's place."""
+        return Place(self.seq, self.revision, self.frame_index, self.offset, self.size, self.crc, NO_SENDER, 0)
 
 
 class Part(NamedTuple):

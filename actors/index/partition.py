@@ -11,6 +11,7 @@ One thread uses it. Rules:
 5. Trimmed messages are not returned any more, but their numbers are still used. Instead of a page, the reader learns where the
    session begins now (`runs`, `records`).
 6. No iterator is kept from one call to the next: the catalogue changes in between.
+7. Messages are returned with the edit that is *in force*: an erasure, or else the newest one.
 """
 
 from __future__ import annotations
@@ -24,10 +25,27 @@ from typing import Any
 
 import msgpack
 
-from trilogue.actors.index.catalogue import Catalogue, CatalogueDamaged
-from trilogue.actors.index.entries import POSITION_BITS, Part, Place
+from trilogue.actors.index.catalogue import ABOVE_ALL_NAMES, Catalogue, CatalogueDamaged
+from trilogue.actors.index.entries import POSITION_BITS, EditEntry, Part, Place
 from trilogue.actors.index.recent import News, Recent, RecentSession
-from trilogue.actors.protocol.messages import GONE, KEYED, RUN, SKIP, Gone, Numbered, Run, Unnumbered, part_of, unpack_record
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.messages import (
+    EDIT,
+    ERASED,
+    GONE,
+    KEYED,
+    RUN,
+    SKIP,
+    Edit,
+    Gone,
+    Numbered,
+    Run,
+    Unnumbered,
+    edited,
+    part_of,
+    unpack_record,
+)
+from trilogue.actors.protocol.sequencer import RECORD_OVERHEAD_BYTES
 from trilogue.actors.protocol.submissions import Question
 from trilogue.actors.protocol.vocabulary import Piece
 
@@ -37,6 +55,8 @@ STATE_ITEM_BYTES = 24
 PIECES_AT_LEAST = 64
 """After so many pieces, an answer to RECORDS may end although it has no run yet."""
 
+EDITS_AT_ONCE = 256
+SEQ_END = 1 << 62
 KEY_ITEM_BYTES = 64
 KEYS_WHOLE = 64
 """If a session has no more keys than this, the answer has all of them: then the writer knows that any other key is new."""
@@ -130,7 +150,10 @@ class PartitionIndex:
             if entry.part.first_seq != last_seq + 1:
                 raise CatalogueDamaged(f"session {session!r} has a hole after seq {last_seq}")
             last_seq = entry.last_seq
-        return [last_seq, last_n, whole, *self._keys(segments, memory, session, keys)]
+        state = [last_seq, last_n, whole, *self._keys(segments, memory, session, keys)]
+        properties = self.recent.properties.get(session) or (self.leaving.properties.get(session) if self.leaving else None)
+        properties = properties or catalogue.properties(self.partition, segments, session)
+        return [*state, properties] if properties.revision else state
 
     def _keys(
         self, segments: list[int], memory: list[RecentSession], session: str, asked: list[str]
@@ -185,6 +208,7 @@ class PartitionIndex:
         size, next_seq = 0, after + 1
         if next_seq < self._trimmed(session):
             return self.first_available(session)
+        edits = self._in_force(session, next_seq, min(after + limit, SEQ_END))
         for place in self._places_from(session, next_seq):
             if limit <= 0 or size >= bytes_max:
                 break
@@ -196,7 +220,12 @@ class PartitionIndex:
             if not isinstance(run, Run) or (run.session, run.first_seq) != (session, place.first_seq):
                 raise CatalogueDamaged(f"another record lies where seq {place.first_seq} of session {session!r} should be")
             count = min(limit, run.first_seq + len(run.bodies) - next_seq)
-            found.append(part_of(run, next_seq, count))
+            if edits:
+                runs, count, more = self._edited(part_of(run, next_seq, count), edits, bytes_max - size - place.size, read)
+                found += runs
+                size += more
+            else:
+                found.append(part_of(run, next_seq, count))
             next_seq += count
             limit -= count
             size += place.size
@@ -212,6 +241,7 @@ class PartitionIndex:
                 break
             trimmed, floor = self._trimmed(session), self.recent.floor
             heads, gone = (_heads_of(session, RUN, 8), _heads_of(session, KEYED, 9)), _heads_of(session, GONE, 8)
+            edits = self._in_force(session, after + 1, min(last, SEQ_END) + DEFAULT_LIMITS.run_messages_max)
             for place in self._places_from(session, after + 1):
                 if place.first_seq <= after and not inside:
                     continue
@@ -226,8 +256,15 @@ class PartitionIndex:
                     return [b"".join(found), [session, place.first_seq + place.messages]]
                 if not record.startswith(heads):
                     raise CatalogueDamaged(f"another record lies where seq {place.first_seq} of session {session!r} should be")
+                if edits and not edits.keys().isdisjoint(range(place.first_seq, end := place.first_seq + place.messages)):
+                    first = max(place.first_seq, after + 1)
+                    run = part_of(Run(RUN, *msgpack.unpackb(record)[1:8]), first, end - first)
+                    runs, count, _ = self._edited(run, edits, DEFAULT_LIMITS.history_bytes_max - size - place.size, read)
+                    record = b"".join(map(msgpack.packb, runs))
+                    if first + count < end:
+                        return [b"".join([*found, record]), None]
                 found.append(record)
-                size += place.size
+                size += len(record)
         return [b"".join(found), None]
 
     def _places_from(self, session: str, seq: int) -> Iterator[Place]:
@@ -251,6 +288,80 @@ class PartitionIndex:
             yield from self._catalogue.parts(segments, session, seq)
         for entry in memory:
             yield entry.part
+
+    # ------------------------------------------------------------------ edited messages
+
+    def _edits_of(self, session: str, first: int, last: int) -> list[EditEntry]:
+        found = self._catalogue.edits_of(self.partition, session, first, last)
+        for memory in (self.leaving, self.recent):
+            if memory is not None and session in memory.edits:
+                found += memory.edits_of(session, first, last)
+        return found
+
+    def _in_force(self, session: str, first: int, last: int) -> dict[int, EditEntry]:
+        """The edit that is in force for each of these messages that has any."""
+        entries = self._edits_of(session, first, last)
+        return {one.seq: one for one in sorted(entries, key=lambda one: (one.erases, one.revision))} if entries else {}
+
+    def _edit(self, session: str, entry: EditEntry, read: ReadRecord) -> Edit:
+        """Read an edit. If its body was taken out, it counts as an erasure."""
+        edit = unpack_record(msgpack.unpackb(read(session, entry.place)))
+        if not isinstance(edit, Edit) or (edit.session, edit.seq) != (session, entry.seq):
+            raise CatalogueDamaged(f"another record lies where an edit of seq {entry.seq} of session {session!r} should be")
+        return edit if type(edit.body) is bytes else edit._replace(body=None)
+
+    def _edited(self, run: Run, edits: dict[int, EditEntry], room: int, read: ReadRecord) -> tuple[list[Run], int, int]:
+        """The run with its edits, as far as these fit into `room` bytes, and at least its first message.
+
+        Also returns how many messages that are, and the bytes of the edits: more than `room` if it has ended early.
+        """
+        bodies, size, count = dict[int, bytes | None](), 0, len(run.bodies)
+        for seq in filter(edits.__contains__, range(run.first_seq, run.first_seq + count)):
+            size += edits[seq].size + 2 * RECORD_OVERHEAD_BYTES
+            if size > room:
+                count = max(1, seq - run.first_seq)
+            if seq < run.first_seq + count:
+                bodies[seq] = None if edits[seq].erases else self._edit(run.session, edits[seq], read).body
+            if size > room:
+                break
+        return edited(part_of(run, run.first_seq, count), bodies), count, size
+
+    def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
+        """The next edits after this (session, revision), in that order. Those in frames up to `above` may be left out."""
+        found = self._catalogue.edits_behind(self.partition, above, after, last, EDITS_AT_ONCE)
+        for memory in filter(None, (self.leaving, self.recent)):
+            names = [last] if after[0] == last else memory.edits
+            found += ((name, one) for name in names for one in memory.edits.get(name, ()) if (name, one.revision) > after)
+        return nsmallest(EDITS_AT_ONCE, found)
+
+    def edits(self, after: tuple[str, int], above: int | None, goes_on: GoesOn, read: ReadRecord) -> list[Any]:
+        """The answer to EDITS. Of trimmed messages it has only the erasures."""
+        entries = self.edits_behind(after, 0, after[0]) if above is None else self.edits_behind(after, above)
+        found, size = list[Edit](), 0
+        for session, entry in entries:
+            if found and not goes_on(size):
+                return [found, after]
+            after, seq = (session, entry.revision), entry.seq
+            counts = entry.revision > 0 and entry.frame_index > (above or 0) and self._in_force(session, seq, seq)[seq] == entry
+            if counts and (entry.erases or seq >= self.first_available(session)):
+                found.append(self._edit(session, entry, read))
+                size += entry.size
+        return [found, after if len(entries) == EDITS_AT_ONCE else None]
+
+    def erased(self, item: list[Any]) -> list[int]:
+        """The seqs whose bodies must not stay in this run or edit: the erased ones, and for an edit also a trimmed one."""
+        first, count = (item[2], 1) if item[0] == EDIT else (item[4], len(item[7]))
+        if item[0] == EDIT and first < self.first_available(item[1]):
+            return [first]
+        return [seq for seq, entry in self._in_force(item[1], first, first + count - 1).items() if entry.erases]
+
+    def frames_to_erase(self, session: str, seq: int) -> list[int]:
+        """The frames that have had a body of this message, if it is erased."""
+        entries = self._edits_of(session, seq, seq)
+        if not any(one.erases for one in entries):
+            return []
+        places = chain(islice(self._places_from(session, seq), 1), (one.place for one in entries if not one.erases))
+        return [place.frame_index for place in places]
 
     # ------------------------------------------------------------------ lost frames
 
@@ -349,8 +460,13 @@ class PartitionIndex:
             if isinstance(record, Unnumbered):
                 raise CatalogueDamaged(f"a trim lies where a number of session {session!r} should be")
             if (record.session, record.sender_id) == (session, sender_id):
-                found.append(part := _numbers_of(record, first_n, last_n))
-                bytes_max -= sum(map(len, part.bodies)) if isinstance(part, Run) else 0
+                part = _numbers_of(record, first_n, last_n)
+                if not isinstance(part, Run):
+                    found.append(part)
+                    continue
+                for run in edited(part, dict.fromkeys(self.erased([*part]))):
+                    found.append(Gone(GONE, *run[1:6], 1, []) if run.kind == ERASED else run)
+                    bytes_max -= sum(map(len, run.bodies))
                 if bytes_max <= 0:
                     break
         return found

@@ -8,25 +8,29 @@
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
 from typing import Any, NamedTuple
 from zlib import crc32
 
 import msgpack
 
-from trilogue.actors.index.entries import ENTRY_BYTES, Part, Place, pack_entry, sender_crc
-from trilogue.actors.protocol.compaction import records_at
+from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, Part, Place, pack_entry, sender_crc
+from trilogue.actors.protocol.compaction import is_compacted, records_at
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.keys import KnownKey, digest_of
 from trilogue.actors.protocol.log_clock import Times
 from trilogue.actors.protocol.messages import (
     GONE,
     KEYED,
+    Edit,
     Floor,
     Gone,
     Leaps,
+    Properties,
     Record,
+    Revised,
     Run,
     Unnumbered,
     keys_of,
@@ -39,6 +43,9 @@ SENDER_BYTES = 140
 RECORD_BYTES = ENTRY_BYTES + 8
 KEY_BYTES = 330
 TRIM_BYTES = 200
+EDIT_BYTES = 400  # also for properties
+
+_SEQ = attrgetter("seq")
 
 LastSeq = Callable[[str], int]
 """The last seq of a session in earlier frames."""
@@ -48,7 +55,8 @@ TrimmedBefore = Callable[[str], int]
 
 
 class News(NamedTuple):
-    """A trim, at the frame `frame_index`: it removes the session's messages from `first` to below `before`."""
+    """A trim, at the frame `frame_index`: it removes the session's messages from `first` to below `before`. Or an edit of
+    the message `first`: then `before` is 0."""
 
     frame_index: int
     session: str
@@ -100,11 +108,13 @@ class Recent:
     __slots__ = (
         "_is_first",
         "_names",
+        "edits",
         "floor",
         "frame_crc",
         "last_stored_at_us",
         "leaps",
         "news",
+        "properties",
         "sessions",
         "size_bytes",
         "trims",
@@ -119,6 +129,8 @@ class Recent:
         self.leaps = leaps  # of the log's time
         self.sessions: dict[str, RecentSession] = {}
         self.trims: dict[str, int] = {}  # session -> its messages below this seq are gone
+        self.properties: dict[str, Properties] = {}
+        self.edits: dict[str, list[EditEntry]] = {}  # in the order of their seqs
         self.floor = floor  # messages in frames up to this one are gone
         self.news: list[News] = []  # trims that the compactor has not taken yet
         self.size_bytes = 0
@@ -131,7 +143,7 @@ class Recent:
         unpacker = msgpack.Unpacker(raw=False, max_buffer_size=len(frame), read_size=len(frame))
         unpacker.feed(payload)
         sessions, names, frame_index, size = self.sessions, self._names, self.upto + 1, 0
-        count = unpacker.read_array_header()
+        count, compacted = unpacker.read_array_header(), is_compacted(frame)
         end = unpacker.tell()
         for _ in range(count):
             item = unpacker.unpack()
@@ -141,7 +153,7 @@ class Recent:
             if stored_at_us > self.last_stored_at_us:
                 self.last_stored_at_us = stored_at_us
             if isinstance(record, Unnumbered):
-                size += self._take_unnumbered(record, frame_index, trimmed_before)
+                size += self._take_unnumbered(record, (at + start, end - start, crc32(payload[start:end])), trimmed_before)
                 continue
             session, sender_id = record.session, record.sender_id
             entry = sessions.get(session)
@@ -168,14 +180,34 @@ class Recent:
             where = at + start, end - start, crc32(payload[start:end]), sender_crc(sender_id)
             if item[0] == KEYED or (item[0] == GONE and item[7]):
                 size += entry.note_keys(first_seq, stored_at_us, _keyed(record, item))
+            if compacted and isinstance(record, Run) and str in map(type, item[7]):
+                seqs = [seq for seq, body in enumerate(item[7], first_seq) if type(body) is str]
+                size += sum(self._take_edit(session, EditEntry(-seq, seq, 1, frame_index)) for seq in seqs)
             entry.entries += pack_entry(first_seq, first_n, frame_index, *where)
             size += RECORD_BYTES
         self.upto = frame_index
         self.frame_crc = int.from_bytes(frame[at - 4 : at], "little")
         self.size_bytes += size
 
-    def _take_unnumbered(self, record: Unnumbered, frame_index: int, trimmed_before: TrimmedBefore) -> int:
-        """Take in a trim, a floor or leaps. Returns how much more memory that takes."""
+    def _take_edit(self, session: str, entry: EditEntry) -> int:
+        insort(self.edits.setdefault(session, []), entry, key=_SEQ)
+        return EDIT_BYTES + 2 * len(session)
+
+    def edits_of(self, session: str, first: int, last: int) -> list[EditEntry]:
+        """The edits of these messages."""
+        entries = self.edits.get(session, [])
+        return entries[bisect_left(entries, first, key=_SEQ) : bisect_right(entries, last, key=_SEQ)]
+
+    def _take_unnumbered(self, record: Unnumbered, where: tuple[int, int, int], trimmed_before: TrimmedBefore) -> int:
+        """Take in a record without a number, with its offset, size and CRC. Returns how much more memory that takes."""
+        frame_index = self.upto + 1
+        if isinstance(record, Revised):
+            self.properties[record.session] = record.properties
+            return EDIT_BYTES + 2 * len(record.session)
+        if isinstance(record, Edit):
+            self.news.append(News(frame_index, record.session, record.seq, 0))
+            entry = EditEntry(record.revision, record.seq, int(record.body is None), frame_index, *where)
+            return self._take_edit(record.session, entry)
         if isinstance(record, Leaps):
             self.leaps = record.leaps
             return 0

@@ -301,6 +301,13 @@ class Journal:
         """The numbers of all segments but the last."""
         return range(1, self._number)
 
+    def close_segment(self, segment: int) -> None:
+        """Begin a new segment if this is the last one, and there is room. Raises `JournalBroken`."""
+        if segment == self._number and not self.full and self._stopped is None and not self._owes_incarnation:
+            with contextlib.suppress(JournalFull):
+                self._roll(0)
+            self.full = self._stopped is not None  # otherwise the present segment still takes frames
+
     def size_of(self, segment: int) -> int:
         """The size of a closed segment."""
         return self._medium.sync(segment)

@@ -1,10 +1,10 @@
-"""*Compacted* frames: frames without the bodies of trimmed messages.
+"""*Compacted* frames: frames without the bodies of trimmed and erased messages.
 
 1. A compacted frame holds the header of the whole frame, byte for byte: so the chain of frames, and what stores compare, stay
    the same. It has CRCs of its own for what is left.
 2. Records that are not gone stay byte for byte, in their order. Of a run that is gone, its numbers stay (`Gone`): order, dedupe
    and the answers to retries are derived from the log as before. Only its bodies cannot be read any more.
-3. Only committed frames are compacted, and only where that saves bytes. A frame can be compacted again.
+3. Only committed frames are compacted, and only where that saves bytes or erases. A frame can be compacted again.
 4. A store keeps compacted frames, and gives them to other stores that lack these frames. A writer never sends one with APPEND.
 5. A frame that no store has any more is replaced by a compacted one without any bodies, made from an index (`lost_frame`).
 
@@ -14,7 +14,7 @@ It has the layout of a frame with the flag `FLAG_COMPACTED`, and says where it l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 from zlib import crc32
 
@@ -23,9 +23,10 @@ import msgpack
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.frames import HEADER_BYTES, Header, decode_frame, decode_header, encode_frame
 from trilogue.actors.protocol.keys import digest_of
-from trilogue.actors.protocol.messages import GONE, KEYED, RUN, keys_of, pack_records, unpack_record
+from trilogue.actors.protocol.messages import EDIT, GONE, KEYED, RUN, keys_of, pack_records, unpack_record
 
 FLAG_COMPACTED: Final = 32
+NO_SENDER: Final = -1
 _FLAGS_AT: Final = 6
 _ANY_BYTES: Final = 1 << 33
 
@@ -92,29 +93,40 @@ def holds_messages(frame: bytes | memoryview) -> bool:
     return any(item[0] in (RUN, KEYED) for item, _, _ in items_of(frame))
 
 
-def compact_frame(frame: bytes, is_gone: Callable[[list[Any]], bool], keys_from_us: int) -> bytes:
-    """The frame without the bodies of runs that are gone, to be written with `placed`; the frame itself if that saves nothing.
+def compact_frame(
+    frame: bytes,
+    is_gone: Callable[[list[Any]], bool],
+    keys_from_us: int,
+    erased: Callable[[list[Any]], Collection[int]] = lambda _: (),
+) -> bytes:
+    """The frame without the bodies that are gone, to be written with `placed`; the frame itself if there is nothing to gain.
 
-    `is_gone` is asked for each record that holds messages, as an array. Idempotency keys stored since `keys_from_us` are kept.
+    `is_gone` is asked for each run, as an array. `erased` is asked for each run and edit: the seqs whose bodies must not stay
+    in it. Idempotency keys stored since `keys_from_us` are kept.
     """
     parts: list[bytes | memoryview] = []
-    saved = 0
-    view = memoryview(frame)
+    view, saved, erases = memoryview(frame), 0, False
     for item, offset, size in items_of(frame):
-        if item[0] in (RUN, KEYED) and is_gone(item):
+        left = item
+        if item[0] in (RUN, KEYED):
             keys = keys_of(item) if item[5] >= keys_from_us else []
-            keyed = [[k, key, digest_of(item[7][k])] for k, key in enumerate(keys) if key is not None]
-            part = pack_records([GONE, *item[1:6], len(item[7]), keyed])
-            saved += size - len(part)
-            parts.append(part)
-        else:
-            parts.append(view[offset : offset + size])
-    if not saved:
+            if some := [seq - item[4] for seq in erased(item) if type(item[7][seq - item[4]]) is bytes]:
+                left, erases = [*item], True
+                for k in some:
+                    left[7][k] = digest_of(item[7][k]).hex() if keys and keys[k] is not None else ""
+            if is_gone(item):
+                keyed = [[k, key, digest_of(item[7][k])] for k, key in enumerate(keys) if key is not None]
+                left = [GONE, *item[1:6], len(item[7]), keyed]
+        elif item[0] == EDIT and type(item[5]) is bytes and erased(item):
+            left, erases = [*item[:5], ""], True
+        parts.append(view[offset : offset + size] if left is item else pack_records(left))
+        saved += size - len(parts[-1])
+    if not saved and not erases:
         return frame
     at = records_at(frame)
     header = bytes(view[at - HEADER_BYTES : at])
     compacted = _encode(header, b"".join((header, msgpack.Packer().pack_array_header(len(parts)), *parts)), 0, 0)
-    return compacted if len(compacted) < len(frame) else frame
+    return compacted if len(compacted) < len(frame) or erases else frame
 
 
 def placed(frame: bytes, segment: int, offset: int) -> bytes:
@@ -165,8 +177,12 @@ _BY_TOP_BYTE: Final = {entry >> 24: byte for byte, entry in enumerate(_CRC_TABLE
 
 
 def find_record(frame: bytes, session: str, sender_crc: int, first_n: int, crc_of_id: Callable[[str], int]) -> bytes | None:
-    """The bytes of the record of this session and sender that begins with number `first_n`; None if the frame has none."""
+    """The bytes of the record of this session and sender that begins with number `first_n`; None if the frame has none.
+
+    With `NO_SENDER`, it is the edit of the revision `first_n`.
+    """
     for item, offset, size in items_of(frame):
-        if len(item) > 3 and item[1] == session and item[3] == first_n and crc_of_id(item[2]) == sender_crc:
+        is_near = len(item) > 4 and item[1] == session and item[3] == first_n
+        if is_near and sender_crc == (NO_SENDER if item[0] == EDIT else crc_of_id(item[2])):
             return frame[offset : offset + size]
     return None

@@ -29,6 +29,7 @@ carries it between processes.
     ├── Unavailable               the system cannot do it now; it may later. For `send`: the message may have been stored
     ├── ProofOfLoss               the system forgot what it had acked: stop, and run `trilogue verify`
     ├── HistoryTrimmed            what was asked for is gone; `first_available` says where the session goes on
+    ├── SessionClosed             the session was closed, and takes no more messages
     ├── SessionParked             a handler has failed on this session, or it was paused: it waits for an operator
     ├── DataError                 something is wrong with the data directory
     │   ├── DirectoryInUse        another process holds it
@@ -197,6 +198,10 @@ class HistoryTrimmed(TrilogueError):
         which = f"message {last} is" if last == self.first_gone else f"messages {self.first_gone} to {last} are"
         others = f"; so are messages of {counted(len(self.gone) - 1, 'other session')}" if len(self.gone) > 1 else ""
         return f"{which} gone from session {self.session!r}: read on with after={last}{others}"
+
+
+class SessionClosed(TrilogueError):
+    """The session was closed through a gateway. This message was **not** stored."""
 
 
 class SessionParked(TrilogueError):

@@ -18,6 +18,11 @@ OUTBOX_ID_HEX_DIGITS = 32
 PARTITIONS_MAX = 1024
 RESERVED = "$trilogue/"
 """Sessions whose names begin with this belong to handlers: anybody may read them, and only workers write them."""
+POSITIONS = "~read/"
+"""This and a member's name is the session that says how far the member has read."""
+RELAYED = "e90c00000000"
+"""The outbox id of a sender begins with this if its numbers have epochs (``relays``)."""
+EPOCH_NUMBERS = 1 << 32
 
 
 def check_session(session: object) -> str:
@@ -78,6 +83,22 @@ def sender_id_of(sender: str, outbox_id: str) -> str:
 def sender_of(sender_id: str) -> str:
     """The name inside a `sender_id`."""
     return sender_id[: -OUTBOX_ID_HEX_DIGITS - 1]
+
+
+def producer_id_of(sender: str, producer: str, life: int) -> str:
+    """The sender_id of one of a sender's producers, in this life of a session (``relays``). It never changes."""
+    size = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
+    return sender_id_of(sender, RELAYED + hashlib.blake2b(f"{life} {producer}".encode(), digest_size=size).hexdigest())
+
+
+def has_epochs(sender_id: str) -> bool:
+    """Whether this sender sends relays."""
+    return sender_id.startswith(RELAYED, -OUTBOX_ID_HEX_DIGITS)
+
+
+def follows(sender_id: str, last_n: int, n: int) -> bool:
+    """Whether `n` may be this sender's next number."""
+    return n == last_n + 1 or (n > last_n and n % EPOCH_NUMBERS == 1 and has_epochs(sender_id))
 
 
 _HEX_DIGITS = frozenset("0123456789abcdef")

@@ -33,9 +33,9 @@ NO_MESSAGE = KnownKey(0, 0, b"")
 """A store has said that no message has this key."""
 
 
-def digest_of(body: bytes) -> bytes:
-    """The digest by which two bodies are compared."""
-    return blake2b(body, digest_size=DIGEST_BYTES).digest()
+def digest_of(body: bytes | str) -> bytes:
+    """The digest by which two bodies are compared. A text is what is left of an erased body (``messages``)."""
+    return bytes.fromhex(body) if isinstance(body, str) else blake2b(body, digest_size=DIGEST_BYTES).digest()
 
 
 def is_honoured(known: KnownKey | None, over_us: int) -> bool:

@@ -50,6 +50,8 @@ LOG_REPEATS_MAX = 20  # events of one kind in a minute
 LOG_TEXT_MAX = 600  # characters of an event
 LOG_EVENTS_MAX = 2_000  # in an answer
 LAGGING_PLACES_MAX = 10_000  # sessions of subscriptions that are looked at for the readers' lag
+CONTENT_TYPE_BYTES_MAX = 127
+TIME_END_US = 253_402_300_800_000_000  # the year 10000, which readers could not show
 EARLY_MESSAGES = 1_024  # that came before those which they follow
 
 
@@ -173,6 +175,31 @@ class Limits:
 
     # retention
     retention_look_ms: int = 10_000  # so often a writer looks for messages that are too old, or too many
+    erase_every_ms: int = 600_000  # so often, at most, a store writes segments again only because of erased messages
+
+    # read positions
+    positions_sessions_max: int = 65_536  # of one member
+    positions_kept_max: int = 500_000  # of all members, in a client's memory
+    positions_fold_messages: int = 256  # after so many, a member's positions are written anew, and the older ones trimmed
+    positions_message_sessions_max: int = 512  # JSON may take six bytes for each byte of a name
+
+    # a gateway
+    http_connections_max: int = 20_000
+    http_head_bytes_max: int = 32 * KIB  # of a request's first line and headers
+    http_head_ms: int = 10_000  # so long they may take
+    http_body_ms: int = 30_000  # the same for its body
+    http_idle_ms: int = 75_000  # between two requests: longer than load balancers wait
+    http_answer_ms: int = 10_000  # so long the system is asked, before the answer is 503
+    http_bodies_bytes_max: int = 64 * MIB  # of all requests that have no answer yet
+    http_requests_per_s: int = 20  # of a member, unless its token says otherwise
+    http_burst_ms: int = 5_000  # a member may use at once what its rates allow in this time
+    http_open_max: int = 32  # requests and streams of a member, unless its token says otherwise
+    http_tokens_kept_max: int = 16_384  # whose signature was checked
+    http_refused_bytes_per_s: int = 16 * MIB  # so fast the rest of a refused body is read
+    sse_ms: int = 3_600_000  # after so long a stream ends, and its reader comes again
+    long_poll_ms: int = 20_000
+    sse_comment_ms: int = 15_000  # so often a stream says that it lives
+    live_bytes_max: int = 64 * KIB  # of a followed session's newest messages; the last delivery may overfill it
 
     # the register
     register_round_ms: int = 1_000
@@ -385,6 +412,11 @@ FITS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
         "a commit with its numbers and a traceback is a message",
         lambda x: x.commit_bytes_max + x.commit_targets_max * 272 + 4 * x.parked_text_max + 4 * KIB <= MIB,
     ),
+    # gateways
+    ("a part of a member's positions is a message", lambda x: x.positions_message_sessions_max * (6 * 255 + 32) <= MIB),
+    ("one member's positions fit into memory", lambda x: x.positions_sessions_max <= x.positions_kept_max),
+    ("one member leaves room for the bodies of others", lambda x: 2 * x.http_open_max * MIB <= x.http_bodies_bytes_max),
+    ("a stream that lives is not silent for the 25 s that the page waits", lambda x: x.sse_comment_ms <= 20_000),
     # exports and commands
     ("a part fits a file", lambda x: x.part_rows_max <= x.export_file_rows_max),
     ("a part fits a file", lambda x: x.part_bytes <= x.export_file_bytes),

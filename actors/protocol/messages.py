@@ -15,13 +15,17 @@ n = first_n + k and seq = first_seq + k. Kinds:
     GONE  [7, session, sender_id, first_n, first_seq, stored_at_us, count, [[k, key, digest] …]]   what a store keeps of a run
                                                         that is gone, with the keys that still count: only in compacted frames
                                                         (``compaction``)
+    REVISED [9, session, Properties, stored_at_us]      the session's properties from here on (``relays``)
+    EDIT  [10, session, seq, revision, stored_at_us, body or None]   that message has this body from here on; None: it is
+                                                        erased, for good
 
-Readers get a KEYED as a RUN, without the keys.
+Readers get a KEYED as a RUN, without the keys, and an edited message as a run of its own, of the kind REPLACED or ERASED. In
+a compacted frame, a text stands for a body that was taken out: its digest in hex if its key still counts, otherwise "".
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import count, repeat
 from typing import Any, NamedTuple
 
@@ -38,10 +42,19 @@ TRIM = 5
 KEYED = 6
 GONE = 7
 LEAPS = 8
+REVISED = 9
+EDIT = 10
+REPLACED = 11
+ERASED = 12
+EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased"}
+"""The kinds of runs that readers get, and `Message.edit` for each."""
 
 
 class Message(NamedTuple):
-    """One message of a session. The order is `seq`; the times are only for show."""
+    """One message of a session. The order is `seq`; the times are only for show.
+
+    `edit` is "replaced" if `body` is not the first one, "erased" if it is gone (and empty), and otherwise "".
+    """
 
     session: str
     seq: int
@@ -51,6 +64,7 @@ class Message(NamedTuple):
     body: bytes
     sent_at_us: int
     stored_at_us: int
+    edit: str = ""
 
     @property
     def unique_key(self) -> str:
@@ -150,10 +164,44 @@ class Gone(NamedTuple):
     keyed: list[list[Any]]  # [k, key, digest of the body] for each message k whose key still counts
 
 
+class Properties(NamedTuple):
+    """What a session is, beside its messages. It was deleted `life` times, the last time after the seq `after`. `revision`
+    counts its edits, and the changes of these fields."""
+
+    content_type: str = ""
+    closed: bool = False
+    after: int = 0
+    life: int = 0
+    revision: int = 0
+
+
+NO_PROPERTIES = Properties()
+
+
+class Revised(NamedTuple):
+    """From this record on, the session has these properties."""
+
+    kind: int
+    session: str
+    properties: Properties
+    stored_at_us: int
+
+
+class Edit(NamedTuple):
+    """From this `revision` of its session on, the message `seq` has this body. None: it is erased."""
+
+    kind: int
+    session: str
+    seq: int
+    revision: int
+    stored_at_us: int
+    body: bytes | None
+
+
 Numbered = Run | Skip | Alias | Gone
 """Records that take numbers."""
 
-Unnumbered = Trim | Floor | Leaps
+Unnumbered = Trim | Floor | Leaps | Revised | Edit
 """Records that take none."""
 
 Record = Numbered | Unnumbered
@@ -167,6 +215,9 @@ _FLOOR_TYPES = [int, int, int]
 _LEAPS_TYPES = [int, list, int]
 _GONE_TYPES = [int, str, str, int, int, int, int, list]
 _KEYED_GONE_TYPES = [int, str, bytes]
+_REVISED_TYPES = [int, str, list, int]
+_PROPERTIES_TYPES = [str, bool, int, int, int]
+_EDIT_TYPES = [[int, str, int, int, int, body] for body in (bytes, str, type(None))]
 _KEY_TYPES = {str, type(None)}
 _new = tuple.__new__
 
@@ -195,7 +246,7 @@ def unpack_record(item: Any) -> Record:
     # No `match`: in Python 3.11 each `int(…)` or `str(…)` of a pattern costs 0.6 µs, and an index reads millions.
     if type(item) is list and item:
         types = [*map(type, item)]
-        if types == _RUN_TYPES and item[0] == RUN:
+        if types == _RUN_TYPES and item[0] in EDITS:
             if item[3] > 0 and item[4] > 0 and item[7] and len(item[6]) == len(item[7]):
                 return _new(Run, item)
         elif types == _SKIP_TYPES and item[0] == SKIP and item[3] > 0:
@@ -214,6 +265,10 @@ def unpack_record(item: Any) -> Record:
             return _new(Floor, item)
         elif types == _LEAPS_TYPES and item[0] == LEAPS and all(map(_is_leap, item[1])):
             return _new(Leaps, item)
+        elif types == _REVISED_TYPES and item[0] == REVISED and [*map(type, item[2])] == _PROPERTIES_TYPES:
+            return Revised(REVISED, item[1], Properties(*item[2]), item[3])
+        elif types in _EDIT_TYPES and item[0] == EDIT and min(item[2:4]) > 0:
+            return _new(Edit, item)
     raise ProtocolError(f"a record of unknown shape in a frame: kind {item[:1] if isinstance(item, list) else item!r}")
 
 
@@ -228,12 +283,12 @@ def keys_of(item: list[Any]) -> list[str | None]:
 
 def messages_of(run: Run) -> list[Message]:
     """The run's messages, one by one, for readers."""
-    _, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
+    kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
     if len(sent_at_us) != len(bodies):
         raise ValueError("a run has another number of times than of bodies")
     # Without a loop in Python: a reader that is far behind takes hundreds of thousands a second.
     same = repeat(session), count(first_seq), repeat(sender_of(sender_id)), repeat(sender_id), count(first_n)
-    return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us)))]
+    return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
 
 
 def part_of(run: Run, first_seq: int, count: int) -> Run:
@@ -247,3 +302,14 @@ def part_of(run: Run, first_seq: int, count: int) -> Run:
         sent_at_us=run.sent_at_us[skip : skip + count],
         bodies=run.bodies[skip : skip + count],
     )
+
+
+def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
+    """The run as readers get it, if these messages of it, by seq, have other bodies now."""
+    runs, at, end = list[Run](), run.first_seq, run.first_seq + len(run.bodies)
+    for seq, body in sorted(bodies.items()):
+        if at < seq:
+            runs.append(part_of(run, at, seq - at))
+        runs.append(part_of(run, seq, 1)._replace(kind=ERASED if body is None else REPLACED, bodies=[body or b""]))
+        at = seq + 1
+    return [*runs, part_of(run, at, end - at)] if at < end else runs

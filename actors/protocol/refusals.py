@@ -48,3 +48,10 @@ def unavailable(session: str, sender_id: str, n: int, count: int) -> Refusal:
     """Refuse a run for now: no store says which numbers its session has."""
     text = "no store could be asked how far the session is: it will be asked again"
     return Refusal(session, sender_id, n, count, Code.UNAVAILABLE, text, n)
+
+
+def not_next(session: str, sender_id: str, n: int, count: int, expected: int) -> Refusal:
+    """Refuse a run that would leave a gap; or, if its number is the expected one, because the session is closed."""
+    if n != expected:
+        return Refusal(session, sender_id, n, count, Code.OUT_OF_ORDER, f"number {n} came where {expected} is next", expected)
+    return Refusal(session, sender_id, n, count, Code.CLOSED, f"session {session!r} is closed: send to another one", n)

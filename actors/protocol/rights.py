@@ -4,25 +4,28 @@ The system's own token may do everything. Any other one names a *principal*, and
 
 1. Only what is named here is allowed: a new message is forbidden until somebody adds it.
 2. Patterns are those of a shell (`room-*`). Reserved sessions are never written or trimmed, and read only by a pattern that
-   begins with their prefix.
+   begins with their prefix. A member's read positions belong to whoever may send under its name, whatever the patterns say.
+   Closing or deleting a session needs the right to trim it, and so does editing a message of another sender.
 3. A request that names several sessions needs the right for all of them. Submitted runs are judged one by one.
 4. A principal that has used more than its rates allow waits. Nothing is refused for that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
+from fnmatch import translate
+from functools import lru_cache
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.ids import RESERVED, SESSION_BYTES_MAX, sender_of
-from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.protocol.ids import POSITIONS, RESERVED, SESSION_BYTES_MAX, sender_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
+from trilogue.actors.protocol.relays import DELETE, LOOK, REPLACE, Relay, relay_of
 from trilogue.actors.protocol.vocabulary import Say
 
 NEEDS_ALL: Final = "use the system's own token (DATA/token)"
-TIME_END_US: Final = 253_402_300_800_000_000  # the year 10000, which readers could not show
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,19 +54,22 @@ class Rights:
         match message:
             case [Say.SUBMIT | Say.GIVE_UP | Say.CREDIT | Say.UNSUBSCRIBE | Say.PING, *_] | [Say.WHERE, _]:
                 return ""
-            case [Say.HISTORY | Say.NEWEST, _, session, *_]:
-                return self._refusal("read", self.read, [session])
+            case [Say.HISTORY | Say.NEWEST, _, session, *_] | [Say.EDITS, _, _, _, session, _, None]:
+                return self._refusal("read", [session])
             case [Say.HEADS, _, [*sessions]]:
-                return self._refusal("read", self.read, sessions)
+                return self._refusal("read", sessions)
             case [Say.SUBSCRIBE, _, _, [*items], _, _] | [Say.RECORDS, _, _, _, [*items]]:
-                return self._refusal("read", self.read, (_first_two(item)[0] for item in items))
+                return self._refusal("read", (_first_two(item)[0] for item in items))
             case [Say.TRIM, _, session, _]:
-                return self._refusal("trim", self.trim, [session])
+                return self._refusal("trim", [session])
             case [Say.WRITE, _, [*runs]]:
                 return next(filter(None, map(self.run_refusal, runs)), "")
+            case [Say.RELAY, _, item]:
+                relay = relay_of(item, DEFAULT_LIMITS)
+                return self.relay_refusal(relay, sender_of(relay.sender_id))
             case [Say.HOLDERS, *_]:
                 return "" if self.read else self._may_not("read", "--read")
-            case [Say.SESSIONS, *_]:
+            case [Say.SESSIONS | Say.EDITS, *_]:
                 return "" if "*" in self.read else self._may_not("list all sessions", "--read '*'")
             case [Say.STATUS | Say.LOGS, *_]:
                 return "" if self.watch else self._may_not("watch the system", "--watch")
@@ -81,22 +87,51 @@ class Rights:
 
     def write_refusal(self, session: str, sender: str) -> str:
         """Why it may not write to this session under this name; empty if it may."""
-        if refusal := self._refusal("write", self.write, [session]):
-            return refusal
-        is_own = any(fnmatchcase(sender, pattern) for pattern in self.senders) if self.senders else sender == self.name
+        return self._refusal("write", [session]) or self._sender_refusal(sender)
+
+    def relay_refusal(self, relay: Relay, sender: str) -> str:
+        """Why it may not relay this; empty if it may. Whose message it replaces is for the SessionActor to find out."""
+        session = relay.session
+        if relay.action == LOOK:
+            return self._refusal("read", [session])
+        if relay.action == DELETE or (relay.action == REPLACE and relay.of_anyone):
+            return self._refusal("trim", [session]) or self._sender_refusal(sender)
+        return self.write_refusal(session, sender) or (self._refusal("trim", [session]) if relay.closes else "")
+
+    def may(self, what: str) -> Callable[[str], object]:
+        """A function that says whether it may "read", "write" or "trim" a session."""
+        patterns = (*getattr(self, what),)
+        matches = _matcher(patterns)
+
+        def is_allowed(session: str) -> object:
+            if not session.startswith((RESERVED, POSITIONS)):
+                return matches(session)
+            if session.startswith(POSITIONS):
+                return not self._sender_refusal(session.removeprefix(POSITIONS))
+            return what == "read" and _matcher(tuple(one for one in patterns if one.startswith(RESERVED)))(session)
+
+        return is_allowed
+
+    def _sender_refusal(self, sender: str) -> str:
+        is_own = _matcher((*self.senders,))(sender) if self.senders else sender == self.name
         return "" if is_own else self._may_not(f"send as {sender[:SESSION_BYTES_MAX]!r}", "--sender")
 
-    def _refusal(self, what: str, patterns: Sequence[str], sessions: Iterable[Any]) -> str:
-        of_reserved = [pattern for pattern in patterns if pattern.startswith(RESERVED) and what == "read"]
+    def _refusal(self, what: str, sessions: Iterable[Any]) -> str:
+        is_allowed = self.may(what)
         for session in sessions:
             if type(session) is not str or len(session) > SESSION_BYTES_MAX:
                 raise ProtocolError("a session's name has an unknown shape")
-            if not any(fnmatchcase(session, one) for one in (of_reserved if session.startswith(RESERVED) else patterns)):
+            if not is_allowed(session):
                 return self._may_not(f"{what} session {session!r}", f"--{what}")
         return ""
 
     def _may_not(self, what: str, option: str) -> str:
         return f"the token of {self.name} may not {what}: ask for one that may (`trilogue tokens new {option} …`)"
+
+
+@lru_cache(maxsize=DEFAULT_LIMITS.http_tokens_kept_max)
+def _matcher(patterns: tuple[str, ...]) -> Callable[[str], object]:
+    return re.compile("|".join(map(translate, patterns)) or "(?!)").match
 
 
 def _first_two(item: Any) -> tuple[Any, Any]:
@@ -113,14 +148,19 @@ def requests_in(message: list[Any]) -> int:
 class Budget:
     """How long a principal must wait. Each rate has a time up to which it is used up (the generic cell rate algorithm)."""
 
-    def __init__(self, limits: Limits) -> None:
-        self._burst_s, self._time_share = limits.principal_burst_ms / 1000, limits.principal_time_percent / 100
+    def __init__(self, limits: Limits, burst_ms: int = 0) -> None:
+        self._burst_s, self._time_share = (burst_ms or limits.principal_burst_ms) / 1000, limits.principal_time_percent / 100
         self._used_upto_s = [0.0, 0.0, 0.0]
 
     def spend(self, rights: Rights, now_s: float, *, requests: int = 0, size_bytes: int = 0, work_s: float = 0.0) -> None:
         """It has made these requests, these bytes came or went, and the actor has worked for it for so long."""
-        costs_s = requests / rights.requests_per_s, size_bytes / rights.bytes_per_s, work_s / self._time_share
-        self._used_upto_s = [max(upto_s, now_s) + cost_s for upto_s, cost_s in zip(self._used_upto_s, costs_s, strict=True)]
+        used_s = self._used_upto_s
+        if requests:
+            used_s[0] = max(used_s[0], now_s) + requests / rights.requests_per_s
+        if size_bytes:
+            used_s[1] = max(used_s[1], now_s) + size_bytes / rights.bytes_per_s
+        if work_s:
+            used_s[2] = max(used_s[2], now_s) + work_s / self._time_share
 
     def wait_s(self, now_s: float) -> float:
         """How long until its next message is taken; 0: now."""

@@ -18,6 +18,7 @@ are in memory. Rules, in the order in which they are applied:
 5. An ack leaves when the frame with the run is committed, never before (G1).
 6. Readers see a session up to its last committed seq (G7).
 7. Trims, floors and leaps are records without a number. `Done` says when one is committed.
+8. A closed session takes no new run. ``relays`` decides on relays, after rule 0.
 
 `submit` and `committed` are called for every frame, and have plain arguments: with the events of `handle`, a single message
 would take 4.4 µs here instead of 2.7.
@@ -30,17 +31,20 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, groupby
 from typing import Any
 
-from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.ids import has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.keys import KnownKey, digest_of, new_upto
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.log_clock import Times, ago
-from trilogue.actors.protocol.messages import ALIAS, FLOOR, KEYED, LEAPS, RUN, SKIP, TRIM, Leaps, Run, Unnumbered
-from trilogue.actors.protocol.refusals import stranger, too_large, unavailable
+from trilogue.actors.protocol.messages import ALIAS, FLOOR, KEYED, LEAPS, REVISED, RUN, SKIP, TRIM, Leaps, Run, Unnumbered
+from trilogue.actors.protocol.refusals import not_next, stranger, too_large, unavailable
+from trilogue.actors.protocol.relays import Outcome, Relay, Relayed, decide
 from trilogue.actors.protocol.retries import answers_of
 from trilogue.actors.protocol.session_states import InMemory, SessionState, SessionStates
 from trilogue.actors.protocol.submissions import (
     Acked,
+    Changed,
+    Decided,
     Done,
     Effect,
     Event,
@@ -67,6 +71,7 @@ MESSAGE_OVERHEAD_BYTES = 16
 RUN_ITEMS = 5
 """A submitted run without keys has so many items; one with keys has more, and a number that is given up has fewer."""
 
+_RELAY = object()  # the source of a relay's records: they get no acks
 _new = tuple.__new__
 
 
@@ -94,6 +99,7 @@ class Sequencer:
         self._last_stored_at_us = last_stored_at_us  # never goes back within a log
         self._leaps = leaps
         self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
+        self._decided: list[tuple[int, Decided]] = []  # each leaves when so many records are committed
 
     @property
     def waiting(self) -> int:
@@ -138,9 +144,14 @@ class Sequencer:
                 self._note(waiter, record)
                 return []
 
-    def is_hot(self, session: str) -> bool:
-        """Whether the session is in memory."""
-        return session in self._states.hot
+    def hot_heads(self, sessions: list[str]) -> list[int] | None:
+        """The last committed seq of each session; None unless all are in memory."""
+        hot = self._states.hot
+        try:
+            deque(map(hot.move_to_end, sessions), 0)
+        except KeyError:
+            return None
+        return [hot[session].committed_seq for session in sessions]
 
     def head_of(self, session: str) -> int:
         """The last committed seq of a session that is in memory; 0 for any other one."""
@@ -183,9 +194,8 @@ class Sequencer:
                     continue
                 first_n, count = last_n + 1, count - known
                 sent_at_us, bodies = sent_at_us[known:], bodies[known:]
-            if first_n > last_n + 1:
-                text = f"number {first_n} came where {last_n + 1} is next"
-                refusals.append(Refusal(session, sender_id, first_n, count, Code.OUT_OF_ORDER, text, last_n + 1))
+            if first_n > last_n + 1 or state.properties.closed:
+                refusals.append(not_next(session, sender_id, first_n, count, last_n + 1))
                 continue
             size = sum(map(len, bodies))
             if size > body_bytes_max and max(map(len, bodies)) > body_bytes_max:
@@ -263,10 +273,32 @@ class Sequencer:
             self._number(source, state, (ALIAS, session, sender_id, expected, original.seq, now_us, original.digest))
             at, expected = at + 1, expected + 1
         if at < len(bodies):
-            text = f"number {first_n + at} came where {expected} is next"
-            rest = len(bodies) - at
-            refusals.append(Refusal(session, sender_id, first_n + at, rest, Code.OUT_OF_ORDER, text, expected))
+            refusals.append(not_next(session, sender_id, first_n + at, len(bodies) - at, expected))
         return [*effects, Refused(source, refusals)] if refusals else effects
+
+    def relay(self, source: Source, relay: Relay, now_us: int) -> list[Effect]:
+        """Decide on a relay, whose names were checked."""
+        states, session, sender_id = self._states, relay.session, relay.sender_id
+        state, size = states.hot.get(session), len(relay.body or b"") + 3 * RECORD_OVERHEAD_BYTES
+        if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
+            states.park(session, sender_id, source, relay, size)
+            return [*states.ask()]
+        now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
+        answer, records = decide(relay, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
+        if records:
+            if sender_id not in state.last_n:
+                states.add_sender(session, sender_id)
+            state.last_seq, state.last_n[sender_id], state.properties = answer.head, relay.n, answer.properties
+            self._waiting += records
+            self._waiting_from += [_RELAY] * len(records)
+            self._waiting_sizes += [0] * (len(records) - 1) + [size]  # no frame ends after a record without a size
+            self.waiting_bytes += size
+            state.last_record = self._cut_records + len(self._waiting)
+        states.hot.move_to_end(session)
+        if state.last_record <= self._committed_records:
+            return [Decided(source, relay, answer)]
+        self._decided.append((state.last_record, Decided(source, relay, answer)))
+        return []
 
     def _put_keys(self, state: SessionState, keys: list[str | None]) -> int:
         """Add keys to the run that was numbered last; return how many messages it has."""
@@ -343,8 +375,7 @@ class Sequencer:
                 effects += self._retry(Retry(source, session, sender_id, n, [None]))
                 continue
             if n > last_n + 1:
-                text = f"number {n} came where {last_n + 1} is next"
-                refusals.append(Refusal(session, sender_id, n, 1, Code.OUT_OF_ORDER, text, last_n + 1))
+                refusals.append(not_next(session, sender_id, n, 1, last_n + 1))
                 continue
             self._number(source, state, (SKIP, session, sender_id, n, self._last_stored_at_us))
         if refusals:
@@ -360,13 +391,19 @@ class Sequencer:
         if event.told is None:
             parked, failed = states.not_told(event.asked)
             effects += failed
-            for source, are_runs, items in _in_rows(parked):
-                refused = [unavailable(item[0], item[1], item[2], len(item[4]) if are_runs else 1) for item in items]
+            for source, kind, items in _in_rows(parked):
+                if kind is Relay:
+                    effects += [Decided(source, relay, Relayed(Outcome.UNAVAILABLE)) for relay in items]
+                    continue
+                refused = [unavailable(item[0], item[1], item[2], len(item[4]) if kind is Submitted else 1) for item in items]
                 effects.append(Refused(source, refused))
             return [*effects, *states.ask()]
         parked, ready = states.told(event.asked, event.told)
-        for source, are_runs, items in _in_rows(parked):
-            effects += (self.submit_any if are_runs else self._give_up)(source, items, event.now_us)
+        for source, kind, items in _in_rows(parked):
+            if kind is Relay:
+                effects += [effect for relay in items for effect in self.relay(source, relay, event.now_us)]
+            else:
+                effects += (self.submit_any if kind is Submitted else self._give_up)(source, items, event.now_us)
         effects += states.loaded(ready)
         self._let_go()
         return [*effects, *states.ask()]
@@ -428,6 +465,11 @@ class Sequencer:
                     sessions[session].committed_seq = first_seq + count - 1
                     ack = (session, sender_id, first_n, count, first_seq, False)
                     readable.append(record)  # type: ignore[arg-type]  # a plain tuple of a Run's shape: 0.3 µs less
+                    if source is _RELAY:
+                        continue
+                elif source is _RELAY:
+                    effects += [Changed(record[1])] if record[0] == REVISED else []
+                    continue
                 elif record[0] == KEYED:
                     run = Run(RUN, *record[1:8])
                     last_seq = run.first_seq + len(run.bodies) - 1
@@ -446,6 +488,9 @@ class Sequencer:
                     answers = acks[source] = []
                     effects.append(_new(Acked, (source, answers)))
                 answers.append(ack)
+        if self._decided:
+            effects += [one for due, one in self._decided if due <= self._committed_records]
+            self._decided = [one for one in self._decided if one[0] > self._committed_records]
         if readable:
             effects.append(_new(Readable, (readable,)))
         if self._retries:
@@ -477,6 +522,10 @@ class Sequencer:
 
     def _retry(self, retry: Retry) -> list[Effect]:
         """Answer the retry when everything numbered so far is committed. The same retry twice gets one answer."""
+        if has_epochs(retry.sender_id):  # the log may not have this number
+            text = "this outbox id is reserved for relays: use a random one"
+            refusal = Refusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
+            return [Refused(retry.source, [refusal])]
         if not self._waiting and not self._in_frames:
             return [Recall(retry)]
         self._put_retry(retry, self._cut_records + len(self._waiting))
@@ -489,7 +538,11 @@ class Sequencer:
         self._retries[key] = max(due, due_before), max(before, retry, key=lambda one: len(one.bodies))
 
 
-def _in_rows(parked: list[tuple[Source, list[Any]]]) -> Iterator[tuple[Source, bool, list[list[Any]]]]:
-    """Group what has waited, in its order: runs of one source in a row, or numbers that it gives up."""
-    for (source, are_runs), row in groupby(parked, key=lambda one: (one[0], len(one[1]) >= RUN_ITEMS)):
-        yield source, are_runs, [item for _, item in row]
+def _in_rows(parked: list[tuple[Source, Any]]) -> Iterator[tuple[Source, type, list[Any]]]:
+    """Group what has waited, in its order: runs of one source in a row, numbers that it gives up, or its relays."""
+
+    def kind_of(item: Any) -> type:
+        return Relay if isinstance(item, Relay) else Submitted if len(item) >= RUN_ITEMS else GivenUp
+
+    for (source, kind), row in groupby(parked, key=lambda one: (one[0], kind_of(one[1]))):
+        yield source, kind, [item for _, item in row]

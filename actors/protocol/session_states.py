@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.keys import NO_MESSAGE, KnownKey
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import NO_PROPERTIES
 from trilogue.actors.protocol.submissions import Loaded, LookUp, Question, Source, Told
 
 PINNED_AT_ONCE = 64
@@ -32,12 +33,13 @@ PINNED_AT_ONCE = 64
 class SessionState:
     """One session's numbers: seqs up to `last_seq` were given out, those up to `committed_seq` may be read."""
 
-    __slots__ = ("committed_seq", "held", "keys", "keys_whole", "last_n", "last_record", "last_seq", "whole")
+    __slots__ = ("committed_seq", "held", "keys", "keys_whole", "last_n", "last_record", "last_seq", "properties", "whole")
 
     def __init__(self, last_seq: int, last_n: dict[str, int], whole: bool, keys_whole: bool = False) -> None:
         self.last_seq = self.committed_seq = last_seq
         self.last_n = last_n
         self.whole = whole
+        self.properties = NO_PROPERTIES
         self.keys: dict[str, KnownKey] | None = None  # None as long as there is none: most sessions have no keys
         self.keys_whole = keys_whole
         self.last_record = 0  # its newest record, as a number in the order in which this process has logged records
@@ -72,7 +74,7 @@ class _Awaited:
     def __init__(self) -> None:
         self.senders: dict[str, None] = {}  # senders to ask for
         self.keys: dict[str, None] = {}  # keys to ask for
-        self.parked: list[tuple[Source, list[Any]]] = []  # submissions that wait for the answer
+        self.parked: list[tuple[Source, Any]] = []  # submissions that wait for the answer
         self.waiters: list[_Waiter] = []
         self.size_bytes = 0
 
@@ -97,12 +99,12 @@ class SessionStates:
     # ------------------------------------------------------------------ asking for cold sessions
 
     def park(
-        self, session: str, sender_id: str, source: Source, item: list[Any], size_bytes: int, keys: Iterable[str | None] = ()
+        self, session: str, sender_id: str, source: Source, item: Any, size_bytes: int, keys: Iterable[str | None] = ()
     ) -> None:
         """Let `item` wait until the session is looked up, with this sender and these keys."""
         awaited = self._await(session)
         state = self.hot.get(session)
-        if state is None or sender_id not in state.last_n:
+        if sender_id and (state is None or sender_id not in state.last_n):
             awaited.senders[sender_id] = None
         if keys:
             known = state.keys or () if state is not None else ()
@@ -153,15 +155,17 @@ class SessionStates:
 
     # ------------------------------------------------------------------ a store's answers
 
-    def told(self, asked: list[Question], told: list[Told]) -> tuple[list[tuple[Source, list[Any]]], list[_Waiter]]:
+    def told(self, asked: list[Question], told: list[Told]) -> tuple[list[tuple[Source, Any]], list[_Waiter]]:
         """Take in a store's answers. Returns the submissions that have waited, in order, and the waiters that are ready."""
-        parked: list[tuple[Source, list[Any]]] = []
+        parked: list[tuple[Source, Any]] = []
         ready: list[_Waiter] = []
-        for (session, senders, keys), (last_seq, last_n, whole, told_keys, keys_whole) in zip(asked, told, strict=True):
+        for (session, senders, keys), answer in zip(asked, told, strict=True):
+            last_seq, last_n, whole, told_keys, keys_whole, properties = answer
             awaited = self._answered(session)
             state = self.hot.get(session)
             if state is None:
                 state = self.hot[session] = SessionState(last_seq, dict(last_n), whole, keys_whole)
+                state.properties = properties
                 self._senders += len(last_n)
                 for key, known in told_keys.items():
                     self.note_key(session, state, key, known)
@@ -189,9 +193,9 @@ class SessionStates:
                         ready.append(one)
         return parked, ready
 
-    def not_told(self, asked: list[Question]) -> tuple[list[tuple[Source, list[Any]]], list[Loaded]]:
+    def not_told(self, asked: list[Question]) -> tuple[list[tuple[Source, Any]], list[Loaded]]:
         """No store answers. Returns the submissions that have waited, and the answers for waiters, which fail."""
-        parked: list[tuple[Source, list[Any]]] = []
+        parked: list[tuple[Source, Any]] = []
         failed: list[Loaded] = []
         for session, _, _ in asked:
             awaited = self._answered(session)

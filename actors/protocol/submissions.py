@@ -9,7 +9,8 @@ from trilogue.actors.protocol.errors import InvalidKey, ProtocolError
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.keys import KnownKey
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import Numbered, Run, Unnumbered
+from trilogue.actors.protocol.messages import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
+from trilogue.actors.protocol.relays import Relay, Relayed
 
 Source = Hashable
 """Where a submission came from, and its answer goes: a connection in production."""
@@ -61,6 +62,7 @@ class Told(NamedTuple):
     whole: bool
     keys: dict[str, KnownKey] = {}  # noqa: RUF012  # never changed
     keys_whole: bool = False
+    properties: Properties = NO_PROPERTIES
 
 
 class Question(NamedTuple):
@@ -163,8 +165,22 @@ class Done(NamedTuple):
     waiter: Any
 
 
+class Decided(NamedTuple):
+    """The answer to a relay. A duplicate has still to be `compared`."""
+
+    source: Any
+    relay: Relay
+    answer: Relayed
+
+
+class Changed(NamedTuple):
+    """A new revision of the session is committed."""
+
+    session: str
+
+
 Event = Noted | Submitted | GivenUp | FrameCommitted | Recalled | Wanted | LookedUp
-Effect = Done | Acked | Refused | Recall | Readable | LookUp | Loaded
+Effect = Done | Acked | Refused | Recall | Readable | LookUp | Loaded | Decided | Changed
 
 _BYTES, _INTS = {bytes}, {int}
 

@@ -182,6 +182,10 @@ class Subscriptions:
         """Whether any subscription follows this session."""
         return session in self._by_session
 
+    def followers(self, session: str) -> list[tuple[Source, int]]:
+        """The subscriptions that follow this session."""
+        return [*self._by_session.get(session, ())]
+
     def first_to_wait(self, session: str, after: int) -> Source:
         """The source for which that page was asked for."""
         return self._pages[(session, after)][0].subscription.source

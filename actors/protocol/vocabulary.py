@@ -26,6 +26,7 @@ from trilogue.actors.protocol.errors import (
     Overloaded,
     ProofOfLoss,
     ProtocolError,
+    SessionClosed,
     TrilogueError,
     Unavailable,
 )
@@ -47,7 +48,7 @@ class Say(IntEnum):
     STATUS = 4
     # [text]: why this connection ends
     GOODBYE = 5
-    # [id, after, level, last] -> [event …]: the last events of all actors of its machine, after that time. Since version 4
+    # [id, after, level, last] -> [event …]: the last events of all actors of its machine, after that time
     LOGS = 6
 
     # ---------------------------------------------------------------- a SessionActor to a client
@@ -65,6 +66,8 @@ class Say(IntEnum):
     # [subscription, code, text]: nothing more comes. With the code TRIMMED, [… session, first_available] follow: which session
     # was trimmed, and where it begins now
     ENDED = 16
+    # [subscription, session]: the session has a new revision. Since version 5
+    CHANGED = 17
 
     # ---------------------------------------------------------------- a client to a SessionActor
 
@@ -72,7 +75,8 @@ class Say(IntEnum):
     SUBMIT = 21
     # [[session, sender_id, n] …]: these numbers were given up. The log skips them, and each is ACKED with seq 0
     GIVE_UP = 22
-    # [id, session, after, limit] -> [[Run …], last_seq], or [first_available, last_seq] if the first message is gone
+    # [id, session, after, limit] -> [[Run …], last_seq], or [first_available, last_seq] if the first message is gone.
+    # Since version 5, about how many bytes it may have can follow
     HISTORY = 23
     # [id, session, last] -> [[Run …], last_seq]: the newest `last` messages
     NEWEST = 24
@@ -90,7 +94,7 @@ class Say(IntEnum):
     # [id, partition] -> [committed, [address …]]: the last committed frame, and the stores that hold the whole log
     HOLDERS = 30
 
-    # ---------------------------------------------------------------- the same, since version 3
+    # ---------------------------------------------------------------- the same, for handlers and gateways
 
     # [id, [run …]] -> [epoch, copies, machines, [[code, first_seq or expected_n, duplicate] …]]: as SUBMIT, without keys, and
     # with one answer for all runs (``writes``)
@@ -100,6 +104,8 @@ class Say(IntEnum):
     FEED = 92
     # [id, group, alone] -> None: the group's workers are to end; if `alone`, only the one that asks
     DISMISS = 93
+    # [id, Relay] -> Relayed, both as arrays (``relays``). Since version 5
+    RELAY = 94
 
     # ---------------------------------------------------------------- a SessionActor to a store: writing
 
@@ -155,7 +161,7 @@ class Say(IntEnum):
     # -> [last_stored_at_us, covered_upto, [state …], [[from_us, to_us] …]], with the states of as many sessions as fit, in
     # order. A state is [last_seq, {sender_id: last_n}, whole, {key: [seq, stored_at_us, digest]}, keys_whole]. `whole`: the map
     # has all senders of the session, otherwise only those asked for. `keys_whole` says the same of the keys; there are none
-    # unless one is asked for
+    # unless one is asked for. If the session has properties, they follow (since version 5)
     STATES = 56
 
     # ---------------------------------------------------------------- a client to a store
@@ -166,8 +172,12 @@ class Say(IntEnum):
     # [id, partition, upto, above] -> [[[session, first_seq, last_seq] …], above]: the sessions with messages whose names are
     # above `above`, in order; and the `above` of the next request ("": there are no more)
     SESSIONS = 62
-    # [id] -> a map for `trilogue doctor` (``checkup``). Since version 4
+    # [id] -> a map for `trilogue doctor` (``checkup``)
     CHECKUP = 63
+    # [id, partition, upto, session, revision, above] -> [[Edit …], None or [session, revision] of the next request]: the edits
+    # in force, after that revision of the session. If `above` is not None, those of sessions with higher names follow, and
+    # all are in frames above it. Since version 5
+    EDITS = 64
 
     # ---------------------------------------------------------------- anyone to a store, for the register
 
@@ -197,7 +207,7 @@ class Say(IntEnum):
     CHANGE = 83
     # [id, machine, empty] -> as CHANGE: empty this machine; or, if `empty` is false, let it be used again
     DRAIN = 84
-    # [id, new] -> None: make a second token; or, if `new` is false, retire the older one. Since version 4
+    # [id, new] -> None: make a second token; or, if `new` is false, retire the older one
     ROTATE = 86
 
     # ---------------------------------------------------------------- one Supervisor to the other one
@@ -216,9 +226,11 @@ HEARTBEAT: Final = int(Say.HEARTBEAT)
 REPLY: Final = int(Say.REPLY)
 GOODBYE: Final = int(Say.GOODBYE)
 WRITE: Final = int(Say.WRITE)
+RELAY: Final = int(Say.RELAY)
+FEED: Final = int(Say.FEED)
 DELIVER: Final = int(Say.DELIVER)
 
-SINCE: Final = {Say.WRITE: 3, Say.FEED: 3, Say.DISMISS: 3, Say.LOGS: 4, Say.ROTATE: 4, Say.CHECKUP: 4}
+SINCE: Final = {Say.RELAY: 5, Say.EDITS: 5}
 """Requests that not every peer knows, and the version that has added each."""
 
 REPEATED_KEY: Final = 2
@@ -250,6 +262,7 @@ class Code(IntEnum):
     CONFLICTING_KEY = 28
     TRIMMED = 29
     FORBIDDEN = 30
+    CLOSED = 31
 
     @property
     def final(self) -> bool:
@@ -269,6 +282,7 @@ _ERRORS: Final[dict[int, type[TrilogueError]]] = {
     Code.CORRUPT: Corrupt,
     Code.PROOF_OF_LOSS: ProofOfLoss,
     Code.FORBIDDEN: Forbidden,
+    Code.CLOSED: SessionClosed,
 }
 
 

@@ -206,6 +206,11 @@ class ReplicatedLog:
         """The addresses of the connected stores."""
         return [connection.peer for connection in self._links.by_key.values()]
 
+    @property
+    def stores_version(self) -> int:
+        """The newest version that all connected stores speak."""
+        return min((connection.version for connection in self._links.by_key.values()), default=0)
+
     def propose(self, payload: bytes, count: int) -> None:
         """Make `payload` the next frame and send it to every member."""
         log = self._log

@@ -24,13 +24,18 @@ from typing import Any
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.handshake import VERSION
 from trilogue.actors.process import guarded, settle_process, spawn, until_beat_s
-from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
 from trilogue.actors.protocol.feeds import Fed, Feeds, Seat
-from trilogue.actors.protocol.messages import Leaps, Numbered, Run, Unnumbered, pack_records, unpack_record
+from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
+from trilogue.actors.protocol.invariants import require
+from trilogue.actors.protocol.messages import ERASED, Leaps, Numbered, Run, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.register.charter import charter_from
+from trilogue.actors.protocol.relays import LOOK, REPLACE, Outcome, Relay, Relayed, compared, relay_of
 from trilogue.actors.protocol.sequencer import Sequencer
 from trilogue.actors.protocol.submissions import (
     Acked,
+    Changed,
+    Decided,
     Done,
     Effect,
     Event,
@@ -46,7 +51,7 @@ from trilogue.actors.protocol.submissions import (
     Retry,
     check_runs,
 )
-from trilogue.actors.protocol.vocabulary import ACKED, SUBMIT, WRITE, Code, Say
+from trilogue.actors.protocol.vocabulary import ACKED, FEED, RELAY, SINCE, SUBMIT, WRITE, Code, Say
 from trilogue.actors.protocol.writes import PendingWrite
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.server import Server, answer_later, answer_logs, listen_preferring
@@ -62,6 +67,8 @@ from trilogue.actors.wire import Refused as RequestRefused
 logger = logging.getLogger(__name__)
 
 SPARE = "it is a spare: it owns no partition"
+_RELAYS_SINCE = SINCE[Say.RELAY]  # older stores cannot read their records
+_FEED_TYPES = [[int, int, above, str, str, int, int] for above in (int, type(None))]
 
 
 class SessionActor:
@@ -84,7 +91,7 @@ class SessionActor:
         )
         self._reads = Reads(
             config.limits, self._counts, self._readers, lambda session: self._sequencer.owns(session),
-            lambda session: self._sequencer.is_hot(session), self._handle, self._page, self._note,
+            lambda sessions: self._sequencer.hot_heads(sessions), self._handle, self._page, self._note,
             lambda: self._time.now_us(), self._holders,
         )  # fmt: skip
         self._log = ReplicatedLog(config, book, self, lambda: self._server.address)
@@ -304,6 +311,13 @@ class SessionActor:
         if say == WRITE and self._open and [*map(type, message)] == [int, int, list]:
             self._write(connection, *message[1:])
             return
+        if say == RELAY and self._open and [*map(type, message)] == [int, int, list]:
+            self._on_relay(connection, message[1], relay_of(message[2], self._limits))
+            return
+        if say == FEED and self._open and [*map(type, message)] in _FEED_TYPES and message[6] > 0:
+            _, request, above, *seat = message
+            self._feed(self._feeds.ask(connection, request, Seat(*seat), above, self._log.committed, self._now_ms()))
+            return
         match message:
             case [Say.CREDIT, int(number), int(messages), int(size)] if (
                 min(messages, size) >= 0 < max(messages, size) < 1 << 32
@@ -390,9 +404,6 @@ class SessionActor:
             connection.refuse(request, Code.UNAVAILABLE, f"the partition is not open: {self._waiting_text}")
             return
         match say, arguments:
-            case Say.FEED, [int() | None as above, str(group), str(worker), int(place), int(places)] if places > 0:
-                seat = Seat(group, worker, place, places)
-                self._feed(self._feeds.ask(connection, request, seat, above, self._log.committed, self._now_ms()))
             case Say.DISMISS, [str(group), bool(alone)]:
                 self._feed(self._feeds.dismiss(group, connection if alone else None, self._now_ms()))
                 connection.reply(request, None)
@@ -422,6 +433,63 @@ class SessionActor:
             self._log.take(partition)
             self.log_waits(self._log.why_waiting())
         connection.reply(request, None)
+
+    # ------------------------------------------------------------------ relays
+
+    def _on_relay(self, connection: Connection, request: int, relay: Relay) -> None:
+        try:
+            check_session(relay.session)
+            if relay.action != LOOK:
+                check_sender_id(relay.sender_id)
+        except UsageError as error:
+            raise ProtocolError(str(error)) from None
+        if not self._sequencer.owns(relay.session):
+            connection.refuse(request, Code.NOT_HERE, f"session {relay.session!r} is not in this partition: look it up again")
+        elif self._log.stores_version < _RELAYS_SINCE:
+            connection.refuse(request, Code.UNAVAILABLE, "the stores are away, or one is too old: upgrade all machines first")
+        else:
+            connection.owes(1)
+            if relay.action == REPLACE:
+                spawn(self._replace(connection, request, relay), "an edit")
+            else:
+                self._relay(connection, request, relay)
+
+    def _relay(self, connection: Connection, request: int, relay: Relay) -> None:
+        self._run_effects(self._sequencer.relay((connection, request), relay, self._time.now_us()))
+        self._cut_soon()
+        self._counts.lookups += 1
+
+    async def _replace(self, connection: Connection, request: int, relay: Relay) -> None:
+        """Read the message first: whose it is, and whether it is still there."""
+        outcome = Outcome.UNAVAILABLE
+        with contextlib.suppress(Unavailable, RequestRefused):
+            async with connection.turn():
+                [head] = await self._reads.load([relay.session], lambda heads: heads)
+                page = await self._page(relay.session, relay.seq - 1, 1, 1) if 0 < relay.seq <= head else []
+            if isinstance(page, int) or not page:
+                outcome = Outcome.MISSING
+            elif not relay.of_anyone and sender_of(Run(*page[0]).sender_id) != sender_of(relay.sender_id):
+                outcome = Outcome.NOT_OWN
+            elif Run(*page[0]).kind == ERASED:
+                outcome = Outcome.DONE if relay.body is None else Outcome.MISSING
+            else:
+                self._relay(connection, request, relay)
+                return
+        self._relayed((connection, request), Relayed(outcome))
+
+    async def _compare(self, source: tuple[Connection, int], relay: Relay, duplicate: Relayed) -> None:
+        self._counts.retries += 1
+        records = await self._originals(source[0], relay.session, relay.sender_id, relay.n, relay.n)
+        require(records != [], f"number {relay.n} of {relay.sender_id!r} was given out but is not in the log")
+        self._relayed(source, compared(relay, duplicate, records[0]) if records else Relayed(Outcome.UNAVAILABLE))
+
+    def _relayed(self, source: tuple[Connection, int], answer: Relayed) -> None:
+        connection, request = source
+        if answer.outcome == Outcome.UNAVAILABLE:
+            connection.refuse(request, Code.UNAVAILABLE, "no store could be asked about the session: ask again")
+        else:
+            connection.reply(request, answer)
+        connection.owes(-1)
 
     # ------------------------------------------------------------------ reading
 
@@ -476,6 +544,13 @@ class SessionActor:
                 self._count(effect.runs)
             elif isinstance(effect, (Acked, Refused)):
                 self._answer(effect)
+            elif isinstance(effect, Decided):
+                if effect.answer.outcome == Outcome.DUPLICATE:
+                    spawn(self._compare(*effect), "recall")
+                else:
+                    self._relayed(effect.source, effect.answer)
+            elif isinstance(effect, Changed):
+                self._readers.changed(effect.session)
             elif isinstance(effect, LookUp):
                 self._counts.cold_lookups += len(effect.asked)
                 self._lookups.look_up(effect)
@@ -509,15 +584,22 @@ class SessionActor:
         asker = retry.source.asker if isinstance(retry.source, PendingWrite) else retry.source
         assert isinstance(asker, Connection)
         while retry.bodies:
-            records: list[Numbered] | None = None
-            with contextlib.suppress(Unavailable, RequestRefused):
-                async with asker.turn():
-                    numbers = retry.session, retry.sender_id, retry.first_n, retry.last_n
-                    raw = await self._log.ask(Say.RECALL, self._partition, self._log.committed, *numbers)
-                    records = [record for record in map(unpack_record, raw) if not isinstance(record, Unnumbered)]
+            records = await self._originals(asker, retry.session, retry.sender_id, retry.first_n, retry.last_n)
             runs, count = [one for one in records or () if isinstance(one, Run)], len(retry.bodies)
-            asker.spend(size := sum(sum(map(len, run.bodies)) for run in runs))
-            if size >= self._limits.history_bytes_max:  # the originals are larger than the retry, and these are the first ones
+            if (
+                sum(sum(map(len, run.bodies)) for run in runs) >= self._limits.history_bytes_max
+            ):  # these are only the first ones
                 count = runs[-1].first_n + len(runs[-1].bodies) - retry.first_n
             self._handle(Recalled(retry._replace(bodies=retry.bodies[:count]), records))
             retry = retry._replace(first_n=retry.first_n + count, bodies=retry.bodies[count:])
+
+    async def _originals(self, asker: Connection, session: str, sender_id: str, *numbers: int) -> list[Numbered] | None:
+        """The log's records from the first of these numbers to the second; None if no store answers."""
+        try:
+            async with asker.turn():
+                raw = await self._log.ask(Say.RECALL, self._partition, self._log.committed, session, sender_id, *numbers)
+        except (Unavailable, RequestRefused):
+            return None
+        records = [record for record in map(unpack_record, raw) if not isinstance(record, Unnumbered)]
+        asker.spend(sum(sum(map(len, one.bodies)) for one in records if isinstance(one, Run)))
+        return records

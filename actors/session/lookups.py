@@ -26,6 +26,7 @@ from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.keys import KnownKey
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.log_clock import Times
+from trilogue.actors.protocol.messages import Properties
 from trilogue.actors.protocol.submissions import LookedUp, LookUp, Question, Told
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.replication.replicated_log import ReplicatedLog
@@ -89,9 +90,10 @@ class Lookups:
 
 
 def _told(item: Any) -> Told:
-    match item:
-        case [int(last_seq), dict(last_n), bool(whole), dict(keys), bool(keys_whole)]:
-            return Told(last_seq, last_n, whole, {key: KnownKey(*known) for key, known in keys.items()}, keys_whole)
+    if type(item) is list and [*map(type, item[:5])] == [int, dict, bool, dict, bool]:
+        last_seq, last_n, whole, keys, keys_whole, *more = item
+        known_keys = {key: KnownKey(*known) for key, known in keys.items()}
+        return Told(last_seq, last_n, whole, known_keys, keys_whole, *map(Properties._make, more))
     raise ProtocolError("what a store tells of a session has an unknown shape")
 
 

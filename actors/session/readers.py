@@ -36,7 +36,7 @@ from trilogue.actors.protocol.subscriptions import (
     Subscribed,
     Subscriptions,
 )
-from trilogue.actors.protocol.vocabulary import DELIVER, Code, Say
+from trilogue.actors.protocol.vocabulary import DELIVER, SINCE, Code, Say
 from trilogue.actors.wire import Connection, Refused, pack_item, pack_items
 
 Page = Callable[[str, int, int, int], Awaitable[list[Any] | int]]
@@ -113,6 +113,16 @@ class Readers:
                 followed.setdefault(session, []).append(Run._make(run))
         for of_session in followed.values():
             self._run(subscriptions.handle(Committed(of_session)))
+
+    def changed(self, session: str) -> None:
+        """Tell the session's subscriptions of a new revision. Nothing queues for a full socket: they subscribe again."""
+        for connection, number in self._subscriptions.followers(session):
+            assert isinstance(connection, Connection)
+            if not connection.writable:
+                self.forget(connection, number)
+                connection.send([Say.ENDED, number, Code.OVERLOADED, f"session {session!r} has changed"])
+            elif connection.version >= SINCE[Say.RELAY]:
+                connection.send([Say.CHANGED, number, session])
 
     def _run(self, effects: Iterable[Effect]) -> None:
         packed_runs, packed = None, b""

@@ -46,7 +46,7 @@ class Reads:
         counts: Counts,
         readers: Readers,
         owns: Callable[[str], bool],
-        is_hot: Callable[[str], bool],
+        hot_heads: Callable[[list[str]], list[int] | None],
         want: Callable[[Wanted], None],
         page: Page,
         note: Note,
@@ -56,7 +56,7 @@ class Reads:
         self._limits, self._readers, self._want, self._page, self._note = limits, readers, want, page, note
         self._counts, self._now_us = counts, now_us
         self._holders = holders
-        self._owns, self._is_hot = owns, is_hot
+        self._owns, self._hot_heads = owns, hot_heads
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
         self._beginning: set[tuple[Connection, int, int]] = set()  # subscriptions whose sessions are being looked up
 
@@ -67,6 +67,9 @@ class Reads:
                 case Say.HISTORY, [session, after, limit]:
                     self._check_read(session, after, limit)
                     answer_later(connection, request, lambda: self._history(session, after, limit))
+                case Say.HISTORY, [session, after, limit, int(size)] if size > 0:
+                    self._check_read(session, after, limit)
+                    answer_later(connection, request, lambda: self._history(session, after, limit, size))
                 case Say.NEWEST, [session, last]:
                     self._check_read(session, 0, last)
                     answer_later(connection, request, lambda: self._history(session, None, last))
@@ -74,8 +77,7 @@ class Reads:
                     self._check_read(session, before, 1)
                     answer_later(connection, request, lambda: self._trim(session, before))
                 case Say.HEADS, [list(sessions)]:
-                    self._check_heads(sessions)
-                    answer_later(connection, request, lambda: self._heads(sessions))
+                    self._on_heads(connection, request, sessions)
                 case Say.HOLDERS, [int(partition)]:
                     if (holders := self._holders(partition, connection)) is None:
                         raise _NotHere(f"partition {partition} is not here: look it up again")
@@ -104,7 +106,7 @@ class Reads:
         """Call `then` with the last readable seq of each session, and return its result. `then` runs in the same turn of the
         event loop in which these seqs are known. Raises `Unavailable` when no store answers."""
         self._counts.lookups += len(sessions)
-        if all(map(self._is_hot, sessions)):
+        if self._hot_heads(sessions) is not None:
             return await self._load(sessions, then)
         async with self._loading:
             return await self._load(sessions, then)
@@ -128,13 +130,13 @@ class Reads:
 
     # ------------------------------------------------------------------ answers
 
-    async def _history(self, session: str, after: int | None, limit: int) -> list[Any]:
+    async def _history(self, session: str, after: int | None, limit: int, size: int = 0) -> list[Any]:
         """The answer to HISTORY: a page after the seq `after`; or to NEWEST, if that is None."""
         [head] = await self.load([session], lambda heads: heads)
         start = max(0, head - limit) if after is None else after
         if start >= head:
             return [[], head]
-        size = self._limits.history_bytes_max
+        size = size or self._limits.history_bytes_max
         page = await self._page(session, start, min(limit, head - start), size)
         if isinstance(page, int) and after is None:
             page = await self._page(session, page - 1, limit, size) if page <= head else []
@@ -149,6 +151,17 @@ class Reads:
         await self._note(Trim(TRIM, session, before, self._now_us()))
         page = await self._page(session, 0, 1, 1) if head else []
         return page if isinstance(page, int) else 1
+
+    def _on_heads(self, connection: Connection, request: int, sessions: list[Any]) -> None:
+        if len(sessions) > self._limits.heads_sessions_max:
+            raise InvalidRange(f"heads of {len(sessions)} sessions: {self._limits.heads_sessions_max} at most")
+        if {*map(type, sessions)} == {str} and (heads := self._hot_heads(sessions)) is not None:
+            self._counts.lookups += len(sessions)
+            connection.reply(request, heads)
+            return
+        for session in sessions:
+            self._check_session(session)
+        answer_later(connection, request, lambda: self._heads(sessions))
 
     async def _heads(self, sessions: list[str]) -> list[int]:
         heads: list[int] = []
@@ -190,12 +203,6 @@ class Reads:
             raise InvalidRange(f"after={after!r:.40}: a seq is 0 or more")
         if type(limit) is not int or not 0 < limit <= self._limits.history_messages_max:
             raise InvalidRange(f"a page of {limit!r:.40} messages: 1 to {self._limits.history_messages_max}")
-
-    def _check_heads(self, sessions: list[Any]) -> None:
-        if len(sessions) > self._limits.heads_sessions_max:
-            raise InvalidRange(f"heads of {len(sessions)} sessions: {self._limits.heads_sessions_max} at most")
-        for session in sessions:
-            self._check_session(session)
 
     def _places(self, sessions: list[Any]) -> dict[str, int | None]:
         """Check the sessions of a SUBSCRIBE: after which seq to begin in each; None: from now on."""

@@ -54,7 +54,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
 )
 from trilogue.actors.protocol.holdings import Interval
-from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.ids import POSITIONS, RESERVED
 from trilogue.actors.protocol.log_clock import SteadyClock
 from trilogue.actors.protocol.silence import Silence
 from trilogue.actors.protocol.store import (
@@ -155,6 +155,7 @@ class StoreActor:
             "register": self._acceptor.status() if self._acceptor is not None else str(self._acceptor_problem or "not open"),
             "index": self._indexes.status() if self._indexes is not None else None,
             "scrubber": self._scrubber.status() if self._scrubber is not None else None,
+            "segments_to_erase": len(self._reader.compactor.to_erase()) if self._reader is not None else 0,
             "frames_filled": self._held.frames_filled,
             "frames_bad": self._held.bad_frames()[:BAD_TOLD_MAX],
             "damage": [damage._asdict() for damage in journal.damage[:BAD_TOLD_MAX]] if journal is not None else [],
@@ -237,6 +238,8 @@ class StoreActor:
             self._clock.read(wall_us(), boot_us())  # it must be read often (`SteadyClock.read`)
             if directory_mark(self._config.directory) != directory:
                 return f"{self._config.directory} is gone, or another one: what was promised here is lost"
+            if self._journal is not None and self._reader is not None:
+                self._journal.close_segment(self._reader.compactor.erases_upto)
             if self._acceptor is not None and (damage := self._acceptor.damage):
                 return damage
             if watched is not None and (reason := await asyncio.to_thread(watched.reason_to_end)):
@@ -352,9 +355,9 @@ class StoreActor:
             )
         if say != Say.SESSIONS:
             return read()
-        sessions, above = read()
-        above = f"{RESERVED}\U0010ffff" if above.startswith(RESERVED) else above
-        return [[one for one in sessions if not one[0].startswith(RESERVED)], above]
+        (sessions, above), hidden = read(), (RESERVED, POSITIONS)
+        above = next((f"{prefix}\U0010ffff" for prefix in hidden if above.startswith(prefix)), above)
+        return [[one for one in sessions if not one[0].startswith(hidden)], above]
 
     def _on_vote(self, connection: Connection, request: int, say: int, arguments: list[Any]) -> None:
         if self._acceptor is not None:

@@ -8,6 +8,8 @@ It counts how many bytes of each segment are gone. The reader's thread uses it, 
    be committed. An index may be ahead of that, and the next writer could still ask for such a frame, to send it on whole.
 3. Each trim is counted once. The index file keeps the counts, also when the process ends. They are estimates; if they are lost,
    all is counted again.
+4. A segment with an erased body is compacted whatever that saves, and the last one is closed for it. Such segments are
+   collected for `erase_every_ms`: otherwise each erasure would write a whole segment.
 """
 
 from __future__ import annotations
@@ -34,6 +36,8 @@ logger = logging.getLogger(__name__)
 
 GAIN_SHARE: Final = 4
 """A segment is compacted when a quarter of its bytes is gone."""
+HAS_ERASED: Final = 1 << 60
+"""A flag in a segment's count of bytes."""
 STEP_FRAMES: Final = 256
 STEP_SESSIONS: Final = 64
 
@@ -65,6 +69,15 @@ class Compactor:
         self._jobs_done = 0
         self._noted: tuple[int, int] | None = None  # (jobs done, newest segment of the index) when the counts were written
         self._job: Generator[None] | None = None
+        self._erase_every_s, self._erase_at_s = limits.erase_every_ms / 1000, 0.0
+        self._erasing: set[int] = set()  # the segments whose turn has come (rule 4)
+        self.erases_upto = 0
+        """The last of these. The store closes it."""
+
+    def to_erase(self) -> set[int]:
+        """The segments that still hold erased bodies, as far as the indexes know. Any thread may ask."""
+        counts = [*self._gone_bytes.copy().items(), *self._put_off.copy().items()]
+        return self._erasing | {segment for segment, gone in counts if gone & HAS_ERASED}
 
     def work(self, deadline: float) -> bool:
         """Work until the deadline. Returns whether there is more to do."""
@@ -122,8 +135,19 @@ class Compactor:
             for session, before in some:
                 yield from self._count_session(index, session, 1, before)
             yield
+        place = "", 0
+        while counted < 0 and (edits := index.edits_behind(place)):
+            for session, entry in edits:
+                place = session, entry.revision
+                yield from self._count_edit(index, session, entry.seq)
         for _, session, first, before in news:
-            yield from self._count_session(index, session, first, before)
+            yield from self._count_session(index, session, first, before) if before else self._count_edit(index, session, first)
+
+    def _count_edit(self, index: PartitionIndex, session: str, seq: int) -> Iterator[None]:
+        for frame_index in index.frames_to_erase(session, seq):
+            if (position := self._places[index.partition].at(frame_index)) is not None:
+                self._gone_bytes[position.segment] = self._gone_bytes.get(position.segment, 0) | HAS_ERASED
+        yield
 
     def _count_session(self, index: PartitionIndex, session: str, first: int, before: int) -> Iterator[None]:
         while first:
@@ -142,7 +166,9 @@ class Compactor:
         """Write the counts down: all trims are counted, and no segment is being compacted."""
         now = self._jobs_done, max((segment.id for segment in self._indexes.catalogue.segments), default=0)
         if now != self._noted and self._counted:
-            self._indexes.note_counted(self._counted, self._gone_bytes | self._put_off)
+            counts = self._gone_bytes | self._put_off
+            flagged = {segment: counts.get(segment, 0) | HAS_ERASED for segment in self.to_erase()}
+            self._indexes.note_counted(self._counted, counts | flagged)
             self._noted = now
 
     def _due(self) -> int | None:
@@ -152,15 +178,23 @@ class Compactor:
         damaged = self.damaged.intersection(closed)
         if damaged and all(map(self._held.is_whole, self._held.partitions())):
             return min(damaged)
-        due = (segment for segment, gone in self._gone_bytes.items() if gone >= self._gain_bytes and segment in closed)
+        if monotonic() >= self._erase_at_s and (waiting := self.to_erase()):
+            self._erasing, self.erases_upto, self._erase_at_s = waiting, max(waiting), monotonic() + self._erase_every_s
+        if ready := self._erasing.intersection(closed):
+            return min(ready)
+        due = (one for one, gone in self._gone_bytes.items() if gone % HAS_ERASED >= self._gain_bytes and one in closed)
         return next((segment for segment in due if journal.size_of(segment) > self._gain_bytes), None)
 
     # ------------------------------------------------------------------ one segment
 
     def _compact(self, segment: int) -> Generator[None]:
-        journal = self._journal
-        gone_bytes = self._gone_bytes.pop(segment, 0)
-        compaction = journal.compaction(segment, self._left_of(), self._lies_at)
+        gone_bytes = self._gone_bytes.pop(segment, 0) | (self._put_off.pop(segment, 0) & HAS_ERASED)
+        yield from self._write_again(segment, gone_bytes)
+        self._erasing = self._erasing - {segment}
+
+    def _write_again(self, segment: int, gone_bytes: int) -> Generator[None]:
+        journal, erases = self._journal, gone_bytes & HAS_ERASED
+        compaction = journal.compaction(segment, self._left_of(erases), self._lies_at)
         moves = compaction.moves
         try:
             yield from compaction.write()
@@ -168,7 +202,7 @@ class Compactor:
                 compaction.give_up()
                 self._put_off[segment] = gone_bytes
                 return
-            if compaction.freed_bytes < self._gain_bytes // 2 and not compaction.gaps:
+            if compaction.freed_bytes < self._gain_bytes // 2 and not compaction.gaps and not erases:
                 compaction.give_up()
                 self.damaged.discard(segment)  # it can be read again
                 return
@@ -194,7 +228,8 @@ class Compactor:
         journal.freed_bytes += compaction.freed_bytes
         self.segments_compacted += 1
         self._compacted(segment)
-        logger.info("segment %d of the journal: %d bytes of trimmed messages were given back", segment, compaction.freed_bytes)
+        done = "erased messages are gone from it" if erases else f"{compaction.freed_bytes} bytes were given back"
+        logger.info("segment %d of the journal is compacted: %s", segment, done)
 
     def _lies_at(self, partition: int, frame_index: int, place: Position) -> bool:
         places = self._places.get(partition)
@@ -211,21 +246,23 @@ class Compactor:
                     self._found_bad(partition, frame_index, f"it lay in what cannot be read of segment {segment}")
         return lacks
 
-    def _left_of(self) -> LeftOf:
-        """Make the function that compacts a frame. It does not change frames that have moved, or are not in an index yet."""
+    def _left_of(self, erases: int) -> LeftOf:
+        """Make the function that compacts a frame. It does not change frames that are not in an index yet. Out of a frame that
+        has moved, or was replaced, it takes only erased bodies."""
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
 
         def left_of(partition: int, frame_index: int, place: Position, frame: bytes) -> bytes:
-            index = self._indexes.indexes.get(partition)
-            places = self._places.get(partition)
-            if index is None or places is None or places.at(frame_index) != place:
+            index, is_held = self._indexes.indexes.get(partition), self._lies_at(partition, frame_index, place)
+            if index is None or not (is_held or erases):
                 return frame
             if frame_index > min(index.upto, self._held.committed_upto(partition)):
+                if erases and frame_index <= index.upto:
+                    self._put_off[place.segment] = HAS_ERASED
                 return frame
             if partition not in gone:
                 gone[partition] = index.gone()
             is_gone, recent = gone[partition], index.recent
             keys_from_us = surely_ago(recent.leaps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
-            return compact_frame(frame, lambda item: is_gone(frame_index, item), keys_from_us)
+            return compact_frame(frame, lambda item: is_held and is_gone(frame_index, item), keys_from_us, index.erased)
 
         return left_of

@@ -35,7 +35,7 @@ from typing import Any
 from trilogue.actors.index.catalogue import CatalogueDamaged
 from trilogue.actors.index.entries import Place, sender_crc
 from trilogue.actors.index.keeper import IndexKeeper
-from trilogue.actors.index.partition import PartitionIndex, ReadRecord
+from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.journal import Journal
 from trilogue.actors.process import until_beat_s
 from trilogue.actors.protocol.compaction import find_record
@@ -51,7 +51,7 @@ from trilogue.actors.wire import Connection
 
 logger = logging.getLogger(__name__)
 
-READS = (Say.FRAMES, Say.OUTLINE, Say.STATES, Say.RUNS, Say.RECORDS, Say.SESSIONS, Say.RECALL, Say.OLD)
+READS = (Say.FRAMES, Say.OUTLINE, Say.STATES, Say.RUNS, Say.RECORDS, Say.SESSIONS, Say.RECALL, Say.OLD, Say.EDITS)
 SLICE_S = 0.001
 """How long the thread works on indexes at a time: an append that comes meanwhile waits for the end."""
 ASKED_SLICE_S = 0.25
@@ -143,6 +143,11 @@ class StoreReader:
                 count = self._limits.records_sessions_max
                 return lambda: self._ask(
                     partition, upto, lambda index, _: index.sessions(above, count, _for_a_while_below(count))
+                )
+            case Say.EDITS, [int(partition), int(upto), str(session), int(revision), int() | None as frame]:
+                place, page_bytes = (session, min(revision, SEQ_END)), self._limits.page_bytes_max
+                return lambda: self._ask(
+                    partition, upto, lambda index, read: index.edits(place, frame, _for_a_while_below(page_bytes), read)
                 )
             case Say.RECALL, [int(partition), int(upto), str(session), str(sender_id), int(first_n), int(last_n)]:
                 page_bytes = self._limits.history_bytes_max

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import aclosing
 from typing import Any
 
-from trilogue.actors.protocol.compaction import payload_of_records
+from trilogue.actors.protocol.compaction import is_compacted, payload_of_records
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.feeds import in_feed
 from trilogue.actors.protocol.messages import KEYED, RUN, Run, unpack_items
@@ -86,7 +86,10 @@ class Access:
             if not frames:
                 raise Unavailable(f"a store hands out no frame {above + 1}")
             items = (item for frame in frames for item in unpack_items(payload_of_records(frame)))
-            return above + len(frames), in_feed(item for item in items if item[0] in (RUN, KEYED))
+            runs = in_feed(item for item in items if item[0] in (RUN, KEYED))
+            for run in runs if any(map(is_compacted, frames)) else ():
+                run[7] = [body if type(body) is bytes else b"" for body in run[7]]  # erased
+            return above + len(frames), runs
 
         last = min(upto, above + self.limits.page_messages_max)
         return await self._bulk.stores_of(self._partition).ask(read, Say.FRAMES, above + 1, last)

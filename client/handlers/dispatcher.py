@@ -567,7 +567,7 @@ class Dispatcher:
         self._answered(cell)
 
     def _sent(self, cell: Cell, write: Write, outcome: Written | None) -> None:
-        """A send is refused only by a SessionActor that was replaced, or if its target has another past than this session."""
+        """A send is refused only by a SessionActor that was replaced, or if its target is closed, or has another past."""
         if outcome is None:
             self.effects.append(write)
             return
@@ -578,7 +578,7 @@ class Dispatcher:
         if cell.awaited == 1 and cell.refused and not self._tries_again(cell):
             refused, cell.unsent, cell.refused = cell.unsent, (), False
             if commit.parked is None:
-                reason = f"session {refused[0][0]!r} refuses what was sent to it: was a backup restored?"
+                reason = f"session {refused[0][0]!r} refuses what was sent to it: is it closed, or was a backup restored?"
                 parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
                 self._commit(cell, commit._replace(parked=parked, next_n={}))
         self._answered(cell)

@@ -66,6 +66,11 @@ Address = Annotated[
     str | None, _option("HOST:PORT", "Any actor of the system; the token comes from TRILOGUE_TOKEN_FILE.", "--address")
 ]
 Data = Annotated[Path | None, _option("DIR", "The system's data directory.", "--data", parser=named_path)]
+Keys = Annotated[
+    list[Path] | None,
+    _option("FILE", "The key of members' tokens (JWT); may be given again. Without one: loopback only.", parser=named_path),
+]
+Origins = Annotated[list[str] | None, _option("URL", "Web pages of this origin may use the gateway; may be given again.")]
 Json = Annotated[bool, _flag("One JSON object, whose keys stay what they are.", "--json")]
 
 
@@ -140,16 +145,24 @@ def up(
     memory: Annotated[str | None, _option("SIZE", "Memory that Ray reserves for each of them (1MiB).")] = None,
     tls: Annotated[str | None, _option("DIR", "Certificates, on each machine (`trilogue certs`); stays until `off`.")] = None,
     mutual: Annotated[bool | None, _flag("Whether clients need a certificate, too.", "--mutual/--no-mutual")] = None,
+    http: Annotated[
+        str | None, _option("[HOST:]PORT", "Serve HTTP and the chat page on this machine, until `down` or `--http off`.")
+    ] = None,
+    http_key: Keys = None,
+    http_origin: Origins = None,
     allow_tmpfs: Annotated[bool, _flag("Take a data directory that a power cut empties.", "--allow-tmpfs")] = False,
     timeout: Annotated[float, _option("S", "How long that may take.", min=1)] = 90.0,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.commands import show, up_down
+    from trilogue.cluster.commands import gateway, show, up_down
     from trilogue.cluster.files import data_run_file
     from trilogue.cluster.settings import settings_of
 
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), 'place')} with --store: leave --stores out")
+    if not http and (http_key or http_origin):
+        raise UsageError("--http-key and --http-origin are for a gateway: give --http PORT, too")
+    wish = gateway.wish_of(http, http_key, http_origin) if http and http != "off" else None
     settings = settings_of(
         partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
@@ -163,7 +176,29 @@ def up(
 
     with says("starting the system", left), show.progress() as progress:
         outcome = up_down.up(settings, ray_address, timeout, progress)
+        if http:
+            outcome = outcome._replace(http=gateway.leave_running(outcome.run, wish))
     end_with(outcome.report, json, lambda _: show.started(outcome), True)
+
+
+@app.command(help="Serve sessions over HTTP (Durable Streams), and the chat page, until Ctrl-C. Start as many as you like.")
+def gateway(
+    port: Annotated[int, _option("N", "Its port; 0: any free one.", min=0, max=65_535)] = 4437,
+    listen: Annotated[str, _option("HOST", "Where it listens; 0.0.0.0 opens it to the network.")] = "127.0.0.1",
+    key: Keys = None,
+    origin: Origins = None,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    import uvloop
+
+    from trilogue.cluster.asking import locate
+    from trilogue.cluster.commands.gateway import serve, wish_of
+
+    wish, known = wish_of(f"{listen}:{port}", key, origin), locate(address, data)
+    logging.basicConfig(format="%(asctime)s %(message)s")
+    with contextlib.suppress(KeyboardInterrupt):
+        finish(serve(known, wish, lambda url: typer.echo(f"the gateway and its chat are at {url}")), uvloop.run)
 
 
 @app.command(help="End what `up` started. The data stays. Exit code 0: nothing runs any more.")
@@ -373,6 +408,23 @@ def trim(
         first = finish(talk.trim(locate(address, data), session, before))
     report = {"session": session, "before": before, "first_available": first}
     end_with(report, json, lambda _: typer.echo(talk.trimmed(session, first)), True)
+
+
+@app.command(help="Erase one message, for good: also from the disks. It keeps its seq. Exit code 1: it may have been done.")
+def erase(
+    session: Session,
+    seq: Annotated[int, typer.Argument(metavar="SEQ", help="The message's seq.", min=1)],
+    json: Json = False,
+    address: Address = None,
+    data: Data = None,
+) -> None:
+    from trilogue.cluster.asking import locate
+    from trilogue.cluster.commands import talk
+
+    with says("waiting for the answer", "it may have been done, and doing it again is harmless"):
+        finish(talk.erase(locate(address, data), session, seq))
+    said = f"message {seq} is erased. Within ten minutes it is gone from the disks, too: `trilogue logs` says when"
+    end_with({"session": session, "seq": seq}, json, lambda _: typer.echo(said), True)
 
 
 @app.command(help="Write histories as Parquet files, sorted by session and seq. A second run adds what is new since the first.")

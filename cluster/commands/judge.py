@@ -12,6 +12,7 @@
    record of the trim. It may come after the checked frames, for a system that runs may trim meanwhile.
 6. An idempotency key belongs to one message of its session within its time; an alias stands for such a message, with the same
    body.
+7. A session's revisions are 1, 2, 3 …, and no message follows its end. The numbers of relays may jump to a later epoch.
 
 It keeps in memory: the sessions and senders, the keys whose time is not over, and the frames that only some stores have handed
 in yet.
@@ -27,11 +28,26 @@ from typing import NamedTuple
 from trilogue.actors.protocol.compaction import header_of, payload_of_records
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.frames import Header
-from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.ids import follows, partition_of
 from trilogue.actors.protocol.keys import digest_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.log_clock import Times, ago
-from trilogue.actors.protocol.messages import Alias, Floor, Gone, Leaps, Record, Run, Trim, keys_of, unpack_items, unpack_record
+from trilogue.actors.protocol.messages import (
+    NO_PROPERTIES,
+    Alias,
+    Edit,
+    Floor,
+    Gone,
+    Leaps,
+    Properties,
+    Record,
+    Revised,
+    Run,
+    Trim,
+    keys_of,
+    unpack_items,
+    unpack_record,
+)
 
 PROBLEMS_KEPT_MAX = 1_000
 
@@ -105,6 +121,7 @@ class PartitionJudge:
         self._read_upto = 0
         self._last_seq: dict[str, int] = {}
         self._last_n: dict[tuple[str, str], int] = {}
+        self._properties: dict[str, Properties] = {}
         self._keys = KeyJudge(findings)
         self._trims = TrimJudge(findings)
 
@@ -236,6 +253,9 @@ class PartitionJudge:
             self._findings.add(
                 "misplaced", where, f"session {session!r} belongs to partition {partition_of(session, self._partitions)}"
             )
+        if isinstance(record, Revised | Edit):
+            self._judge_revision(where, record)
+            return
         if isinstance(record, Trim):
             last_seq = self._last_seq.get(session, 0)
             if record.before > last_seq + 1:
@@ -250,6 +270,8 @@ class PartitionJudge:
                 kind = "gap" if record.first_seq > last_seq else "duplicate"
                 self._findings.add(f"seq-{kind}", where, f"session {session!r}: seq {record.first_seq} after {last_seq}")
             self._last_seq[session] = max(last_seq, record.first_seq + count - 1)
+            if self._properties.get(session, NO_PROPERTIES).closed:
+                self._findings.add("closed", where, f"session {session!r}: seq {record.first_seq} after it was closed")
             if isinstance(record, Gone):
                 self._trims.gone(where, index, record)
             else:
@@ -263,10 +285,19 @@ class PartitionJudge:
                 self._findings.skips += 1
         key = (session, record.sender_id)
         last_n = self._last_n.get(key, 0)
-        if first_n != last_n + 1:
+        if not follows(record.sender_id, last_n, first_n):
             kind = "gap" if first_n > last_n else "duplicate"
             self._findings.add(f"n-{kind}", where, f"sender {record.sender_id!r} in {session!r}: n {first_n} after {last_n}")
         self._last_n[key] = max(last_n, first_n + count - 1)
+
+    def _judge_revision(self, where: str, record: Revised | Edit) -> None:
+        session, before = record.session, self._properties.get(record.session, NO_PROPERTIES).revision
+        if isinstance(record, Revised):
+            self._properties[session] = record.properties
+        elif record.seq > self._last_seq.get(session, 0):
+            self._findings.add("revision", where, f"session {session!r}: seq {record.seq} is edited before it is there")
+        if (revision := record.properties.revision if isinstance(record, Revised) else record.revision) != before + 1:
+            self._findings.add("revision", where, f"session {session!r}: revision {revision} after {before}")
 
     def _where(self, store: str, index: int) -> str:
         return f"{store} partition {self.partition} frame {index}"

@@ -126,6 +126,7 @@ def started(outcome: Outcome) -> None:
         ),
         f"  address  {next(iter(run.addresses), '')}   (token: {run.token_file})",
         *[f"  TLS      {run.tls}"] * bool(run.tls),
+        *[f"  HTTP     {outcome.http}   (open it for the chat)"] * bool(outcome.http),
         f"  data     {run.data}",
         f"  logs     {run.logs}",
         "next:",
@@ -399,6 +400,8 @@ def compared(report: dict[str, Any]) -> None:
 def exported(report: dict[str, Any]) -> None:
     """Show what an export has added."""
     paper, in_all = Paper(), counted(report["messages_in_all"], "message")
+    if report["edited"]:
+        paper.write_line(f"{counted(report['edited'], 'message')} of earlier exports: replaced or erased")
     if not report["files"]:
         paper.write_line(f"nothing new: {in_all} are there")
         return

@@ -144,6 +144,13 @@ async def trim(known: Known, session: str, before: int) -> int:
             raise Unavailable(f"{error} (it may have been done; doing it again is harmless)") from None
 
 
+async def erase(known: Known, session: str, seq: int) -> None:
+    """Raises as `Client.erase`."""
+    rights = known.trust.rights
+    async with client_of(known) as client:
+        await client.erase(session, seq, sender=rights.name if rights is not None else _user())
+
+
 def trimmed(session: str, first: int) -> str:
     """In words: which messages are gone, and with which the session begins now."""
     name = printable(session.encode())
@@ -164,7 +171,8 @@ def _user() -> str:
 def print_line(message: Message) -> None:
     """Print seq, time, sender and text on one line."""
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(message.stored_at_us / 1_000_000))
-    print(f"{message.seq:>6}  {when}  {printable(message.sender.encode())}  {printable(message.body)}")
+    mark = f"({message.edit}) " if message.edit else ""
+    print(f"{message.seq:>6}  {when}  {printable(message.sender.encode())}  {mark}{printable(message.body)}")
 
 
 def print_json(message: Message) -> None:

@@ -51,6 +51,7 @@ class Outcome(NamedTuple):
     was_running: bool
     overshadowed: str  # the data of the system that commands without --data used before, if that still runs; or empty
     changed: dict[str, tuple[Any, Any]]  # the changed settings of a system that ran: {name: (before, now)}
+    http: str = ""  # the URL of the gateway that it has started
 
     @property
     def report(self) -> dict[str, Any]:
@@ -61,6 +62,7 @@ class Outcome(NamedTuple):
             **self.run.facts,
             "addresses": self.run.addresses,
             "token_file": self.run.token_file,
+            "http": self.http or None,
             "changed": {name: {"before": was, "now": now} for name, (was, now) in self.changed.items()},
         }
 

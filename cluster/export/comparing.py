@@ -210,6 +210,8 @@ class _Comparison:
                     break
                 again = await self._bounds(self._tables.stores_of(file.partition), file, ranges)
                 if again == bounds:
+                    if await anext(self._tables.all_edits(self._tables.stores_of(file.partition), ("", 0), file.upto), None):
+                        text += "; messages were edited since the last export: export again"
                     self.findings.add("differs", file.path, text)
                     return
                 bounds.update(again)
@@ -308,7 +310,7 @@ def _difference(exported: pa.Table, stored: pa.Table) -> str:
     for name in SCHEMA.names:
         ours, theirs = _whole(exported[name].slice(0, count)), _whole(stored[name].slice(0, count))
         if not ours.equals(theirs):
-            at = pc.index(pc.fill_null(pc.equal(ours, theirs), False), False).as_py()
+            at = pc.index(pc.coalesce(pc.equal(ours, theirs), pc.and_(ours.is_null(), theirs.is_null())), False).as_py()
             if 0 <= at < first:
                 first, column = at, name
     if column:

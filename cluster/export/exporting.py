@@ -10,6 +10,7 @@
    page index, so that a reader can skip rows that it does not need.
 5. In memory are pages that are being received, a row group that is being filled, one that is being written, and the ranges of
    one partition.
+6. Messages that were edited after they were exported get their new bodies first (``editing``).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import contextlib
 import secrets
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
@@ -28,9 +30,11 @@ from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, UsageEr
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Run
+from trilogue.actors.protocol.subscriptions import MESSAGE_COST_BYTES
 from trilogue.client.bulk import PartitionStores, Span
 from trilogue.client.tables import SCHEMA, Columns, Rows, Tables, tables_of
 from trilogue.cluster.asking import Known, client_of
+from trilogue.cluster.export.editing import Bodies, edit_file
 from trilogue.cluster.export.manifest import (
     MANIFEST,
     RANGES,
@@ -80,7 +84,7 @@ async def export(known: Known, where: str, chosen: Chosen, say: Progress, limits
         "ok": True, "to": where, "cluster": work.manifest.cluster, "messages": work.messages, "sessions": work.sessions,
         "files": work.files, "body_bytes": work.body_bytes, "files_in_all": len(work.manifest.files),
         "messages_in_all": sum(file.rows for file in work.manifest.files),
-        "seconds": round(time.monotonic() - started, 3),
+        "edited": work.edited, "seconds": round(time.monotonic() - started, 3),
     }  # fmt: skip
 
 
@@ -124,13 +128,15 @@ class _Work:
     ) -> None:
         self._target, self._tables, self._chosen, self._say, self._limits = target, tables, chosen, say, limits
         self.manifest = manifest
-        self.messages = self.sessions = self.files = self.body_bytes = 0
+        self.messages = self.sessions = self.files = self.body_bytes = self.edited = 0
 
     async def partition(self, partition: int) -> None:
         """Export the new messages of a partition."""
         self._say(f"partition {partition}")
         exported = await asyncio.to_thread(self._exported, partition)
         stores = self._tables.stores_of(partition)
+        upto = await stores.committed()
+        await self._edit(stores, partition, upto)
         spans = self._listed(partition, exported) if self._chosen.sessions else self._all(stores, exported)
         file, number = self._file(partition, 0), 0
         try:
@@ -139,14 +145,41 @@ class _Work:
                 if file.has_part:
                     await file.write_part()
                     if file.is_full:
-                        await self._publish(await file.close())
+                        await self._publish(replace(await file.close(), upto=upto))
                         number += 1
                         file = self._file(partition, number)
             if file.rows:
-                await self._publish(await file.close())
+                await self._publish(replace(await file.close(), upto=upto))
         except BaseException as error:
             await file.give_up(error)
             raise
+
+    async def _edit(self, stores: PartitionStores, partition: int, upto: int) -> None:
+        if not (files := self.manifest.of_partition(partition)):
+            return
+        bodies: Bodies = {}
+
+        def edit_files() -> None:
+            for file in files:
+                self.edited += edit_file(self._target, file, read_ranges(self._target, file), bodies, _parquet)
+
+        size = 0
+        async for edit in self._tables.all_edits(stores, ("", 0), min(file.upto for file in files)):
+            if size > self._limits.part_bytes:
+                await asyncio.to_thread(edit_files)
+                bodies, size = {}, 0
+            bodies.setdefault(edit.session, {})[edit.seq] = edit.body
+            size += len(edit.body or b"") + MESSAGE_COST_BYTES
+        if bodies:
+            await asyncio.to_thread(edit_files)
+            await asyncio.to_thread(self._write_manifest, self.manifest.edited(partition, upto))
+
+    def _write_manifest(self, manifest: Manifest) -> None:
+        found = read_manifest(self._target)
+        if found is None or (found.run_id, len(found.files)) != (self.manifest.run_id, len(self.manifest.files)):
+            raise TrilogueError(f"another export writes to {self._target.name} now: this one ends; nothing of it was lost")
+        self.manifest = manifest
+        self._target.write(MANIFEST, manifest.as_json())
 
     def _file(self, partition: int, number: int) -> _File:
         return _File(self._target, partition, *self.manifest.paths(partition, number), self._limits)
@@ -178,15 +211,7 @@ class _Work:
 
     async def _publish(self, file: DataFile) -> None:
         """Name the file in the manifest: from now on it belongs to the export."""
-
-        def publish() -> None:
-            found = read_manifest(self._target)
-            if found is None or (found.run_id, len(found.files)) != (self.manifest.run_id, len(self.manifest.files)):
-                raise TrilogueError(f"another export writes to {self._target.name} now: this one ends; nothing of it was lost")
-            self.manifest = self.manifest.with_file(file, self._chosen.after)
-            self._target.write(MANIFEST, self.manifest.as_json())
-
-        await asyncio.to_thread(publish)
+        await asyncio.to_thread(self._write_manifest, self.manifest.with_file(file, self._chosen.after))
         self.messages += file.rows
         self.files += 1
         self.body_bytes += file.body_bytes

@@ -4,7 +4,7 @@
    that was interrupted.
 2. Beside each data file `part-….parquet` is a file with its ranges, `_part-….parquet`: (session, first_seq, last_seq) in the
    order of its rows, as an Arrow file. So the manifest stays small, however many sessions there are.
-3. Files are only added. A later run goes on after the last seq that the ranges have of each session.
+3. Rows are only added. A later run goes on after the last seq that the ranges have of each session.
 4. Some programs (Polars) read every file of a directory, whatever its name. So manifest and ranges are *notes*: Parquet files
    with the columns of the messages and no rows, whose content is in their metadata (``target``).
 5. Ranges are read in the order of the sessions' names, a few at a time as Python objects.
@@ -51,6 +51,8 @@ class DataFile:
     sessions: int
     first_session: str
     last_session: str
+    upto: int = 0
+    """It has all edits in frames up to this one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +95,10 @@ class Manifest:
     def with_file(self, file: DataFile, after: int = 0) -> Manifest:
         """The manifest with one more file, which was written with `--after after`."""
         return replace(self, files=(*self.files, file), after=max(self.after, after))
+
+    def edited(self, partition: int, upto: int) -> Manifest:
+        """The manifest when the partition's files have all edits up to this frame."""
+        return replace(self, files=tuple(replace(one, upto=upto) if one.partition == partition else one for one in self.files))
 
     @property
     def names(self) -> set[str]:

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus and promtool into the environment given ($1, default .venv).
+# Put redis-server, valkey-server (7.2 and newer: WAITAOF), prometheus, promtool, chromium, and the conformance suite of Durable
+# Streams into the environment given ($1, default .venv).
 #
 # The set-up calls it. The packages are the distribution's own, fetched and checked by apt-get with lists of its own, and unpacked into
 # $1/servers: no root is needed, nothing is installed or started, nothing outside $1 is changed. What is on the PATH already is left to be
@@ -10,8 +11,13 @@ home=$venv/servers
 
 have() { [ -x "$venv/bin/$1" ] || command -v "$1" >/dev/null 2>&1; }
 
+suite=$venv/durable_streams
+mkdir -p "$suite" && cp "$(dirname "$0")"/durable_streams/package*.json "$suite"
+(cd "$suite" && PATH=$venv/bin:$PATH timeout 600 npm ci --ignore-scripts --no-audit --no-fund >npm.log 2>&1) ||
+    echo "no conformance suite: see $suite/npm.log. Tests that need it will be skipped; \`make servers\` tries again" >&2
+
 wanted=()
-for server in redis-server valkey-server prometheus promtool; do have "$server" || wanted+=("$server"); done
+for server in redis-server valkey-server prometheus promtool chromium; do have "$server" || wanted+=("$server"); done
 [ ${#wanted[@]} -gt 0 ] || exit 0
 
 missing() {
@@ -40,6 +46,7 @@ wrap() {
     program=$(compgen -G "$home/*/usr/bin/$1" | head -1)
     [ -n "$program" ] || return 1
     libraries=$(find "${program%/usr/bin/*}" -name '*.so*' -printf '%h\n' | sort -u | paste -sd:)
+    [ "$1" != chromium ] || program=${program%/bin/*}/lib/chromium/chromium  # its script knows only /usr
     printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "$libraries" "$program" >"$venv/bin/$1"
     chmod +x "$venv/bin/$1"
     "$venv/bin/$1" --version >/dev/null 2>&1 || { rm -f "$venv/bin/$1"; return 1; }
@@ -56,7 +63,7 @@ fi
 for server in "${wanted[@]}"; do
     wrap "$server" && continue  # it came with another one
     offered "$server" || continue
-    timeout 120 apt-get "${options[@]}" -y --no-install-recommends --download-only install "$server" \
+    timeout 600 apt-get "${options[@]}" -y --no-install-recommends --download-only install "$server" \
         >"$home/apt/install.log" 2>&1 || continue
     mkdir -p "$home/$server"
     for package in "$home"/apt/archives/*.deb; do dpkg-deb -x "$package" "$home/$server"; done

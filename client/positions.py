@@ -1,0 +1,126 @@
+"""How far each member has read, and so what is unread: seqs are dense, so that is the head less the position. Rules:
+
+1. A member's positions are the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}: the higher seq
+   wins, and null takes the session off the member's list. Anything else in it is ignored.
+2. No count is kept anywhere. Each call reads the positions that are new, and then the heads: so no count is too low.
+3. Now and then a writer appends all positions again, unless somebody is faster, and then trims what came before.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed
+from trilogue.actors.protocol.ids import POSITIONS, check_sender, check_session, partition_of
+from trilogue.actors.protocol.relays import ANY, APPEND, Outcome, Relay
+from trilogue.client.history import SEQ_MAX, History, check_count
+from trilogue.client.relaying import Relays
+
+
+@dataclass(slots=True)
+class Folded:
+    """One member's positions, by partition, as its messages from `first` to `upto` say. Pure."""
+
+    partitions: int
+    first: int = 1
+    upto: int = 0
+    positions: dict[int, dict[str, int]] = field(default_factory=dict)
+    count: int = 0
+
+    def take(self, body: bytes, sessions_max: int) -> None:
+        """Take in the next message."""
+        self.upto += 1
+        try:
+            said = json.loads(body)
+        except (ValueError, RecursionError):
+            return
+        for session, seq in said.items() if isinstance(said, dict) else ():
+            with contextlib.suppress(InvalidSession):
+                some = self.positions.setdefault(partition_of(check_session(session), self.partitions), {})
+                before = len(some)
+                if seq is None:
+                    some.pop(session, None)
+                elif type(seq) is int and seq <= SEQ_MAX and (session in some or self.count < sessions_max):
+                    some[session] = max(seq, some.get(session, 0))
+                self.count += len(some) - before
+
+    def has(self, session: str) -> bool:
+        """Whether the session is on the list."""
+        return session in self.positions.get(partition_of(session, self.partitions), ())
+
+
+class Positions:
+    """Reads and writes the positions of any members, for one client."""
+
+    def __init__(self, history: History, relays: Relays) -> None:
+        self._history, self._relays, self._limits = history, relays, history.links.limits
+        self._kept: OrderedDict[str, tuple[Folded, int]] = OrderedDict()  # each with its weight; the longest unused first
+        self._weight = 0
+
+    async def unread(self, member: str, may_read: Callable[[str], object] | None) -> dict[str, int]:
+        """As `Client.unread`, of those sessions that may be read."""
+        folded = await self._folded(member)
+        positions = [some.copy() for some in folded.positions.values()]
+        sessions = [[*filter(may_read, some)] for some in positions]
+        heads = await self._history.heads_by_partition(sessions)
+        return {
+            session: count if (count := head - some[session]) > 0 else 0
+            for some, names, found in zip(positions, sessions, heads, strict=True)
+            for session, head in zip(names, found, strict=True)
+        }
+
+    async def read(self, member: str, positions: Mapping[str, int | None]) -> None:
+        """As `Client.read`, for several sessions."""
+        for session, seq in positions.items():
+            check_session(session)
+            check_count("seq", 0 if seq is None else seq, 0, SEQ_MAX)
+        for session, head in (await self._history.heads(name for name, seq in positions.items() if seq)).items():
+            if (positions[session] or 0) > head:
+                raise InvalidRange(f"session {session!r} ends at {head}: nobody can have read up to {positions[session]}")
+        folded, limits = await self._folded(member), self._limits
+        new = sum(seq is not None and not folded.has(session) for session, seq in positions.items())
+        if folded.count + new > limits.positions_sessions_max:
+            raise InvalidRange(f"{member} may have {limits.positions_sessions_max} sessions: take some off the list")
+        if (upto := folded.upto) - folded.first >= limits.positions_fold_messages:
+            whole = {session: seq for some in folded.positions.values() for session, seq in some.items()}
+            if await self._append(member, whole, upto):
+                folded.first = await self._history.trim(POSITIONS + member, upto + 1)
+        if not await self._append(member, positions, ANY):
+            raise SessionClosed(f"session {POSITIONS + member!r} is closed: delete it")
+
+    async def _append(self, member: str, positions: Mapping[str, int | None], if_head: int) -> bool:
+        items, size = [*positions.items()], self._limits.positions_message_sessions_max
+        for at in range(0, len(items), size):
+            body = json.dumps(dict(items[at : at + size]), separators=(",", ":")).encode()
+            answer = await self._relays.once(Relay(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
+            if answer.outcome != Outcome.DONE:
+                return False
+            if_head = ANY if if_head == ANY else answer.seq
+        return True
+
+    async def _folded(self, member: str) -> Folded:
+        session, partitions = check_session(POSITIONS + check_sender(member)), await self._history.links.partitions()
+        folded, limits = self._kept[member][0] if member in self._kept else Folded(partitions), self._limits
+        while True:
+            try:
+                runs, head = await self._history.page(session, folded.upto, limits.history_messages_max)
+            except HistoryTrimmed as trimmed:
+                folded = Folded(partitions, trimmed.first_available, trimmed.first_available - 1)
+                continue
+            for run in runs:
+                for body in run.bodies[folded.upto + 1 - run.first_seq :]:  # another call may have taken them in meanwhile
+                    folded.take(body, limits.positions_sessions_max)
+            if folded.upto >= head:
+                self._keep(member, folded)
+                return folded
+
+    def _keep(self, member: str, folded: Folded) -> None:
+        weight = folded.count + 2 * len(folded.positions) + 4  # in positions: a dict takes as much memory as two
+        self._weight += weight - self._kept.pop(member, (folded, 0))[1]
+        self._kept[member] = folded, weight
+        while self._weight > self._limits.positions_kept_max:
+            self._weight -= self._kept.popitem(last=False)[1][1]

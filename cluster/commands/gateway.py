@@ -1,0 +1,88 @@
+"""`trilogue gateway` serves in this process; `trilogue up --http` leaves a gateway on this machine, as a Ray actor."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from trilogue.actors.process import settle_process
+from trilogue.actors.protocol.errors import LaunchError, UsageError
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster.asking import Known, check_answers, wait_for
+from trilogue.cluster.files import GATEWAYS, RunFile, read_record
+from trilogue.cluster.settings import LOOPBACK, split_listen
+
+
+class Wish(NamedTuple):
+    """Where a gateway listens, its key files, and the origins that may use it."""
+
+    host: str
+    port: int
+    keys: list[str]
+    origins: list[str]
+
+
+def wish_of(listen: str, keys: list[Path] | None, origins: list[str] | None) -> Wish:
+    """Check the options; `listen` is PORT or HOST:PORT. Raises `UsageError`."""
+    if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
+        raise UsageError("the gateway needs more packages: pip install 'trilogue[http]'")
+    from trilogue.cluster.gateway.members import read_key
+    from trilogue.cluster.gateway.server import check_host
+
+    host, port = split_listen(listen if ":" in listen else f"{LOOPBACK[0]}:{listen}")
+    check_host(host, bool([*map(read_key, keys or ())]))
+    return Wish(host, port, [str(key.absolute()) for key in keys or ()], origins or [])
+
+
+async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> None:
+    """Serve until this is cancelled."""
+    from trilogue.cluster.gateway import Gateway, server
+
+    await check_answers(known)
+    settle_process()
+    with server.bind(wish.host, wish.port) as listener:
+        await server.serve(Gateway(keys=wish.keys, origins=wish.origins, client=known.client), listener, on_ready)
+
+
+def leave_running(run: RunFile, wish: Wish | None) -> str:
+    """Replace this machine's gateway, or only end it; return the new one's URL. Raises `LaunchError`."""
+    import ray
+
+    from trilogue.cluster.actor_classes import create_gateway
+    from trilogue.cluster.ray_head import head_environment, join
+
+    if not ray.is_initialized():
+        join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
+    record, node = read_record(Path(run.data)), ray.get_runtime_context().get_node_id()
+    assert record is not None
+    with contextlib.suppress(ValueError):
+        ray.kill(ray.get_actor(GATEWAYS + node, record.namespace), no_restart=True)
+        wait_for(lambda: wish is None or _is_free(wish), DEFAULT_LIMITS.ray_restart_ms)
+    if wish is None:
+        return ""
+    actor = create_gateway(record, node, run.data, *wish._replace(port=_free_port(wish)))
+    try:
+        url: Any = ray.get(actor.ready.remote(), timeout=DEFAULT_LIMITS.ray_notice_ms / 1000)
+    except ray.exceptions.RayError:
+        ray.kill(actor, no_restart=True)
+        raise LaunchError("the system is up, but its gateway does not start: `trilogue gateway` says why") from None
+    return str(url)
+
+
+def _free_port(wish: Wish) -> int:
+    from trilogue.cluster.gateway.server import bind
+
+    try:
+        with bind(wish.host, wish.port) as listener:
+            return int(listener.getsockname()[1])
+    except LaunchError as error:
+        raise LaunchError(f"the system is up, but {error}") from None
+
+
+def _is_free(wish: Wish) -> bool:
+    with contextlib.suppress(LaunchError):
+        return bool(_free_port(wish))
+    return False

@@ -1,0 +1,40 @@
+"""Brings edits into the files that earlier exports have written. Rules:
+
+1. A file with an edited message is written again, under its name, with the same rows. An erased body is null.
+2. Only the edited bodies come from the stores: the file may have messages that they have trimmed.
+3. Doing it twice is harmless.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from trilogue.client.tables import SCHEMA
+from trilogue.cluster.export.manifest import DataFile, rows_of
+from trilogue.cluster.export.target import Target
+
+Bodies = dict[str, dict[int, bytes | None]]
+"""{session: {seq: its body now}}"""
+
+
+def edit_file(target: Target, file: DataFile, ranges: pa.Table, bodies: Bodies, writer_of: Callable[[Any], Any]) -> int:
+    """Give the file's messages these bodies; return how many of them it has."""
+    by_row, at = dict[int, bytes | None](), 0
+    for session, first, last in rows_of(ranges):
+        by_row |= {at + seq - first: body for seq, body in bodies.get(session, {}).items() if first <= seq <= last}
+        at += last - first + 1
+    if not by_row:
+        return 0
+    with target.open_input(file.path) as old, target.writing(file.path) as new, writer_of(new) as writer:
+        parquet, at = pq.ParquetFile(old), 0
+        for part in map(parquet.read_row_group, range(parquet.num_row_groups)):
+            column = part["body"]
+            if any(at <= row < at + part.num_rows for row in by_row):
+                column = pa.array([by_row.get(row, body) for row, body in enumerate(column.to_pylist(), at)], pa.binary())
+            writer.write_table(pa.table([*part.columns[:-1], column], schema=SCHEMA), row_group_size=part.num_rows)
+            at += part.num_rows
+    return len(by_row)

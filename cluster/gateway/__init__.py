@@ -1,0 +1,14 @@
+"""The gateway: sessions over HTTP, by the protocol Durable Streams (docs/http.md). It needs `trilogue[http]`.
+
+answers   requests, answers and refusals
+streams   the protocol: from a request to a relay, from messages to bytes. Pure
+members   who asks, and how much it may
+live      one subscription for all readers of a session
+app       the ASGI callable: routes
+server    uvicorn, and what it must not wait for
+page/     the chat
+"""
+
+from trilogue.cluster.gateway.app import Gateway
+
+__all__ = ["Gateway"]

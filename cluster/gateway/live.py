@@ -1,0 +1,190 @@
+"""Follows sessions for the readers that wait: one subscription for each session, however many read it. Rules:
+
+1. A reader has only its place. It takes the next page when its socket has room: out of the newest messages, which are here, or
+   else from a store. So nothing queues for a slow reader, and it holds nobody up.
+2. After a new revision, no message that was there before is taken from memory: it may have been edited.
+3. Each reader is woken every `sse_comment_ms`, a few in each second.
+4. A session stays followed for a while after its last reader: long polls come back at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Iterator
+from functools import partial
+from itertools import cycle
+
+from trilogue.actors.asking import ask_until
+from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.relays import Relayed
+from trilogue.actors.protocol.subscriptions import MESSAGE_COST_BYTES
+from trilogue.actors.tasks import Tasks
+from trilogue.client import Client
+from trilogue.client.relaying import Relays
+from trilogue.cluster.gateway.streams import Page, data_event
+
+
+class Reader:
+    """A request that waits for messages, until it `is_over`."""
+
+    __slots__ = ("_woken", "is_over")
+
+    def __init__(self) -> None:
+        self.is_over = False
+        self._woken: asyncio.Future[None] | None = None
+
+    def wait(self) -> asyncio.Future[None]:
+        """Done when there may be something new."""
+        self._woken = asyncio.get_running_loop().create_future()
+        return self._woken
+
+    def wake(self) -> None:
+        """End its wait."""
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+    def end(self, *_: object) -> None:
+        """Let it end."""
+        self.is_over = True
+        self.wake()
+
+
+class Followed:
+    """What is known of a followed session: its `state`, and its newest messages."""
+
+    def __init__(self, state: Relayed, bytes_max: int) -> None:
+        self.state, self.readers = state, set[Reader]()
+        self.was_used = True
+        self._bytes_max = bytes_max
+        self._newest: list[Message] = []
+        self._bytes = 0
+        self._edited_upto = state.head
+        self._events: dict[str, tuple[tuple[int, ...], bytes]] = {}  # the last one of each view
+
+    def learn(self, state: Relayed) -> None:
+        """Take in an answer about the session, which may be older than what is known."""
+        known, head = self.state, max(state.head, self.state.head)
+        if state.properties.revision > known.properties.revision:
+            self.forget()
+            self._edited_upto = head
+            self._become(state._replace(head=head))
+        elif head > known.head:
+            self._become(known._replace(head=head))
+
+    def add(self, messages: list[Message]) -> None:
+        """These messages came, in a row."""
+        if self._bytes > self._bytes_max or (self._newest and self._newest[-1].seq + 1 != messages[0].seq):
+            self.forget()
+        self._newest += [one for one in messages if one.seq > self._edited_upto]
+        self._bytes += sum([len(one.body) + MESSAGE_COST_BYTES for one in messages])
+        self.learn(self.state._replace(head=messages[-1].seq))
+
+    def forget(self) -> None:
+        """Keep no message."""
+        self._newest, self._bytes, self._events = [], 0, {}
+
+    def has_news(self, page: Page) -> bool:
+        """Whether a reader that has got this page lacks something."""
+        return self.state.head > page.upto or self.state.properties.revision > page.state.properties.revision
+
+    def after(self, seq: int, limit: int) -> list[Message]:
+        """The messages after this seq, if they are here."""
+        skip = seq + 1 - self._newest[0].seq if self._newest else -1
+        return self._newest[skip : skip + limit] if skip >= 0 else []
+
+    def event(self, page: Page, view: str) -> bytes:
+        """`data_event`, made once for all readers at the same place."""
+        key = page.upto, len(page.messages), page.state.properties.revision
+        if view not in self._events or self._events[view][0] != key:
+            self._events[view] = key, data_event(page, view)
+        return self._events[view][1]
+
+    def _become(self, state: Relayed) -> None:
+        self.state = state
+        for reader in self.readers:
+            reader.wake()
+
+
+class Live:
+    """All followed sessions of one gateway."""
+
+    def __init__(self, client: Client, relays: Relays, tasks: Tasks, limits: Limits) -> None:
+        self._client, self._relays, self._tasks, self._limits = client, relays, tasks, limits
+        self._sessions: dict[str, tuple[Followed, asyncio.Task[None]]] = {}
+        self._turns = [set[Reader]() for _ in range(math.ceil(limits.sse_comment_ms / 1000))]
+        self._next_turn = cycle(self._turns)
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """For people."""
+        return {"readers": sum(map(len, self._turns)), "sessions": len(self._sessions)}
+
+    @contextlib.contextmanager
+    def reading(self, session: str, state: Relayed, reader: Reader) -> Iterator[Followed]:
+        """In this block the reader is woken by all that is newer than `state`."""
+        if session not in self._sessions or self._sessions[session][1].done():
+            followed = Followed(state, self._limits.live_bytes_max)
+            self._sessions[session] = followed, self._tasks.spawn(self._follow(session, followed), "a followed session")
+        followed, turn = self._sessions[session][0], next(self._next_turn)
+        followed.learn(state)
+        followed.readers.add(reader)
+        turn.add(reader)
+        try:
+            yield followed
+        finally:
+            followed.readers.discard(reader)
+            followed.was_used = True
+            turn.discard(reader)
+
+    def end_readers(self) -> None:
+        """Let all readers end: they come again, to any gateway."""
+        for turn in self._turns:
+            for reader in turn:
+                reader.end()
+
+    async def round(self) -> None:
+        """Wake each reader once (rule 3); then forget what nobody needs."""
+        for turn in self._turns:
+            await asyncio.sleep(self._limits.sse_comment_ms / 1000 / len(self._turns))
+            for reader in turn:
+                reader.wake()
+        for session, (followed, task) in [*self._sessions.items()]:
+            if not followed.readers and not followed.was_used:
+                del self._sessions[session]
+                task.cancel()
+            followed.was_used = False
+            followed.forget()
+
+    async def _follow(self, session: str, followed: Followed) -> None:
+        looking: asyncio.Task[None] | None = None
+        is_unsure = False
+
+        async def look() -> None:
+            nonlocal is_unsure, looking
+            while is_unsure:
+                is_unsure = False
+                followed.learn(await ask_until(math.inf, partial(self._relays.look, session)))
+            looking = None
+
+        def changed(_: str) -> None:
+            nonlocal is_unsure, looking
+            is_unsure, looking = True, looking or self._tasks.spawn(look(), "a look at a session")
+
+        try:
+            while True:
+                try:
+                    async with self._client.subscribe(session, followed.state.head, on_change=changed) as news:
+                        while messages := await news.batch():
+                            if looking is not None:  # they may be of the session's next life
+                                await looking
+                            followed.add(messages)
+                            del messages
+                except HistoryTrimmed:
+                    followed.learn(await self._relays.look(session))
+        except TrilogueError:
+            for reader in followed.readers:
+                reader.end()

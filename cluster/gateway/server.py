@@ -1,0 +1,180 @@
+"""Runs a gateway in uvicorn, with the bounds that uvicorn leaves to a proxy. Rules:
+
+1. A request's head and its body each have a time, and the head has a size.
+2. If there are too many connections, the oldest one that is not being answered gives way.
+3. The rest of a body that was refused is read slowly, and thrown away: its sender may read no answer before it has sent all.
+4. A connection has one request at a time. If another one comes early, it ends after the first answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import resource
+import socket
+import sys
+from collections.abc import Callable
+from functools import partial
+from http import HTTPStatus
+from typing import Any
+
+import uvicorn
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, ProtocolError
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.wire import join_address
+from trilogue.cluster.gateway.answers import problem
+from trilogue.cluster.gateway.app import Gateway
+from trilogue.cluster.settings import LOOPBACK
+
+FILES_SPARED = 256  # for the connections to the system
+
+
+def check_host(host: str, has_keys: bool) -> None:
+    """Raise `InvalidSettings` if anybody could use the gateway."""
+    if not has_keys and host not in LOOPBACK:
+        raise InvalidSettings(f"a gateway without a key lets anybody do anything: give it a key to listen on {host}")
+
+
+def bind(host: str, port: int) -> socket.socket:
+    """A socket that listens there. Raises `LaunchError`."""
+    try:
+        listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=4096)
+    except OSError as error:
+        why = str(error.strerror).partition(" (")[0]
+        raise LaunchError(f"the gateway cannot listen at {join_address(host, port)}: {why}; name another port") from None
+    if sys.platform == "linux":  # a peer that takes no bytes for so long is gone
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEFAULT_LIMITS.http_idle_ms)
+    return listener
+
+
+async def serve(
+    gateway: Gateway, listener: socket.socket, on_ready: Callable[[str], object], limits: Limits = DEFAULT_LIMITS
+) -> None:
+    """Serve until this is cancelled; then finish the changes that are under way. `on_ready` is called with the URL."""
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    door = Door(limits, min(limits.http_connections_max, max(files - FILES_SPARED, files // 2)))
+    protocol: Any = partial(HttpConnection, door)
+    config = uvicorn.Config(
+        gateway, http=protocol, ws="none", lifespan="off", log_config=None, log_level="error", access_log=False,
+        proxy_headers=False, server_header=False, timeout_keep_alive=limits.http_idle_ms // 1000, backlog=4096,
+        timeout_graceful_shutdown=limits.http_answer_ms // 1000,
+    )  # fmt: skip
+    config.load()
+    server = uvicorn.Server(config)
+    server.lifespan = config.lifespan_class(config)
+    await gateway.open()
+    await server.startup([listener])
+    try:
+        on_ready(f"http://{join_address(*listener.getsockname()[:2])}")
+        while True:  # not uvicorn's own loop: that takes the signals, and wakes ten times a second
+            await server.on_tick(0)
+            await asyncio.sleep(1)
+            door.sweep(asyncio.get_running_loop().time())
+    finally:
+        gateway.end_streams()
+        await server.shutdown([listener])
+        await gateway.close()
+
+
+class Door:
+    """All connections of a server."""
+
+    def __init__(self, limits: Limits, connections_max: int) -> None:
+        self.limits, self.connections_max = limits, connections_max
+        self.unserved: dict[HttpConnection, None] = {}  # those that are not being answered, the longest first
+        self.due_s: dict[HttpConnection, float] = {}  # those with half a request
+
+    def sweep(self, now_s: float) -> None:
+        """End the connections whose request is late."""
+        for connection in [one for one, due_s in self.due_s.items() if due_s < now_s]:
+            connection.refuse(408, "the request came too slowly: send it again, at once")
+
+
+class HttpConnection(HttpToolsProtocol):
+    """uvicorn's connection, with the rules above."""
+
+    def __init__(self, door: Door, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self._door = door
+        self._head_bytes = 0  # since the last part of a body
+        self._is_deaf = self._has_head = False
+
+    def refuse(self, status: int, detail: str) -> None:
+        """End the connection; with this answer, unless the request has one."""
+        if not (self._has_head and self.cycle.response_started) and not self.transport.is_closing():
+            _, headers, body = problem(status, detail, (b"connection", b"close"))
+            lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode(), *map(b": ".join, headers)]
+            self.transport.write(b"\r\n".join([*lines, b"content-length: %d" % len(body), b"", body]))
+        self._forget()
+        self.transport.close()
+
+    def _forget(self) -> None:
+        self.connections.discard(self)
+        self._door.unserved.pop(self, None)
+        self._door.due_s.pop(self, None)
+
+    def _expect_head(self) -> None:
+        self._door.due_s.setdefault(self, self.loop.time() + self._door.limits.http_head_ms / 1000)
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self._door.unserved[self] = None
+        self._expect_head()
+        if len(self.connections) > self._door.connections_max:
+            next(iter(self._door.unserved)).refuse(429, "this gateway has too many connections: come again")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._forget()
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        self._expect_head()
+        self._head_bytes += len(data)
+        if not self._is_deaf:
+            super().data_received(data)
+        if self._head_bytes > (most := self._door.limits.http_head_bytes_max):
+            self.refuse(431, f"a request's headers have {most} bytes at most")
+
+    def send_400_response(self, msg: str) -> None:
+        if not self._is_deaf:
+            self.refuse(400, "this is not a request of HTTP/1.1")
+
+    def on_message_begin(self) -> None:
+        if self.cycle is not None and not self.cycle.response_complete:
+            self._is_deaf, self.cycle.keep_alive = True, False
+            raise ProtocolError("a request before the answer to the last one")  # this stops the parser
+        self._expect_head()
+        super().on_message_begin()
+
+    def on_headers_complete(self) -> None:
+        limits = self._door.limits
+        if self._head_bytes > limits.http_head_bytes_max < len(self.url) + sum(len(a) + len(b) + 4 for a, b in self.headers):
+            self._is_deaf = True
+            raise ProtocolError("the head is too large")
+        super().on_headers_complete()
+        self._has_head, self._head_bytes = True, 0
+        self._door.unserved.pop(self, None)
+        self._door.due_s[self] = self.loop.time() + limits.http_body_ms / 1000
+
+    def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
+        if self.cycle.response_complete and not self.flow.read_paused:
+            self.flow.pause_reading()
+            self.loop.call_later(len(body) / self._door.limits.http_refused_bytes_per_s, self.flow.resume_reading)
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        self._has_head = False
+        if not self.cycle.response_complete:  # otherwise uvicorn has no timer for the idle connection
+            self._door.due_s.pop(self, None)
+        super().on_message_complete()
+
+    def on_response_complete(self) -> None:
+        if not self.transport.is_closing():
+            self._door.unserved[self] = None
+        super().on_response_complete()

@@ -1,0 +1,324 @@
+"""Durable Streams 1.0 (github.com/durable-streams/durable-streams, PROTOCOL.md), on sessions. Pure. Rules:
+
+1. A stream is a session, and one POST is one message. An *offset* is the seq after which to read, in 16 digits.
+2. Of a JSON array, the text between its brackets is stored. So a read is the bodies, with commas, in brackets.
+3. Python's clients may write any bytes into any session. Where JSON is promised, a body that is none is read as a string.
+4. Another body under a used number is refused. The protocol would drop it in silence (G5).
+5. Messages can be erased, so a cache must always ask again. The ETag has the session's revision.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl
+
+from trilogue.actors.protocol.ids import EPOCH_NUMBERS
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import Edit, Message
+from trilogue.actors.protocol.relays import (
+    ANY,
+    APPEND,
+    CREATE,
+    DELETE,
+    EPOCH_MAX,
+    REPLACE,
+    Outcome,
+    Relay,
+    Relayed,
+    number_of,
+    split_number,
+)
+from trilogue.cluster.gateway.answers import JSON, NO_STORE, Answer, BadRequest, Header, Request, json_of, problem, value_of
+
+BYTES: Final = "application/octet-stream"
+FIRST, NOW = -1, -2
+"""Offsets: the first message that is there; the head."""
+CURSOR_BEGIN_S, CURSOR_STEP_S, CURSOR_JUMP_MAX = 1_728_432_000, 20, 180  # the protocol's section 8.1
+UP_TO_DATE: Final = b"stream-up-to-date", b"true"
+CLOSED: Final = b"stream-closed", b"true"
+MISSING: Final = problem(404, "there is no such session: PUT creates it")
+NOT_BUILT: Final = {
+    b"stream-seq": (400, "Stream-Seq is not supported: use Producer-Id, Producer-Epoch and Producer-Seq, or If-Match"),
+    b"stream-ttl": (400, "a session does not expire by itself: use `trilogue up --keep-for`"),
+    b"stream-expires-at": (400, "a session does not expire by itself: use `trilogue up --keep-for`"),
+    b"stream-forked-from": (501, "forks are not supported: copy the messages into a new session"),
+}
+# A browser that opens a session must not run it as a page of this origin.
+_NO_PAGE: Final = (b"content-security-policy", b"sandbox"), (b"cross-origin-resource-policy", b"same-origin")
+_NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
+_OFFSET: Final = re.compile(r"[0-9]{16}")
+_TYPE: Final = re.compile(rb"[a-z0-9!#$&^_.+-]{1,31}/[a-z0-9!#$&^_.+-]{1,95}")
+
+
+def offset_of(seq: int) -> bytes:
+    """The offset after this seq."""
+    return b"%016d" % seq
+
+
+def _number(name: str, text: bytes, most: int) -> int:
+    if not _NUMBER.fullmatch(text) or int(text) > most:
+        raise BadRequest(400, f"{name} is a whole number from 0 to {most}")
+    return int(text)
+
+
+# ---------------------------------------------------------------------- writing
+
+
+def change_of(request: Request) -> tuple[Relay, str]:
+    """The relay for a PUT, POST or DELETE of a session, and its producer ("": none). Raises `BadRequest`."""
+    method, session, _, headers, raw = request
+    for name in NOT_BUILT.keys() & headers.keys():
+        raise BadRequest(*NOT_BUILT[name])
+    closes = headers.get(b"stream-closed", b"").lower() == b"true"
+    if_head = _if_head(headers[b"if-match"]) if b"if-match" in headers else ANY
+    if method == "DELETE":
+        return Relay(session, DELETE, if_head=if_head), ""
+    if method == "PUT":
+        kind = _content_type(headers) if b"content-type" in headers else BYTES
+        return Relay(session, CREATE, body=(raw and _stored(kind, raw)) or None, content_type=kind, closes=closes), ""
+    kind, body = _message(request) if raw or not closes else ("", None)
+    producer, n = _producer(headers)
+    return Relay(session, APPEND, "", n, 0, body, kind, closes, ANY, if_head), producer
+
+
+def edit_of(request: Request) -> Relay:
+    """The relay for a PUT or DELETE of SESSION/SEQ. Raises `BadRequest`."""
+    session, _, seq = request.name.rpartition("/")
+    kind, body = _message(request) if request.method == "PUT" else ("", None)
+    return Relay(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
+
+
+def _message(request: Request) -> tuple[str, bytes]:
+    if not request.body:
+        raise BadRequest(400, "the body is empty: send a message")
+    kind = _content_type(request.headers)
+    if not (body := _stored(kind, request.body)):
+        raise BadRequest(400, "an empty array holds no message: send [[]] to store one")
+    return kind, body
+
+
+def _content_type(headers: dict[bytes, bytes]) -> str:
+    kind = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+    if not _TYPE.fullmatch(kind):
+        raise BadRequest(400, "give a Content-Type, such as application/json")
+    return kind.decode()
+
+
+def _stored(kind: str, body: bytes) -> bytes:
+    if kind != JSON:
+        return body
+    return body.strip()[1:-1].strip() if type(value_of(body)) is list else body.strip()
+
+
+def _producer(headers: dict[bytes, bytes]) -> tuple[str, int]:
+    name, epoch, seq = headers.get(b"producer-id"), headers.get(b"producer-epoch"), headers.get(b"producer-seq")
+    if name is epoch is seq is None:
+        return "", 0
+    if not name or epoch is None or seq is None:
+        raise BadRequest(400, "give all of Producer-Id, Producer-Epoch and Producer-Seq, or none")
+    n = number_of(_number("Producer-Epoch", epoch, EPOCH_MAX), _number("Producer-Seq", seq, EPOCH_NUMBERS - 1))
+    return name.decode("latin-1"), n
+
+
+def _if_head(tag: bytes) -> int:
+    if not _OFFSET.fullmatch(text := tag.strip(b'"').decode("latin-1")):
+        raise BadRequest(400, "If-Match takes the Stream-Next-Offset of an earlier answer")
+    return int(text)
+
+
+def changed(relay: Relay, answer: Relayed) -> Answer:
+    """The answer to a request that has become this relay. The offset is the one after its own message, if it has one."""
+    outcome, properties = answer.outcome, answer.properties
+    headers = [(b"stream-next-offset", offset_of(answer.seq or answer.head)), *[CLOSED] * properties.closed]
+    if outcome == Outcome.EXISTS and (properties.content_type or BYTES, properties.closed) == (
+        relay.content_type,
+        relay.closes,
+    ):
+        return Answer(200, [*headers, (b"content-type", relay.content_type.encode())])
+    if outcome == Outcome.CLOSED and relay.body is None and not relay.n:
+        return Answer(204, headers)
+    if outcome > Outcome.DUPLICATE:
+        return _refused(relay, answer, headers)
+    if relay.action == CREATE:
+        return Answer(201, [*headers, (b"content-type", relay.content_type.encode())])
+    if relay.n:
+        epoch, count = split_number(answer.last_n)
+        headers += (b"producer-epoch", b"%d" % epoch), (b"producer-seq", b"%d" % count)
+    return Answer(200 if relay.n and answer.seq and not outcome else 204, headers if relay.action == APPEND else ())
+
+
+def _refused(relay: Relay, answer: Relayed, headers: list[Header]) -> Answer:
+    (epoch, count), (last_epoch, last_count), properties = split_number(relay.n), split_number(answer.last_n), answer.properties
+    match answer.outcome:
+        case Outcome.MISSING:
+            return problem(404, "there is no such message, or not any more") if relay.action == REPLACE else MISSING
+        case Outcome.NOT_OWN:
+            return problem(403, "this message is from another sender: that needs a token with the right to trim")
+        case Outcome.STALE:
+            return problem(403, f"epoch {last_epoch} has taken over: stop", (b"producer-epoch", b"%d" % last_epoch))
+        case Outcome.GAP if answer.last_n and epoch != last_epoch:
+            return problem(400, "a new epoch begins with Producer-Seq 0")
+        case Outcome.GAP:
+            expected = last_count + 1 if answer.last_n else 0
+            numbers = (b"producer-expected-seq", b"%d" % expected), (b"producer-received-seq", b"%d" % count)
+            return problem(409, f"this would leave a gap: send Producer-Seq {expected} first", *numbers)
+        case Outcome.OTHER_BODY:
+            return problem(409, "this Producer-Seq was used for another message: send it again in a new epoch", *headers)
+        case Outcome.CLOSED:
+            return problem(409, "the session is closed: write to another one", *headers)
+        case Outcome.OVERTAKEN:
+            return problem(412, "somebody was faster: read what is new, and decide again", *headers)
+    state = "closed" if properties.closed else "open"
+    return problem(409, f"the session is {state}, and its Content-Type is {properties.content_type or BYTES}", *headers)
+
+
+# ---------------------------------------------------------------------- reading
+
+
+class Reading(NamedTuple):
+    """What a GET asks for. `after` may be FIRST or NOW."""
+
+    after: int
+    live: str
+    view: str
+    limit: int
+    cursor: int
+    revision: int
+
+
+class Page(NamedTuple):
+    """The `messages` up to the seq `upto`, of a session that was as `state` says before they were read."""
+
+    state: Relayed
+    upto: int
+    messages: Sequence[Message] = ()
+
+    @property
+    def is_end(self) -> bool:
+        """Whether nothing will ever follow."""
+        return self.state.properties.closed and self.upto >= self.state.head
+
+
+def reading_of(request: Request, limits: Limits) -> Reading:
+    """Raises `BadRequest`."""
+    pairs = parse_qsl(request.query.decode("latin-1"), keep_blank_values=True)
+    asked, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
+    live, view, cursor = asked.get("live", ""), asked.get("view", ""), asked.get("cursor", "").encode()
+    if live not in ("", "sse", "long-poll") or view not in ("", "messages", "edits") or (live and view == "edits"):
+        raise BadRequest(400, "live is sse or long-poll; view is messages, or edits without live")
+    if len(offsets) > 1 or (live and not offsets):
+        raise BadRequest(400, "give one offset: -1 for all messages, now for new ones")
+    offset = asked.get("offset", "-1")
+    if live == "sse" and b"last-event-id" in request.headers:
+        offset = request.headers[b"last-event-id"].decode("latin-1")
+    after = int(offset) if _OFFSET.fullmatch(offset) else {"-1": FIRST, "now": NOW}.get(offset)
+    if after is None:
+        raise BadRequest(400, "an offset is -1, now, or the Stream-Next-Offset of an earlier answer")
+    limit, revision = (_number(name, asked.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
+    most = limits.page_messages_max
+    return Reading(after, live, view, min(limit or most, most), int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision)
+
+
+def cursor_of(reading: Reading, now_s: float, chance: float) -> int:
+    """A cursor above the reader's: so a cache never gives it the same empty answer twice. `chance` is from 0 to below 1."""
+    now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S
+    return now if reading.cursor < now else reading.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
+
+
+def gone(first_available: int) -> Answer:
+    """The answer to an offset whose messages were trimmed or deleted."""
+    first = offset_of(first_available - 1)
+    return problem(410, f"these messages are gone: go on with offset={first.decode()}", (b"stream-first-offset", first))
+
+
+def _kind(state: Relayed, view: str) -> str:
+    return JSON if view else state.properties.content_type or BYTES
+
+
+def _is_text(kind: str) -> bool:
+    return kind == JSON or kind.startswith("text/")
+
+
+def _values(body: bytes) -> bytes:
+    try:
+        return body if value_of(b"[%b]" % body) else b""
+    except BadRequest:
+        return json_of(body.decode(errors="replace"))
+
+
+def _content(state: Relayed, body: bytes, edit: str) -> bytes:
+    """The last fields of a message in a view."""
+    kind, mark = state.properties.content_type, b'"edit":"%b",' % edit.encode() if edit else b""
+    if not body or kind in (JSON, ""):
+        return b'%b"values":[%b]' % (mark, _values(body))
+    if _is_text(kind):
+        return b'%b"values":[%b]' % (mark, json_of(body.decode(errors="replace")))
+    return b'%b"values":[],"base64":"%b"' % (mark, base64.b64encode(body))
+
+
+def body_of(page: Page, view: str) -> bytes:
+    """The messages, as readers get them."""
+    state, messages = page.state, page.messages
+    if view:
+        rows = (
+            (one.seq, json_of(one.sender), one.stored_at_us // 1000, _content(state, one.body, one.edit)) for one in messages
+        )
+        return b"[%b]" % b",".join(b'{"seq":%d,"sender":%b,"at":%d,%b}' % row for row in rows)
+    if state.properties.content_type == JSON:
+        return b"[%b]" % b",".join(filter(None, (_values(one.body) for one in messages)))
+    return b"".join(one.body for one in messages)
+
+
+def _place(page: Page) -> list[Header]:
+    headers = [(b"stream-next-offset", offset_of(page.upto)), (b"stream-revision", b"%d" % page.state.properties.revision)]
+    return headers + [UP_TO_DATE] * (page.upto >= page.state.head) + [CLOSED] * page.is_end
+
+
+def described(state: Relayed) -> Answer:
+    """The answer to HEAD."""
+    return Answer(200, [(b"content-type", _kind(state, "").encode()), NO_STORE, *_place(Page(state, state.head))])
+
+
+def read(request: Request, reading: Reading, page: Page, cursor: int) -> Answer:
+    """The answer to a GET, or to a long poll."""
+    headers = [*_place(page), *_NO_PAGE, *[(b"stream-cursor", b"%d" % cursor)] * bool(reading.live)]
+    if reading.live and not page.messages:
+        return Answer(204, [*headers, NO_STORE])
+    tag = b'"%d:%d:%d:%d"' % (page.upto, len(page.messages), page.state.properties.revision, page.upto >= page.state.head)
+    headers += [NO_STORE] if reading.after == NOW else [(b"etag", tag), (b"cache-control", b"private, no-cache")]
+    if tag in request.headers.get(b"if-none-match", b""):
+        return Answer(304, headers)
+    return Answer(200, [*headers, (b"content-type", _kind(page.state, reading.view).encode())], body_of(page, reading.view))
+
+
+def edits_read(state: Relayed, edits: list[Edit], upto: int | None) -> Answer:
+    """The answer to `view=edits`. More follow after the revision `upto`, unless that is None."""
+    rows = ((one.seq, _content(state, one.body or b"", "erased" if one.body is None else "replaced")) for one in edits)
+    revision = b"%d" % (state.properties.revision if upto is None else upto)
+    headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision), *[UP_TO_DATE] * (upto is None)]
+    return Answer(200, headers, b"[%b]" % b",".join(b'{"seq":%d,%b}' % row for row in rows))
+
+
+def events_headers(state: Relayed, view: str) -> list[Header]:
+    """The headers of a stream of server-sent events."""
+    headers = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
+    return headers if _is_text(_kind(state, view)) else [*headers, (b"stream-sse-data-encoding", b"base64")]
+
+
+def data_event(page: Page, view: str) -> bytes:
+    """The page's messages as an event. Line ends in them cannot begin another one."""
+    data = body_of(page, view)
+    lines = re.split(rb"\r\n|\r|\n", data) if _is_text(_kind(page.state, view)) else [base64.b64encode(data)]
+    fields = b"".join(b"data:%b%b\n" % (b" " * line.startswith(b" "), line) for line in lines)  # a reader drops one space
+    return b"event: data\n%bid:%b\n\n" % (fields, offset_of(page.upto))
+
+
+def control_event(page: Page, cursor: int) -> bytes:
+    """Says where the reader is now."""
+    more = b'"streamClosed":true' if page.is_end else b'"streamCursor":"%d"' % cursor
+    more += b',"upToDate":true' * (page.upto >= page.state.head)
+    offset, revision = offset_of(page.upto), page.state.properties.revision
+    return b'id:%b\nevent: control\ndata:{"streamNextOffset":"%b",%b,"revision":%d}\n\n' % (offset, offset, more, revision)

@@ -1,0 +1,61 @@
+"""Gateways as processes of their own, before a `LocalSystem`; and tokens, made as a back end makes them."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from typing import Any
+
+import httpx
+import jwt
+
+from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+
+SECRET = "the secret of the application's back end"
+
+
+def token_of(name: str, valid_s: float = 7200, secret: str = SECRET, **rights: Any) -> str:
+    """It may read and write all sessions, unless `rights` says otherwise."""
+    claims = {"sub": name, "exp": int(time.time() + valid_s), "trilogue": {"read": ["*"], "write": ["*"], **rights}}
+    return jwt.encode(claims, secret)
+
+
+class LocalGateway:
+    """`trilogue gateway`, in a `with` block. It fails if the gateway has printed a traceback."""
+
+    def __init__(self, system: LocalSystem, *options: str, has_key: bool = False) -> None:
+        self._system, self._log = system, system.root / f"gateway-{id(self)}.log"
+        (key := system.root / "gateway.key").write_text(SECRET)
+        self._options = [*options, *(("--key", str(key)) if has_key else ()), "--data", str(system.data)]
+        self.port = 0
+
+    def __enter__(self) -> LocalGateway:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+        assert "Traceback" not in self._log.read_text(), self._log.read_text()
+
+    def start(self) -> None:
+        """On the port that it had before."""
+        command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--port", str(self.port), *self._options]
+        with self._log.open("a") as log:
+            self.process = subprocess.Popen(
+                command, env=self._system.environment, stdout=subprocess.PIPE, stderr=log, text=True
+            )
+        said = self.process.stdout.readline()
+        assert "http://" in said, self._log.read_text()
+        self.url = said.split()[-1]
+        self.port = int(self.url.rpartition(":")[2])
+
+    def kill(self) -> None:
+        """`kill -9`."""
+        self.process.kill()
+        self.process.communicate()
+
+    def http(self, token: str = "") -> httpx.Client:
+        """A client for paths below /v1/."""
+        headers = {"authorization": f"Bearer {token}"} if token else {}
+        return httpx.Client(base_url=f"{self.url}/v1/", headers=headers, timeout=COMMAND_TIMEOUT_S, trust_env=False)

@@ -45,7 +45,7 @@ soak: $(READY)   ## the simulation until Ctrl-C (SOAK="--seeds 20000", SOAK="--r
 	$(BIN)/python tests/simulation/soak.py $(SOAK)
 
 fuzz: $(READY)   ## fuzz all that reads bytes from outside, for half an hour, and keep the corpus
-	$(BIN)/python tests/fuzz/fuzz.py --seconds 300 --keep
+	$(BIN)/python tests/fuzz/fuzz.py --seconds 260 --keep
 
 bugs: $(READY)   ## plant each known bug in the simulation, and write the table of what finds it
 	$(BIN)/python tests/simulation/bug_table.py

@@ -1,7 +1,8 @@
 """Listens at an address, and lets in only peers with a token. Rules:
 
 1. A *stranger* has not proved a token yet. Strangers take no room from others: if there are too many, the oldest one of the
-   machine that has the most is turned away.
+   machine that has the most is turned away. A machine whose strangers fail again and again is *suspect*: its new ones are
+   greeted one by one, every `suspect_gap_ms`. A handshake of TLS takes as long as a message's whole way.
 2. Each message of a principal is checked here, on every port (``protocol.rights``). It is read only as fast as its rates allow.
    Principals leave a quarter of all connections to the system's own token.
 3. When a peer's token has ended, it must prove another one with the same rights, or its connection ends.
@@ -45,6 +46,9 @@ class Server:
         self.counts = Counts()
         self._strangers: dict[str, dict[Connection, None]] = {}  # by machine, the oldest first
         self._stranger_count = 0
+        self._failed_upto_s: dict[str, float] = {}  # by machine: each failure adds `failure_ms`
+        self._suspects: dict[Connection, None] = {}  # that wait to be greeted
+        self._greeting = Timer(self._greet_suspect)
         self._principals: dict[str, Principal] = {}
         self._trust, self._info, self._limits = Trust.of(trust), info, limits
         self._on_message, self._on_opened, self._on_closed = on_message, on_opened, on_closed
@@ -65,6 +69,7 @@ class Server:
     async def close(self) -> None:
         """Stop listening, and end every connection."""
         self._timer.stop()
+        self._greeting.stop()
         if self._server is not None:
             self._server.close()
         for connection in [*self.connections, *(one for some in self._strangers.values() for one in some)]:
@@ -83,6 +88,11 @@ class Server:
         limits = self._limits
         self._strangers.setdefault(connection.machine, {})[connection] = None
         self._stranger_count += 1
+        if self._failed_upto_s.get(connection.machine, 0.0) > asyncio.get_running_loop().time() + limits.suspect_ms / 1000:
+            self._suspects[connection] = None
+            self._greeting.after(limits.suspect_gap_ms / 1000)
+        else:
+            connection.greet()
         if self._stranger_count > limits.strangers_max:
             most = max(self._strangers.values(), key=len)
             next(iter(most)).close("too many connections have not proved a token")
@@ -119,7 +129,22 @@ class Server:
             self._on_closed(connection, reason)
         elif connection in self._strangers.get(connection.machine, ()):
             self._forget_stranger(connection)
-            self.counts.turned_away += 1
+            self._suspects.pop(connection, None)
+            self._count_failure(connection.machine)
+
+    def _count_failure(self, machine: str) -> None:
+        limits, failed, now_s = self._limits, self._failed_upto_s, asyncio.get_running_loop().time()
+        upto_s = max(failed.pop(machine, 0.0), now_s) + limits.failure_ms / 1000
+        failed[machine] = min(upto_s, now_s + 2 * limits.suspect_ms / 1000)
+        if len(failed) > limits.strangers_max:
+            del failed[next(iter(failed))]
+        self.counts.turned_away += 1
+
+    def _greet_suspect(self) -> None:
+        if self._suspects:
+            del self._suspects[connection := next(iter(self._suspects))]
+            self._greeting.after(self._limits.suspect_gap_ms / 1000)
+            connection.greet()
 
     def _forget_stranger(self, connection: Connection) -> None:
         del self._strangers[connection.machine][connection]

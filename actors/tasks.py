@@ -70,16 +70,17 @@ class Tasks:
 class Timer:
     """Calls `ring` once, at the earliest of the times that were set since it rang last."""
 
-    __slots__ = ("_handle", "_ring")
+    __slots__ = ("_handle", "_ring", "_when")
 
     def __init__(self, ring: Callable[[], object]) -> None:
-        self._ring = ring
+        self._ring, self._when = ring, 0.0
         self._handle: asyncio.TimerHandle | None = None
 
     def at(self, when: float) -> None:
         """Ring at this time of the event loop's clock, unless it is set to an earlier one."""
-        if self._handle is None or when < self._handle.when():
+        if self._handle is None or when < self._when:
             self.stop()
+            self._when = when
             self._handle = asyncio.get_running_loop().call_at(when, self._go)
 
     def after(self, seconds: float) -> None:

@@ -36,6 +36,7 @@ from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolEr
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.protocol.vocabulary import GOODBYE, REPLY, SINCE, Code, Say
+from trilogue.actors.tasks import Timer
 from trilogue.actors.tls import Tls
 from trilogue.actors.trust import Trust
 
@@ -137,7 +138,9 @@ class Connection(asyncio.Protocol):
         "_is_behind",
         "_is_held",
         "_is_paused",
+        "_late",
         "_limits",
+        "_loop",
         "_on_closed",
         "_on_message",
         "_owed",
@@ -148,6 +151,7 @@ class Connection(asyncio.Protocol):
         "_transport",
         "_trust",
         "_turn_is_over",
+        "_unread",
         "_write",
         "answers_max",
         "authenticated",
@@ -170,13 +174,14 @@ class Connection(asyncio.Protocol):
         door: Door | None = None,
         token: str = "",
     ) -> None:
+        self._loop = asyncio.get_running_loop()
         self.peer = "?"
         self.peer_info: dict[str, Any] = {}
         self.version = 0  # which both sides speak: nothing that a later one has added is sent here. 0 until they have agreed
         self.closed = False
         self.writable = True
         self.heard = 0  # how often something came: while it grows, the peer is alive
-        self.authenticated: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.authenticated: asyncio.Future[None] = self._loop.create_future()
         self.principal: Principal | None = None  # None: the peer has all rights
         self.answers_max = sys.maxsize  # that may be owed before frames are held back
         self._trust, self._door = Trust.of(trust), door
@@ -196,11 +201,13 @@ class Connection(asyncio.Protocol):
         self._is_behind = False  # whole frames wait in the buffer for the next turn of the loop
         self._is_held = False  # they wait for longer (rule 7)
         self._is_paused = False  # between `pause_reading` and `resume_reading`
-        self._requests: dict[int, asyncio.Future[Any]] = {}
+        self._requests: dict[int, tuple[asyncio.Future[Any], Say, float]] = {}  # each with its deadline
+        self._late = Timer(self._fail_late_requests)
+        self._unread: bytearray | None = None  # what has come while it waits for `greet`
         self._ids = itertools.count(1)
         self._drained: asyncio.Future[None] | None = None
         self._reason = ""
-        self._timer = asyncio.get_running_loop().call_later(limits.handshake_timeout_ms / 1000, self._handshake_is_late)
+        self._timer = self._loop.call_later(limits.handshake_timeout_ms / 1000, self._handshake_is_late)
 
     @property
     def machine(self) -> str:
@@ -239,7 +246,7 @@ class Connection(asyncio.Protocol):
         """So many more answers are being worked on, or fewer."""
         self._owed += answers
         if self._is_held and answers < 0 and self._owed == self.answers_max - 1:
-            asyncio.get_running_loop().call_soon(self._go_on)
+            self._loop.call_soon(self._go_on)
 
     async def request(self, say: Say, *items: Any, timeout_ms: int | None = None) -> Any:
         """Send a request, and wait for the answer. Raises `Refused`, `Forbidden`, or `Unavailable` if no answer came (it may
@@ -249,22 +256,30 @@ class Connection(asyncio.Protocol):
         if self.version < SINCE.get(say, 0):
             raise Unavailable(f"{self.peer} is too old for {say.name}: upgrade trilogue there")
         request_id = next(self._ids)
-        future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._requests[request_id] = future
-        self.send([say, request_id, *items])
+        future: asyncio.Future[Any] = self._loop.create_future()
+        due_s = self._loop.time() + (timeout_ms or self._limits.request_timeout_ms) / 1000
+        self._requests[request_id] = future, say, due_s
+        self._late.at(due_s)
         try:
-            async with asyncio.timeout((timeout_ms or self._limits.request_timeout_ms) / 1000):
-                return await future
-        except TimeoutError:
-            raise Unavailable(f"{self.peer} did not answer {say.name} in time: is it overloaded? try again") from None
+            self.send([say, request_id, *items])
+            return await future
         finally:
             self._requests.pop(request_id, None)
+
+    def _fail_late_requests(self) -> None:
+        """One timer serves all requests: one for each would take as long as the rest of a request."""
+        now_s = self._loop.time() + 0.001  # uvloop's timers count whole ms
+        for future, say, due_s in self._requests.values():
+            if due_s > now_s:
+                self._late.at(due_s)
+            elif not future.done():
+                future.set_exception(Unavailable(f"{self.peer} did not answer {say.name} in time: is it overloaded? try again"))
 
     async def drained(self) -> None:
         """Wait until the socket takes more (or the connection is closed)."""
         while not self.writable and not self.closed:
             if self._drained is None:
-                self._drained = asyncio.get_running_loop().create_future()
+                self._drained = self._loop.create_future()
             await asyncio.shield(self._drained)
 
     def end_turn(self) -> None:
@@ -320,6 +335,13 @@ class Connection(asyncio.Protocol):
         if self.closed:  # before it was made
             transport.close()
             return
+        self._unread = bytearray()
+        self.greet() if self._door is None else self._door.came(self)
+
+    def greet(self) -> None:
+        """Begin the handshake."""
+        transport, unread, self._unread = self._transport, self._unread, None
+        assert transport is not None
         self._write, trust, accepts = transport.write, self._trust, self._handshake.accepting
         if trust.tls:
             try:
@@ -331,11 +353,16 @@ class Connection(asyncio.Protocol):
             self._write = self._tls.send
         if accepts:
             self.send(self._handshake.challenge())
-        if self._door is not None:
-            self._door.came(self)
+        if unread:
+            self.data_received(bytes(unread))
 
     def data_received(self, data: bytes) -> None:
         if self.closed:
+            return
+        if self._unread is not None:
+            self._unread += data
+            if len(self._unread) > self._limits.stranger_bytes_max:
+                self.close()
             return
         self.heard += 1
         self._counts.bytes_in += len(data)
@@ -389,7 +416,7 @@ class Connection(asyncio.Protocol):
         self.writable = True
         self._wake_writers()
         if self._is_held:
-            asyncio.get_running_loop().call_soon(self._go_on)
+            self._loop.call_soon(self._go_on)
 
     # ------------------------------------------------------------------ taking frames
 
@@ -411,7 +438,7 @@ class Connection(asyncio.Protocol):
                     break
                 if offset >= turn_bytes or not frames_left or self._turn_is_over:
                     self._is_behind = True
-                    asyncio.get_running_loop().call_soon(self._go_on)
+                    self._loop.call_soon(self._go_on)
                     break
                 if (self._owed or not self.writable or self.principal is not None) and self._holds_back():
                     break
@@ -448,7 +475,7 @@ class Connection(asyncio.Protocol):
 
     def _holds_back(self) -> bool:
         """Hold the next frame back, if rule 7 says so."""
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         if self._door is None:
             return False
         if self.writable and self._owed < self.answers_max:
@@ -472,7 +499,7 @@ class Connection(asyncio.Protocol):
         self.owes(1)
         try:
             async with principal.turns:
-                await asyncio.sleep(0 if self.closed else principal.budget.wait_s(asyncio.get_running_loop().time()))
+                await asyncio.sleep(0 if self.closed else principal.budget.wait_s(self._loop.time()))
                 if self.closed:
                     raise Unavailable(f"{self.peer} has left")
                 yield
@@ -482,12 +509,12 @@ class Connection(asyncio.Protocol):
     def spend(self, size_bytes: int, work_s: float = 0.0) -> None:
         """Charge a principal for these bytes, and this time."""
         if self.principal is not None and self.rights is not None:
-            self.principal.budget.spend(self.rights, asyncio.get_running_loop().time(), size_bytes=size_bytes, work_s=work_s)
+            self.principal.budget.spend(self.rights, self._loop.time(), size_bytes=size_bytes, work_s=work_s)
 
     def _on_reply(self, message: list[Any]) -> None:
         if len(message) != 4 or type(message[1]) is not int or type(message[2]) is not int:
             raise ProtocolError("a reply of unknown shape")
-        future = self._requests.pop(message[1], None)
+        future, *_ = self._requests.pop(message[1], (None,))
         if future is None or future.done():
             return
         if message[2] == 0:
@@ -528,9 +555,7 @@ class Connection(asyncio.Protocol):
     def check_token(self, tokens: list[str]) -> None:
         """Ask the peer for another proof if its token has ended. These are the system's tokens now."""
         if self._timer.cancelled() and self._handshake.has_ended(tokens):
-            self._timer = asyncio.get_running_loop().call_later(
-                self._limits.handshake_timeout_ms / 1000, self._handshake_is_late
-            )
+            self._timer = self._loop.call_later(self._limits.handshake_timeout_ms / 1000, self._handshake_is_late)
             self.send(self._handshake.challenge())
 
     def _fail(self, error: TrilogueError) -> None:
@@ -564,7 +589,8 @@ class Connection(asyncio.Protocol):
         self._timer.cancel()
         self._wake_writers()
         self._fail_authentication(Unavailable(f"the connection to {self.peer} ended in the handshake: {reason}"))
-        for future in self._requests.values():
+        self._late.stop()
+        for future, _, _ in self._requests.values():
             if not future.done():
                 future.set_exception(Unavailable(f"the connection to {self.peer} was lost: {reason}"))
         self._requests.clear()

@@ -217,6 +217,20 @@ def handlers(
     _run("handlers", **locals())
 
 
+@app.command(help="HTTP: a POST beside a plain send, idle readers, many readers of one session, and unread counts.")
+def gateway(
+    messages: Annotated[int, _count("How many POSTs are timed, and as many sends.", 100_000)] = 5_000,
+    idle: Annotated[int, _count("How many readers wait, each on a session of its own.", 15_000)] = 2_000,
+    readers: Annotated[int, _count("How many follow one session.", 15_000)] = 1_000,
+    sessions: Annotated[int, _count("Of how many sessions a member asks what is unread.", 10_000)] = 10_000,
+    seconds: Annotated[int, _count("For how long the idle readers are measured.")] = 30,
+    data: Data = None,
+    json: Json = None,
+    plot: Plot = None,
+) -> None:
+    _run("gateway", seed=1, **locals())
+
+
 @app.command(help="What a system costs that nobody uses: its actors' processor time, beside that of as many empty Ray actors.")
 def idle(
     seconds: Annotated[int, _count("For how long it is measured.")] = 60,

@@ -69,6 +69,9 @@ IDLE_TIMEOUT_S: Final = 600.0
 # handlers
 SLOW_MESSAGES: Final = 1_000  # of half a second each: more than the probes beside them take
 PROBES_IN_A_TURN: Final = 50
+CROWD_MESSAGES: Final = 100  # to the readers of one session, through a gateway
+CROWD_GAP_S: Final = 0.1
+UNREAD_TIMES: Final = 100
 PROBES_BEFORE_A_KILL: Final = 200
 
 # the floor

@@ -24,6 +24,7 @@ from rich.text import Text
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.bench import gateway as http
 from trilogue.bench import handled, limits, plots
 from trilogue.bench.failover import BEFORE_MS, STEP_MS, Faults, felt
 from trilogue.bench.floor import MESSAGE_BYTES, RATE_FRAME_BYTES, measure_floor
@@ -666,6 +667,43 @@ def _until_idle(system: System, progress: Progress) -> float:
         if used_s is None or before_s is None or used_s - before_s > limits.QUIET_CORES * len(pids):
             quiet_since = time.monotonic()
     return quiet_since - began
+
+
+# ------------------------------------------------------------------ HTTP
+
+
+def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: int, seconds: int) -> Outcome:
+    """One gateway that checks tokens."""
+    settings = {"body_bytes": BODY_BYTES, "in_flight": 1, "idle": idle, "readers": readers, "sessions": sessions}
+    with bench.system() as system, http.running(system.target, system.scratch) as served:
+        target, progress = system.target, bench.progress
+        _until_idle(system, progress)
+        run = measure(system, progress, settings, http.post_in_turn, served, at_random(messages, 1, BODY_BYTES, bench.seed))
+        kib, percent, of_idle = carry_out(progress, http.idle_readers, target, served, idle, seconds)
+        crowd_ns, of_crowd = carry_out(progress, http.fan_out, served, readers, limits.CROWD_MESSAGES)
+        unread_ns, of_unread = carry_out(progress, http.unread, target, served, sessions, limits.UNREAD_TIMES)
+    for verdict in (of_idle, of_crowd, of_unread):
+        run.report.verdict.add(verdict)
+    curves = {
+        "POST": run.report.waits_ns, "a plain send": np.array(run.report.sends_ns),
+        f"POST to {readers:,} readers": np.array(crowd_ns), f"unread of {sessions:,} sessions": np.array(unread_ns),
+    }  # fmt: skip
+    post, send, crowd, unread = map(Latency.of, curves.values())
+    result = run.result(
+        "gateway", send_ms=send, idle_kib_each=kib, idle_percent=percent, crowd_ms=crowd, deliveries=len(crowd_ns),
+        unread_ms=unread,
+    )  # fmt: skip
+    rows = [
+        ("plain send", f"{send.p50:.2f} ms p50", f"p99 {send.p99:.2f}; in turn with the POSTs"),
+        ("idle", f"{kib:.1f} KiB each", f"{percent:.1f} % of a core: {idle:,} readers, each of a session of its own"),
+        ("crowd", f"{crowd.p50:.0f} ms p50", f"p99 {crowd.p99:.0f}; from a POST to each of {readers:,} readers"),
+        ("unread", f"{unread.p50:.1f} ms p50", f"p99 {unread.p99:.1f}; {sessions:,} sessions in one call"),
+    ]
+    return Outcome(
+        result=result, rows=rows, examples=run.report.verdict.examples, panels=[plots.percentiles(curves)],
+        answer=f"{post.p50:.2f} ms (p50) for a POST, {post.p50 - send.p50:+.2f} beside a plain send",
+        read=f"all messages, {len(crowd_ns):,} deliveries and all counts compared", span="one POST at a time",
+    )  # fmt: skip
 
 
 # ------------------------------------------------------------------ what trilogue is compared with

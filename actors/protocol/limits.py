@@ -74,6 +74,9 @@ class Limits:
     # keeping others out
     strangers_max: int = 512  # connections that have not proved a token yet
     stranger_bytes_max: int = 64 * KIB  # that one of them may send, with its certificates
+    failure_ms: int = 50  # so long a failed handshake counts against its machine, after those before it
+    suspect_ms: int = 3_000  # a machine whose failures count for longer is suspect
+    suspect_gap_ms: int = 5  # between two handshakes of suspect machines
     tokens_look_ms: int = 1_000  # so often an actor looks whether the tokens of its peers have ended
     answers_max: int = 512  # that a SessionActor works on for one connection; further requests are not read meanwhile
     principal_answers_max: int = 8  # the same for a token with rights, in any actor
@@ -427,6 +430,10 @@ FITS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
 """What must be true of every `Limits`, in words and as a test."""
 
 DEFAULT_LIMITS = Limits()
+require(
+    DEFAULT_LIMITS.strangers_max * DEFAULT_LIMITS.suspect_gap_ms < DEFAULT_LIMITS.handshake_timeout_ms,
+    "a stranger that waits is greeted in time",
+)
 
 # a system: what one set of settings may ask for
 COPIES_MAX = 7

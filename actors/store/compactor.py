@@ -256,7 +256,7 @@ class Compactor:
             if index is None or not (is_held or erases):
                 return frame
             if frame_index > min(index.upto, self._held.committed_upto(partition)):
-                if erases and frame_index <= index.upto:
+                if frame_index <= index.upto and compact_frame(frame, lambda _: False, 0, index.erased) is not frame:
                     self._put_off[place.segment] = HAS_ERASED
                 return frame
             if partition not in gone:

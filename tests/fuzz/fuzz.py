@@ -21,7 +21,8 @@ from types import FunctionType
 HERE = Path(__file__).parent
 INSTRUMENTED = {
     "hello": ("actors.wire", "actors.handshake", "actors.tls"),
-    "principal": ("actors.server", "actors.session", "actors.protocol.rights", "actors.protocol.s", "actors.store.reader"),
+    "principal": ("actors.server", "actors.session", "actors.protocol.r", "actors.protocol.s", "actors.store.reader"),
+    "http": ("cluster.gateway", "client.positions", "actors.protocol.relays"),
     "payloads": ("actors.protocol.messages", "actors.protocol.comp", "actors.protocol.ranges", "actors.journal.records"),
     "journal": ("actors.journal.scan", "actors.journal.journal"),
     "files": ("cluster.files", "actors.journal.identity", "actors.logs"),

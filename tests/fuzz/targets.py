@@ -18,6 +18,9 @@ from zlib import crc32
 
 import msgpack
 
+from asgi import Asked
+from local_system.gateway import SECRET as KEY
+from local_system.gateway import token_of
 from one_loop import TOKEN, System
 from trilogue.actors.journal import FenceRecord, Journal, open_identity
 from trilogue.actors.journal.media.memory import MemoryDisk, MemoryMedium
@@ -37,6 +40,7 @@ from trilogue.client.bulk import runs_in
 from trilogue.client.discovery import split_addresses
 from trilogue.cluster.commands.certs import issue
 from trilogue.cluster.files import ClusterRecord, Places, actor_names, fields_of, read_record, read_run_file
+from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.settings import settings_of
 
 LOOP = asyncio.new_event_loop()
@@ -125,6 +129,34 @@ def principal(data: bytes) -> None:
     finally:
         Connection.send_packed = send_packed
     assert leaks == []
+
+
+@cache
+def _gateway() -> Gateway:
+    (ROOT / "key").write_text(KEY)
+    gateway = Gateway(keys=[ROOT / "key"], client=_system().new_client)
+    LOOP.run_until_complete(gateway.open())
+    return gateway
+
+
+_BEARER = "Bearer " + token_of("eve", 10**6, read=["o*"], write=["o*"], trim=["o*"], requests_per_s=10**9, bytes_per_s=10**12)
+
+
+def http(data: bytes) -> None:
+    """A member with the sessions o* asks a gateway anything: it gets an answer, and another session is not read or changed."""
+    gateway, (head, _, body) = _gateway(), data.partition(b"\n\n")
+    first, *lines = head.decode(errors="replace").split("\n")
+    method, _, path = first.partition(" ")
+    said = dict(line.partition(":")[::2] for line in lines)
+    headers = {"authorization": _BEARER} | {name: text for name, text in said.items() if "-" in name or name == "authorization"}
+
+    async def ask() -> None:
+        answer = await Asked(gateway, method, path, body, **headers).leave()
+        assert answer.status < 500 or answer.status == 501
+        assert SECRET[1:-1] not in answer.body or path.startswith("stream/o") or answer.status >= 400
+        assert await _system().bodies("closed") == [SECRET]
+
+    LOOP.run_until_complete(ask())
 
 
 def _frame(payload: bytes, index: int = 1, prev_crc: int = 0, flags: int = 0) -> tuple[bytes, int]:
@@ -217,6 +249,7 @@ def _packed(*items: Any) -> bytes:
 
 
 _HELLO, _RUN = [b"TRLG", 4, bytes(32)], [1, "room", EVE, 1, 1, 5, [5], [b"x"]]
+_RELAYED = f"eve/e90c{'0' * 28}"
 _RECORD = ClusterRecord("c", 7, 1, 3, 4, "now", 4, 3, 1, places=Places({"store-1": "h"}, {"store-1": 1}))
 SEEDS: dict[Callable[[bytes], None], list[bytes]] = {
     hello: [
@@ -230,13 +263,27 @@ SEEDS: dict[Callable[[bytes], None], list[bytes]] = {
             [[26, 9, 1, [[session, 0]], 5, 500], [27, 1, 1, 1], [28, 1]], [[91, 9, [[session, EVE, 4, [5], [b"z"]]]]],
             [[61, 9, 0, 9, [[session, 0, 5, True]]], [61, 9, 1, 9, [[session, 0, 5, True]]], [62, 9, 0, 1, ""], [3, 9]],
             [[51, 9, 0, 1, 5], [51, 9, 1, 1, 5], [33, 9, 0, 99, "w", "a"]], [[23, 9, session, (1 << 64) - 1, 1], _HELLO],
+            [[94, 9, [session, k, _RELAYED, (k << 32) + 1, 5, b"x", "a/b", False, -1, -1, 1, True]] for k in range(5)],
+            [[64, 9, 0, 1, session, 0, None], [64, 9, 1, 1, session, 0, 0], [23, 9, session, 0, 5, 9]],
+            [[22, [[session, _RELAYED, 7]]]],
+        )
+    ],
+    http: [
+        request.replace("@", session).encode() for session in ("open", "closed") for request in (
+            "PUT stream/@\ncontent-type:text/plain\n\nx", "PUT stream/@2\n\n[1,{}]", "DELETE stream/@3",
+            "PUT message/@2/1\n\n2",
+            "POST stream/@2\nproducer-id:p\nproducer-epoch:1\nproducer-seq:0\nstream-closed:tru\ncontent-length:1\n\n1",
+            'POST stream/@2\nif-match:"0000000000000001"\ntrilogue-sender:eve\n\n1', "DELETE message/@/1", "HEAD stream/@",
+            "GET stream/@?offset=-1&live=sse&view=messages&limit=3&cursor=5\nlast-event-id:0000000000000000", "GET unread",
+            "GET stream/@2?offset=now&live=long-poll", "GET stream/@?view=edits&revision=0", 'POST read\n\n{"@":0,"o":null}',
+            "GET me\nauthorization:Bearer eyJhbGciOiJIUzI1NiJ9.e30.AA",
         )
     ],
     payloads: [
         _packed([_RUN, [6, *_RUN[1:], ["k"]], [2, "s", EVE, 1, 5], [5, "s", 1, 5], [4, 1, 5], [8, [[1, 2]], 5]]), _packed(_RUN),
         _packed([[7, "s", EVE, 1, 1, 5, 1, [[0, "k", b"d"]]], [3, "s", EVE, 1, 1, 5, b"d"]]), _frame(b"\x90")[0],
         _packed([1, "w", "a", [[1, [["store-1", "u", 1]]]]]), _packed(["w", "a", 1, 1, 0, [[1, 2]]]),
-        _packed([1, "s", 1, 0, 0, bytes(8), bytes(8)]),
+        _packed([1, "s", 1, 0, 0, bytes(8), bytes(8)]), _packed([[9, "s", ["", True, 0, 0, 1], 5], [10, "s", 1, 1, 5, None]]),
     ],
     journal: [bytes([how, 1, 128, 0, 0, 1, 128]) for how in range(4)],
     files: [

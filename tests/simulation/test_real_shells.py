@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from bug_table import TABLE, known_seeds
 from real_shells.bugs import A_STORE_IS_GIVEN_UP, REAL_BUGS, first_real_anomaly
+from real_shells.gateways import GATEWAY_BUGS, GatewaysStory, first_anomaly_with
 from real_shells.handlers import HandlersStory
 from real_shells.story import FAULTS, play
 from soak import play_real_chunk
@@ -37,6 +38,18 @@ def test_real_workers_handle_everything_once_under_the_same_faults_G5(pool: Proc
     outcomes = [*pool.map(partial(play, kind=HandlersStory), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert min(one.covered["events handled"] for one in outcomes) >= 80
+
+
+def test_real_gateways_answer_as_their_model_under_the_same_faults_G3_G5_G7_G8(pool: ProcessPoolExecutor) -> None:
+    outcomes = [*pool.map(partial(play, kind=GatewaysStory), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
+    assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
+    assert sum(one.covered["requests"] for one in outcomes) >= 100 * HANDLERS_SEEDS
+
+
+def test_each_bug_planted_in_relays_is_noticed(pool: ProcessPoolExecutor) -> None:
+    assert [
+        name for name, found in zip(GATEWAY_BUGS, pool.map(first_anomaly_with, GATEWAY_BUGS), strict=True) if not found
+    ] == []
 
 
 def test_first_ack_after_a_store_was_given_up_says_how_many_copies_there_are_G1_G8(pool: ProcessPoolExecutor) -> None:

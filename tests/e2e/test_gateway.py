@@ -1,0 +1,182 @@
+"""Gateways as users start them: by `up --http`, by `trilogue gateway`, and inside Ray Serve. And those who abuse them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+
+import httpx
+import psutil
+import pyarrow.parquet as pq
+import pytest
+
+from local_system.gateway import SECRET, LocalGateway, token_of
+from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+from local_system.waiting import eventually
+
+DOCUMENT = (Path(__file__).parents[2] / "docs/http.md").read_text()
+JSON = {"content-type": "application/json"}
+
+
+@pytest.fixture(scope="module")
+def system() -> Iterator[LocalSystem]:
+    with LocalSystem(1) as system:
+        yield system
+
+
+def status_of(url: str) -> int:
+    with contextlib.suppress(httpx.TransportError):
+        return httpx.get(url, trust_env=False, timeout=COMMAND_TIMEOUT_S).status_code
+    return 0
+
+
+def test_up_leaves_a_gateway_that_serves_the_documents_curl_comes_back_and_is_replaced(system: LocalSystem) -> None:
+    url = json.loads(system.try_up("--http", "0", "--json").stdout)["http"]
+    session = re.search(r"```console\n.*?\n(.*?)\$ curl -N", DOCUMENT, re.DOTALL)[1].replace("http://127.0.0.1:4437", url)
+    script = "\n".join(line[2:] for line in session.splitlines() if line.startswith("$ "))
+    said = subprocess.run(["bash", "-ec", script], env=system.environment | {"no_proxy": "*"}, capture_output=True, check=True)
+    assert said.stdout.startswith(b'[{"text":"who wants tea?"}]')
+    [actor] = [one for one in system.processes() if "Gateway" in one.cmdline()[0]]
+    actor.kill()
+    actor.wait()
+    eventually(lambda: status_of(f"{url}/v1/stream/kitchen") == 200, COMMAND_TIMEOUT_S, "Ray has started it again")
+    (key := system.root / "key").write_text(SECRET)
+    system.up("--http", url.removeprefix("http://"), "--http-key", str(key))
+    assert [status_of(url + path) for path in ("/v1/stream/kitchen", "/healthz", "/")] == [401, 200, 200]
+    system.up("--http", "off")
+    eventually(lambda: status_of(url) == 0, COMMAND_TIMEOUT_S, "it has ended")
+
+
+def test_wrong_options_are_one_line_and_ctrl_c_ends_a_gateway_with_its_streams(system: LocalSystem) -> None:
+    with LocalGateway(system) as gateway, gateway.http() as http:
+        for options, why in (
+            (("--listen", "0.0.0.0"), "give it a key"), (("--key", "/dev/null"), "has no key"),
+            (("--port", str(gateway.port)), "name another port"),
+        ):  # fmt: skip
+            [line] = system.run("gateway", *options).stderr.splitlines()
+            assert why in line
+        http.put("stream/ending")
+        with http.stream("GET", "stream/ending?offset=-1&live=sse") as events:
+            gateway.process.send_signal(signal.SIGINT)
+            assert b"upToDate" in events.read()
+        assert gateway.process.wait() == 0
+
+
+def test_an_erased_message_leaves_the_disks_and_the_export(system: LocalSystem) -> None:
+    export = str(system.root / "export")
+
+    def files_with(text: bytes) -> int:
+        with contextlib.suppress(FileNotFoundError):
+            return sum(text in file.read_bytes() for store in system.stores for file in store.iterdir())
+        return -1
+
+    with LocalGateway(system) as gateway, gateway.http() as http:
+        http.put("stream/diary", headers=JSON)
+        for text in ("it stays", "a secret", "a tpyo"):
+            http.post("stream/diary", json=text)
+        system.run("export", "--to", export, "--session", "diary")
+        http.put("message/diary/2", json="a secret, again")
+        http.put("message/diary/3", json="a typo")
+    assert files_with(b"a secret") >= 3
+    assert system.run("erase", "diary", "2").returncode == 0
+    assert "(erased)" in system.run("tail", "diary").stdout
+    assert "export again" in system.run("verify", "--export", export, "--json").stdout
+    assert "2 messages of earlier exports" in system.run("export", "--to", export, "--session", "diary").stdout
+    assert pq.read_table(export)["body"].to_pylist() == [b'"it stays"', None, b'"a typo"']
+    assert system.run("verify", "--export", export).returncode == 0
+    eventually(lambda: files_with(b"it stays") - files_with(b"a secret") >= 3, COMMAND_TIMEOUT_S, "three stores have erased it")
+    assert "erased messages are gone" in system.run("logs").stdout
+    system.verify()
+
+
+def abuse(port: int) -> dict[str, set[int]]:
+    """What each kind of abuse is answered with."""
+
+    def begin(text: str) -> socket.socket:
+        one = socket.create_connection(("127.0.0.1", port))
+        one.sendall(text.encode())
+        return one
+
+    def post(token: str, more: str = "content-length: 1\r\n\r\n1") -> socket.socket:
+        authorization = f"authorization: Bearer {token}\r\n" * bool(token)
+        return begin(f"POST /v1/stream/room HTTP/1.1\r\nhost: h\r\ncontent-type: application/json\r\n{authorization}{more}")
+
+    def answer(one: socket.socket) -> int:
+        with one, one.makefile("rb") as said:
+            status = int(said.readline().split()[1])
+            assert json.loads(next(line for line in said if line.startswith(b"{")))["detail"]
+            return status
+
+    eve, slow = token_of("eve"), [begin("GET / HTTP/1.1\r\nx: ") for _ in range(500)]
+    said, chunked = post(eve, f"content-length: {10**8}\r\n\r\n"), post(eve, f"transfer-encoding: chunked\r\n\r\n{10**8:x}\r\n")
+    for number in range(1000):
+        for one, part in ((said, bytes(10**5)), (chunked, bytes(10**5)), (slow[number % len(slow)], b"x")):
+            with contextlib.suppress(ConnectionError):  # its time is over
+                one.sendall(part)
+    asked = {
+        "no token": [post("")], "expired": [post(token_of("eve", -1))], "another's": [post(token_of("eve", write=["own"]))],
+        "forged": [post(eve, "trilogue-sender: ann\r\n\r\n")], "100 MB": [said, chunked], "slow": slow,
+        "long head": [post("x" * 40_000)], "no HTTP": [begin("\x16\3\1 hello")],
+    }  # fmt: skip
+    return {name: {*map(answer, some)} for name, some in asked.items()}
+
+
+def test_each_abuse_gets_one_clear_refusal_and_a_good_member_goes_on_g11(system: LocalSystem) -> None:
+    """The good member's waits are printed (`-s`)."""
+
+    def wait_ms() -> float:
+        began_s = time.perf_counter()
+        http.post("stream/room", json=1).raise_for_status()
+        return 1000 * (time.perf_counter() - began_s)
+
+    with LocalGateway(system, has_key=True) as gateway, gateway.http(token_of("ann", requests_per_s=10**6)) as http:
+        http.put("stream/room", headers=JSON)
+        alone, beside, process = [wait_ms() for _ in range(500)], [], psutil.Process(gateway.process.pid)
+        before = process.memory_info().rss
+        with ProcessPoolExecutor(1) as pool:
+            abusing = pool.submit(abuse, gateway.port)
+            while not abusing.done():
+                beside.append(wait_ms())
+        assert abusing.result() == {
+            "no token": {401}, "expired": {401}, "another's": {403}, "forged": {403}, "100 MB": {413}, "slow": {408},
+            "long head": {431}, "no HTTP": {400},
+        }  # fmt: skip
+        assert int(http.head("stream/room").headers["stream-next-offset"]) == len(alone) + len(beside)
+        assert process.memory_info().rss - before < 50_000_000
+    for name, waits in (("alone", sorted(alone)), ("beside the abuse", sorted(beside))):
+        print(f"{name}: p50 {waits[len(waits) // 2]:.2f} ms, p99 {waits[len(waits) * 99 // 100]:.2f} ms")
+
+
+@pytest.mark.long
+def test_the_documents_program_for_ray_serve_runs_as_it_stands(system: LocalSystem) -> None:
+    program = next(code for code in re.findall(r"```python\n(.*?)```", DOCUMENT, re.DOTALL) if "serve.run" in code)
+    (system.root / "jwt.key").write_text(SECRET)
+    command = [sys.executable, "-c", program.replace("/etc/chat", str(system.root)) + "\nimport sys; sys.stdin.read()"]
+    url, headers = "http://127.0.0.1:8000/chat", {"authorization": f"Bearer {token_of('ann')}"}
+    with subprocess.Popen(command, env=system.environment, cwd=system.root, stdin=subprocess.PIPE) as process:
+        eventually(lambda: process.poll() is not None or status_of(f"{url}/healthz") == 200, COMMAND_TIMEOUT_S, "it serves")
+        with httpx.Client(base_url=url, headers=headers, trust_env=False, timeout=COMMAND_TIMEOUT_S) as http:
+            assert http.put("v1/stream/served", json=1).headers["location"] == f"{url}/v1/stream/served"
+            with http.stream("GET", "v1/stream/served?offset=-1&live=sse") as events:
+                http.post("v1/stream/served", json=2)
+                data = (line for line in events.iter_lines() if line.startswith("data:["))
+                assert [next(data), next(data)] == ["data:[1]", "data:[2]"]
+            eventually(lambda: http.get("healthz").json()["readers"] == 0, COMMAND_TIMEOUT_S, "the reader has left")
+
+
+@pytest.mark.long
+def test_bench_gateway_measures_and_finds_nothing_wrong_g7(system: LocalSystem) -> None:
+    options = "--messages 100 --idle 20 --readers 20 --sessions 50 --seconds 1 --data bench --json all.json --plot all.png"
+    command = [sys.executable, "-m", "trilogue.cluster", "bench", "gateway", *options.split()]
+    subprocess.run(command, env=system.environment, cwd=system.root, check=True)
+    result = json.loads((system.root / "all.json").read_text())
+    assert (result["messages"], result["deliveries"], result["lost"], result["duplicated"]) == (100, 2_000, 0, 0)

@@ -1,0 +1,167 @@
+"""The conformance suite of Durable Streams, its official client, and unread counts, on a real system that is being hurt."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from local_system.gateway import LocalGateway
+from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
+from local_system.waiting import eventually
+from redis_server import missing
+from trilogue.client import SyncClient
+
+SOURCES, INSTALLED = Path(__file__).parents[1] / "support/durable_streams", Path(sys.prefix, "durable_streams")
+LISTED = {
+    name: part.startswith("# pass")
+    for part in (SOURCES / "conformance.txt").read_text().split("\n\n")
+    for name in part.splitlines()[1:]
+}
+PASSING = {name for name, passes in LISTED.items() if passes}
+TRIES = 5
+
+
+@pytest.fixture(scope="module")
+def system() -> Iterator[LocalSystem]:
+    with LocalSystem(2) as system:
+        yield system
+        system.verify()
+
+
+@pytest.fixture(scope="module")
+def gateway(system: LocalSystem) -> Iterator[LocalGateway]:
+    with LocalGateway(system) as gateway:
+        yield gateway
+
+
+def node(*arguments: str, **options: Any) -> subprocess.Popen[str]:
+    if not (INSTALLED / "node_modules/vitest").exists():
+        missing("conformance-suite")
+    for source in SOURCES.glob("*.mjs"):
+        shutil.copy(source, INSTALLED)
+    return subprocess.Popen([Path(sys.prefix, "bin/node"), *arguments], cwd=INSTALLED, text=True, **options)
+
+
+def kill(system: LocalSystem, partition: int, role: str = "session") -> None:
+    """`kill -9` of the partition's writer, or of one of its stores; wait until it is back, as a spare one."""
+    eventually(lambda: system.is_well() and not system.lacks(), COMMAND_TIMEOUT_S, "all is well")
+    owner = eventually(lambda: system.owner_of(partition), COMMAND_TIMEOUT_S, "it has a writer")
+    name = owner["name"] if role == "session" else owner["members"][0]
+    system.signal(pid := system.pid_of(name), signal.SIGKILL)
+    system.until_replaced(name, pid, COMMAND_TIMEOUT_S)
+
+
+def suite(system: LocalSystem, gateway: LocalGateway, names: set[str], *, kills: bool = False) -> dict[str, str]:
+    """Run these tests: {name: why it has not passed; empty if it has}."""
+    report, chosen = system.root / "conformance.json", f"^({'|'.join(map(re.escape, names))})$"
+    options = "run", "--reporter=json", f"--outputFile={report}", "--testTimeout=600000", "-t", chosen
+    with node("node_modules/vitest/vitest.mjs", *options, env=os.environ | {"GATEWAY": gateway.url}) as process:
+        killed = 0
+        while kills and process.poll() is None:
+            kill(system, killed % 2)
+            killed += 1
+    results = json.loads(report.read_text())["testResults"][0]["assertionResults"]
+    assert {one["fullName"] for one in results} == LISTED.keys()
+    found = {one["fullName"]: "" if one["status"] == "passed" else str(one["failureMessages"]) for one in results}
+    print(f"{sum(not why for why in found.values())} of {len(names)} have passed; {killed} writers were killed")
+    return {name: found[name] for name in names}
+
+
+def test_the_listed_tests_of_the_suite_pass_and_no_other_one(system: LocalSystem, gateway: LocalGateway) -> None:
+    found = suite(system, gateway, {*LISTED})
+    assert {name for name, why in found.items() if not why} <= PASSING
+    for _ in range(TRIES):  # the suite has waits of its own, down to 100 ms: a slow machine misses some
+        if failed := {name for name in PASSING if found[name]}:
+            found |= suite(system, gateway, failed)
+    assert {name: found[name] for name in PASSING if found[name]} == {}
+
+
+@pytest.mark.long
+def test_the_suite_passes_while_writers_are_killed_g1_g3_g5_g7(system: LocalSystem, gateway: LocalGateway) -> None:
+    assert {name: why for name, why in suite(system, gateway, PASSING, kills=True).items() if why} == {}
+
+
+def test_the_official_client_loses_and_doubles_nothing_in_failovers_g4_g5_g7(
+    system: LocalSystem, gateway: LocalGateway
+) -> None:
+    [session], pipes = system.sessions_of(0, 1), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with gateway.http() as http, node("official_client.mjs", f"{gateway.url}/v1/stream/{session}", **pipes) as process:
+
+        def head() -> int:
+            assert process.poll() is None
+            return int(http.head(f"stream/{session}").headers.get("stream-next-offset", 0))
+
+        for role in ("session", "store", "session", ""):
+            eventually(lambda wanted=head() + 10: head() >= wanted, COMMAND_TIMEOUT_S, "it writes")  # noqa: B008
+            if role:
+                kill(system, 0, role)
+        said = json.loads(process.communicate(timeout=COMMAND_TIMEOUT_S)[0])
+    print(f"{said['written']} values were written")
+    assert (said["errors"], said["read"]) == ([], [[*range(said["written"])]] * 2)
+
+
+def insist(http: httpx.Client, method: str, path: str, **more: Any) -> httpx.Response:
+    def once() -> httpx.Response | None:
+        with contextlib.suppress(httpx.TransportError):
+            if (answer := http.request(method, path, **more)).status_code != 503:
+                return answer.raise_for_status()
+        return None
+
+    return eventually(once, COMMAND_TIMEOUT_S, f"{method} {path} is answered")
+
+
+@pytest.mark.parametrize(("sessions", "kills"), [(300, 4), pytest.param(10_000, 20, marks=pytest.mark.long)])
+def test_unread_is_exact_while_writers_stores_and_the_gateway_are_killed_g2_g5(
+    system: LocalSystem, gateway: LocalGateway, sessions: int, kills: int
+) -> None:
+    heads, dice, over = {f"{sessions}/{k}": 1 for k in range(sessions)}, random.Random(1), threading.Event()
+    positions, member = dict.fromkeys(heads, 0), f"ann-{sessions}"
+
+    def use(http: httpx.Client) -> int:
+        http.headers["trilogue-sender"] = member
+        insist(http, "POST", "read", json=positions)
+        for rounds in itertools.count():
+            assert insist(http, "GET", "unread").json() == {name: head - positions[name] for name, head in heads.items()}
+            if over.is_set():
+                return rounds
+            for written, read in (dice.sample([*heads], 2) for _ in range(5)):
+                producer = {"producer-id": "p", "producer-epoch": "0", "producer-seq": str(heads[written] - 1)}
+                insist(http, "POST", f"stream/{written}", json=rounds, headers=producer)
+                heads[written] += 1
+                insist(http, "POST", "read", json={read: (seq := dice.randint(0, heads[read]))})
+                positions[read] = max(seq, positions[read])
+        raise AssertionError
+
+    address = ",".join(system.run_file()["actors"].values())
+    with SyncClient("bob", address=address, token=system.token) as client, gateway.http() as http, ThreadPoolExecutor() as pool:
+        for name in heads:
+            client.post(name, b"0")
+        client.flush()
+        using = pool.submit(use, http)
+        try:
+            for number, role in zip(range(kills), itertools.cycle(("session", "session", "store", "gateway"))):
+                if role == "gateway":
+                    gateway.kill()
+                    gateway.start()
+                else:
+                    kill(system, number % 2, role)
+        finally:
+            over.set()
+        print(f"{using.result()} answers were exact")
+        assert client.unread(member) == {name: head - positions[name] for name, head in heads.items()}

@@ -1,0 +1,130 @@
+"""The same faults for two real gateways. Each answer is compared with a plain model of its session."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from functools import partial
+from typing import Any
+
+from asgi import Asked, producer
+from real_shells.story import FAULTS_END_S, PATIENCE_S, Story, play
+from real_shells.system import PORT, TOKEN, System
+from real_shells.world import BEGIN_S, Process
+from trilogue.actors.index.catalogue import Catalogue
+from trilogue.actors.protocol import ids, relays, sequencer
+from trilogue.actors.protocol.messages import NO_PROPERTIES
+from trilogue.actors.session import actor
+from trilogue.actors.session.readers import Readers
+from trilogue.client import Client, Limits, relaying
+from trilogue.cluster.files import SUPERVISOR
+from trilogue.cluster.gateway import Gateway
+
+PATIENT = Limits(http_answer_ms=60_000, positions_fold_messages=3, credit_bytes_max=65_536, subscribe_sessions_max=1)
+
+
+class WithoutPrograms(System):
+    async def _run_program(self, name: str) -> None:
+        await asyncio.Event().wait()
+
+
+class GatewaysStory(Story):
+    """Three members each have a session, and race for a fourth one."""
+
+    SYSTEM = WithoutPrograms
+
+    def play(self) -> list[str]:
+        self._found: list[str] = []
+        user = Process(self.world, "user", lambda _: None, self.system.network).create_task(self._use())
+        self.suffer()
+        self.world.run(4 * PATIENCE_S, until=user.done)
+        return [*self.world.problems, *(self._found[:1] or (user.result() if user.done() else ["stuck: no answer"]))]
+
+    async def _use(self) -> list[str]:
+        client = partial(Client, address=f"{SUPERVISOR}:{PORT}", token=TOKEN, connect_timeout_s=100)
+        self._gateways = [Gateway(client=client, limits=PATIENT) for _ in range(2)]
+        for gateway in self._gateways:
+            await gateway.open()
+        await self._ask("PUT", "stream/race")
+        follower = self._ask("GET", "stream/race?offset=-1&live=sse")
+        won, _ = await asyncio.gather(asyncio.gather(*(self._race() for _ in "abc")), asyncio.gather(*map(self._own, "abc")))
+        await self._ask("POST", "stream/race", stream_closed="true")
+        self._expect("the race", (await follower).values, [*range(sum(won))])
+        return []
+
+    def _ask(self, *request: Any, **headers: object) -> Asked:
+        self.world.covered["requests"] += 1
+        return Asked(self.world.dice.choice(self._gateways), *request, **headers)
+
+    def _expect(self, what: str, found: Any, wanted: Any) -> None:
+        if found != wanted:
+            self._found.append(f"{what}: {found} instead of {wanted}")
+
+    async def _goes_on(self) -> bool:
+        await asyncio.sleep(self.world.dice.uniform(0, 0.2))
+        return self.world.now < BEGIN_S + FAULTS_END_S + 1
+
+    async def _race(self) -> int:
+        won, offset = 0, "0" * 16
+        while await self._goes_on():
+            answer = await self._ask("POST", "stream/race", int(offset), if_match=offset)
+            won, offset = won + (answer.status == 204), answer.headers["stream-next-offset"]
+        return won
+
+    async def _own(self, name: str) -> None:
+        dice, path, texts = self.world.dice, f"stream/{name}", itertools.count()
+        state, values, head, position, epoch, sent = "missing", dict[int, Any](), 0, 0, 0, list[int]()
+
+        async def ask(status: int, *request: Any, **headers: object) -> Asked:
+            answer = await self._ask(*request, trilogue_sender=name, **headers)
+            self._expect(f"{request} {headers} when it is {state}", answer.status, status)
+            return answer
+
+        while await self._goes_on():
+            what, text, seq = dice.choice("ppppaarrexxucd"), next(texts), dice.choice([*values] or [head + 1])
+            if state == "missing":
+                await ask(404, "POST", path, text)
+                await ask(201, "PUT", path)
+                state, values, epoch, sent = "open", {}, 0, []
+            elif what in "pae" and state == "closed":
+                await ask(409, "POST", path, text, **producer(len(sent), epoch))
+            elif what in "pae":
+                epoch, sent = (epoch + 2, []) if what == "e" else (epoch, sent)
+                await (
+                    ask(204, "POST", path, text) if what == "a" else ask(200, "POST", path, text, **producer(len(sent), epoch))
+                )
+                head, sent = head + 1, sent + [text] * (what != "a")
+                values[head] = text
+            elif what == "r" and sent:
+                await ask(204, "POST", path, sent[k := dice.randrange(len(sent))], **producer(k, epoch))
+                await ask(403 if epoch else 409, "POST", path, text, **producer(len(sent) + 1, max(epoch - 1, 0)))
+            elif what == "x" and seq in values:
+                await (
+                    ask(204, "PUT", f"message/{name}/{seq}", text) if text % 2 else ask(204, "DELETE", f"message/{name}/{seq}")
+                )
+                values.update({seq: text}) if text % 2 else values.pop(seq)
+            elif what == "u":
+                await ask(204, "POST", "read", {name: (seq := dice.randint(0, head))})
+                position = max(position, seq)
+                self._expect("unread", (await ask(200, "GET", "unread")).json, {name: head - position})
+            elif what in "cd":
+                await (ask(204, "POST", path, stream_closed="true") if what == "c" else ask(204, "DELETE", path))
+                state = "closed" if what == "c" else "missing"
+            if state != "missing":
+                self._expect(name, (await ask(200, "GET", path)).body, str([*values.values()]).replace(" ", "").encode())
+
+
+GATEWAY_BUGS = {
+    "the index's file has no properties": (Catalogue, "properties", lambda *_: NO_PROPERTIES),
+    "the index's file has no edits": (Catalogue, "edits_of", lambda *_: []),
+    "If-Match is ignored": (sequencer, "decide", lambda relay, *more: relays.decide(relay._replace(if_head=-1), *more)),
+    "numbers outlive a deletion": (relaying, "producer_id_of", lambda name, producer, _: ids.producer_id_of(name, producer, 0)),
+    "a lost answer makes a duplicate": (actor, "compared", lambda _relay, duplicate, _original: duplicate),
+    "readers hear of no revision": (Readers, "changed", lambda *_: None),
+}
+
+
+def first_anomaly_with(bug: str) -> str:
+    """What the first story finds that notices this bug; empty if none does."""
+    outcomes = (play(seed, before=partial(setattr, *GATEWAY_BUGS[bug]), kind=GatewaysStory) for seed in range(60))
+    return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")

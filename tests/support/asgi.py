@@ -1,0 +1,56 @@
+"""Asks an ASGI callable, without a socket."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+
+class Asked:
+    """A request that is under way: await it. A `value` that is not bytes is sent as JSON; headers have _ for -."""
+
+    def __init__(self, app: Any, method: str, path: str, value: Any = b"", peer: str = "127.0.0.1", **headers: object) -> None:
+        self.status, self.headers, self.body = 0, dict[str, str](), b""
+        self.has_room = asyncio.Event()  # clear it, and the socket is full
+        self.has_room.set()
+        self._incoming = asyncio.Queue[dict[str, Any]]()
+        self._incoming.put_nowait(
+            {"type": "http.request", "body": value if type(value) is bytes else json.dumps(value).encode()}
+        )
+        headers = {"host": "localhost", "content_type": "application/json", **headers}
+        path, _, query = path.partition("?")
+        scope = {
+            "type": "http", "method": method, "path": f"/v1/{path}", "query_string": query.encode(), "client": (peer, 1),
+            "headers": [(name.replace("_", "-").encode(), str(text).encode()) for name, text in headers.items()],
+        }  # fmt: skip
+        self.task = asyncio.ensure_future(app(scope, self._incoming.get, self._take))
+
+    async def _take(self, event: dict[str, Any]) -> None:
+        await self.has_room.wait()
+        self.status = event.get("status", self.status)
+        self.headers |= {name.decode(): text.decode() for name, text in event.get("headers", ())}
+        self.body += event.get("body", b"")
+
+    def __await__(self) -> Any:
+        yield from self.task.__await__()
+        return self
+
+    def leave(self) -> Asked:
+        """Close the connection."""
+        self._incoming.put_nowait({"type": "http.disconnect"})
+        return self
+
+    @property
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+    @property
+    def values(self) -> list[Any]:
+        """What a stream has brought so far."""
+        return [value for line in self.body.splitlines() if line.startswith(b"data:[") for value in json.loads(line[5:])]
+
+
+def producer(seq: int, epoch: int = 0) -> dict[str, object]:
+    """The headers of a numbered POST."""
+    return {"producer_id": "p", "producer_epoch": epoch, "producer_seq": seq}

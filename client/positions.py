@@ -85,7 +85,7 @@ class Positions:
         new = sum(seq is not None and not folded.has(session) for session, seq in positions.items())
         if folded.count + new > limits.positions_sessions_max:
             raise InvalidRange(f"{member} may have {limits.positions_sessions_max} sessions: take some off the list")
-        if (upto := folded.upto) - folded.first >= limits.positions_fold_messages:
+        if (upto := folded.upto) - folded.first >= limits.positions_messages_max:
             whole = {session: seq for some in folded.positions.values() for session, seq in some.items()}
             if await self._append(member, whole, upto):
                 folded.first = await self._history.trim(POSITIONS + member, upto + 1)

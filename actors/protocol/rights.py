@@ -69,7 +69,7 @@ class Rights:
                 return self.relay_refusal(relay, sender_of(relay.sender_id))
             case [Say.HOLDERS, *_]:
                 return "" if self.read else self._may_not("read", "--read")
-            case [Say.SESSIONS | Say.EDITS, *_]:
+            case [Say.SESSIONS, *_] | [Say.EDITS, _, _, _, _, _, int()]:
                 return "" if "*" in self.read else self._may_not("list all sessions", "--read '*'")
             case [Say.STATUS | Say.LOGS, *_]:
                 return "" if self.watch else self._may_not("watch the system", "--watch")

@@ -178,7 +178,7 @@ class Compactor:
         damaged = self.damaged.intersection(closed)
         if damaged and all(map(self._held.is_whole, self._held.partitions())):
             return min(damaged)
-        if monotonic() >= self._erase_at_s and (waiting := self.to_erase()):
+        if (waiting := self.to_erase()) and monotonic() >= self._erase_at_s:
             self._erasing, self.erases_upto, self._erase_at_s = waiting, max(waiting), monotonic() + self._erase_every_s
         if ready := self._erasing.intersection(closed):
             return min(ready)

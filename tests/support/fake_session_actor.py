@@ -288,6 +288,8 @@ class FakeSessionActor:
             case Say.RECORDS, [_, _, pieces]:
                 records = [run for session, after, last, _ in pieces for run in self.runs(session, after, last - after)]
                 return [b"".join(map(msgpack.packb, records[: self.page_messages])), None]
+            case Say.EDITS, _:
+                return [[], None]
             case Say.SESSIONS, [_, _, above]:
                 named = sorted(name for name in cluster.sessions if name > above)
                 page = [[name, 1, len(cluster.sessions[name])] for name in named[: self.page_messages]]

@@ -28,6 +28,7 @@ CLIENT_NAMES = {
     "SyncSubscription",
     "ClientState",
     "Ack",
+    "Edit",
     "Message",
     "Limits",
     "DEFAULT_LIMITS",

@@ -162,6 +162,21 @@ async def test_silent_strangers_take_no_room_from_those_who_have_a_token() -> No
         writer.close()
 
 
+@in_loop
+async def test_a_machine_that_fails_again_and_again_waits_for_its_handshakes_until_it_has_stopped() -> None:
+    server, clock = await echo("t"), asyncio.get_running_loop().time
+
+    async def twenty_take_s() -> float:
+        began_s = clock()
+        await asyncio.gather(*(dial(server, "t") for _ in range(20)))
+        return clock() - began_s
+
+    await asyncio.gather(*(dial(server, "wrong") for _ in range(100)), return_exceptions=True)
+    assert await twenty_take_s() >= 0.1
+    await asyncio.sleep(3)
+    assert await twenty_take_s() < 0.005
+
+
 def test_a_machine_that_has_missed_a_rotation_brings_no_retired_token_back(tmp_path: Path) -> None:
     record = ClusterRecord("c", 7, 1, 3, 4, "now", 4, 3, 1)
     keep(str(tmp_path), System(record._replace(changes=3, token_changes=2), "new"))

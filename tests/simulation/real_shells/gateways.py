@@ -20,7 +20,7 @@ from trilogue.client import Client, Limits, relaying
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.cluster.gateway import Gateway
 
-PATIENT = Limits(http_answer_ms=60_000, positions_fold_messages=3, credit_bytes_max=65_536, subscribe_sessions_max=1)
+PATIENT = Limits(http_answer_ms=60_000, positions_messages_max=3, credit_bytes_max=65_536, subscribe_sessions_max=1)
 
 
 class WithoutPrograms(System):

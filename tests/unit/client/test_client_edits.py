@@ -101,7 +101,7 @@ async def test_unread_is_the_head_less_a_position_that_never_goes_back(system: S
 @in_system
 async def test_positions_are_folded_while_two_clients_change_them_and_none_is_lost_or_comes_back(system: System) -> None:
     async def change(name: str) -> None:
-        async with system.new_client(Limits(positions_fold_messages=8, positions_message_sessions_max=10)) as client:
+        async with system.new_client(Limits(positions_messages_max=8, positions_message_sessions_max=10)) as client:
             for k in range(40):
                 await client.read(f"{name}{k}", 0)
                 await client.read(f"{name}{k}", None if k % 4 else 0)

@@ -71,7 +71,7 @@ function drawMessage(item, { seq, sender, at, values, edit, state, entry, day, l
   item.tabIndex = -1
   const bubble = element("div", "bubble", [
     tinted(sender, element("bdi", leads && !mine ? "sender" : "unseen", [mine ? "You" : sender])),
-    element("p", "text", [erased ? "This message was erased." : textOf(values)], { dir: "auto" }),
+    element("p", "text", [erased ? "This message was erased." : textOf(values) || "(no text)"], { dir: "auto" }),
     element("small", "facts", [
       edit === "replaced" && element("span", "", ["edited"]),
       element("time", "", [clock.format(at)], seq && { title: `Message ${seq.toLocaleString()}` }),

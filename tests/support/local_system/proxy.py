@@ -149,3 +149,16 @@ class BadNetwork:
         route["addresses"] = [await self._front_of(address) for address in route["addresses"]]
         for partition, (epoch, address) in route.get("writers", {}).items():
             route["writers"][partition] = [epoch, await self._front_of(address)]
+
+
+class BadHttpNetwork(BadNetwork):
+    """The same between a browser and a gateway. `swallow_acks` swallows all answers: a stream would tell as much as an ack."""
+
+    async def _to_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while data := await reader.read(CHUNK):
+            if self.swallow_acks:
+                self.acks_swallowed += b"\r\nproducer-seq:" in data
+                continue
+            await self._heard.wait()
+            writer.write(data)
+            await writer.drain()

@@ -1,0 +1,418 @@
+"""The chat page in a real Chromium, before a real system. Each device has a network of its own, which the tests cut."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import uuid
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import pytest
+from playwright.sync_api import Browser, BrowserContext, Locator, Page, Playwright, expect, sync_playwright
+
+from local_system.gateway import LocalGateway, token_of
+from local_system.proxy import BadHttpNetwork
+from local_system.system import LocalSystem
+from local_system.waiting import eventually
+from trilogue import SyncClient
+
+DEADLINE_S = 180
+ALL_IN_INDEXED_DB = """async () => {
+  const result = request => new Promise(resolve => request.onsuccess = () => resolve(request.result)), all = []
+  for (const { name } of await indexedDB.databases()) {
+    const db = await result(indexedDB.open(name))
+    for (const store of db.objectStoreNames) all.push(await result(db.transaction(store).objectStore(store).getAll()))
+  }
+  return JSON.stringify(all)
+}"""
+
+
+class Room:
+    """A new session, as Python's client sees it."""
+
+    def __init__(self, client: SyncClient, gateway: LocalGateway) -> None:
+        self.name, self._client, self._gateway = f"tea & cake/küche #{uuid.uuid4().hex[:8]}", client, gateway
+        self.ask("PUT")
+
+    def ask(self, method: str) -> None:
+        with self._gateway.http(token_of("operator", trim=["*"])) as http:
+            http.request(method, f"stream/{quote(self.name)}", headers={"content-type": "application/json"}).raise_for_status()
+
+    def post(self, *texts: Any, sender: str = "carol") -> None:
+        for text in texts:
+            self._client.post(self.name, json.dumps({"text": text}).encode(), sender=sender)
+        self._client.flush()
+
+    def texts(self, after: int = 0) -> list[str]:
+        return [json.loads(one.body)["text"] if one.body else "" for one in self._client.history(self.name, after)]
+
+
+class Device:
+    """A new member's browser profile, and its network."""
+
+    def __init__(self, network: BadHttpNetwork, gateway: LocalGateway, room: Room) -> None:
+        self.network, self.member, self.errors = network, f"Zoë {uuid.uuid4().hex[:8]}", list[str]()
+        self._url, self._room = f"http://{network.front_of(f'127.0.0.1:{gateway.port}')}/", room
+
+    def use(self, context: BrowserContext) -> None:
+        self.context = context
+        context.set_default_timeout(DEADLINE_S * 1000)
+        context.on("weberror", lambda event: self.errors.append(str(event.error)))
+        context.on("console", lambda line: "Content Security Policy" in line.text and self.errors.append(line.text))
+
+    def address(self, **fragment: str) -> str:
+        return f"{self._url}#{urlencode({'session': self._room.name} | fragment)}"
+
+    def tab(self, **fragment: str) -> Page:
+        page = self.context.new_page()
+        page.goto(self.address(**fragment))
+        return page
+
+    def signed_in(self, **rights: Any) -> Page:
+        """A tab that shows the room, and would open without a network."""
+        page = self.tab(token=token_of(self.member, **rights))
+        expect(page.locator("#top")).not_to_be_empty()
+        page.evaluate("navigator.serviceWorker.ready.then(() => {})")
+        return page
+
+    def go_offline(self) -> None:
+        self.network.down = True
+        self.network.cut()
+
+    def go_online(self) -> None:
+        self.network.down = False
+
+
+def chromium() -> dict[str, Any]:
+    """How to launch it; without it the test is skipped, or fails in CI."""
+    if not (path := shutil.which("chromium")):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)("NOT TESTED: no chromium here. `apt-get install chromium`")
+    return {"executable_path": path, "args": ["--no-proxy-server", "--disable-gpu"]}
+
+
+@pytest.fixture(scope="module")
+def playwright() -> Iterator[Playwright]:
+    expect.set_options(timeout=DEADLINE_S * 1000)
+    with sync_playwright() as playwright:
+        yield playwright
+
+
+@pytest.fixture(scope="module")
+def browser(playwright: Playwright) -> Iterator[Browser]:
+    with playwright.chromium.launch(**chromium()) as browser:
+        yield browser
+
+
+@pytest.fixture(scope="module")
+def system() -> Iterator[LocalSystem]:
+    chromium()
+    with LocalSystem(partitions=1) as system:
+        yield system
+
+
+@pytest.fixture(scope="module")
+def gateway(system: LocalSystem) -> Iterator[LocalGateway]:
+    with LocalGateway(system, has_key=True) as gateway:
+        yield gateway
+
+
+@pytest.fixture(scope="module")
+def client(system: LocalSystem) -> Iterator[SyncClient]:
+    with SyncClient(system.address, token=system.token) as client:
+        yield client
+
+
+@pytest.fixture
+def room(client: SyncClient, gateway: LocalGateway) -> Room:
+    return Room(client, gateway)
+
+
+@pytest.fixture
+def new_device(browser: Browser, gateway: LocalGateway, room: Room) -> Iterator[Callable[..., Device]]:
+    devices = list[Device]()
+    with contextlib.ExitStack() as stack:
+
+        def new_device(gateway: LocalGateway = gateway, **options: Any) -> Device:
+            devices.append(device := Device(stack.enter_context(BadHttpNetwork(seed=0)), gateway, room))
+            device.use(stack.enter_context(browser.new_context(**options)))
+            return device
+
+        yield new_device
+    assert not [error for device in devices for error in device.errors]
+
+
+@pytest.fixture
+def device(new_device: Callable[..., Device]) -> Device:
+    return new_device()
+
+
+def box(page: Page) -> Locator:
+    return page.get_by_role("textbox", name="Message", exact=True)
+
+
+def write(page: Page, *texts: str) -> None:
+    for text in texts:
+        box(page).fill(text)
+        box(page).press("Enter")
+
+
+def shows(page: Page, texts: list[str], states: list[str] | None = None) -> None:
+    """Waits until these are all messages, and these the states of the member's own."""
+    expect(page.locator("#messages .text")).to_have_text(texts)
+    if states is not None:
+        expect(page.locator("#messages .state")).to_have_text(states)
+
+
+def press(page: Page, button: str) -> None:
+    page.get_by_role("button", name=button).last.click()
+
+
+# ---------------------------------------------------------------------- a bad network
+
+
+def test_what_waits_when_the_browser_ends_is_sent_after_its_next_start(
+    playwright: Playwright, gateway: LocalGateway, room: Room, tmp_path: Path
+) -> None:
+    with BadHttpNetwork(seed=0) as network:
+        device = Device(network, gateway, room)
+        with playwright.chromium.launch_persistent_context(tmp_path, **chromium()) as context:
+            device.use(context)
+            page = device.signed_in()
+            device.go_offline()
+            write(page, "one", "two")
+            shows(page, ["one", "two"], ["waiting"] * 2)
+        with playwright.chromium.launch_persistent_context(tmp_path, **chromium()) as context:
+            device.use(context)
+            shows(page := device.tab(), ["one", "two"], ["waiting"] * 2)
+            device.go_online()
+            shows(page, ["one", "two"], ["stored"] * 2)
+    assert (room.texts(), device.errors) == (["one", "two"], [])
+
+
+def test_what_is_written_offline_is_sent_later_and_shown_in_the_order_of_seqs(device: Device, room: Room) -> None:
+    page = device.signed_in()
+    device.go_offline()
+    expect(page.get_by_role("status")).to_contain_text("No connection")
+    write(page, "one", "two")
+    shows(page, ["one", "two"], ["waiting"] * 2)
+    room.post(*(faster := [f"written later, stored sooner {n}" for n in range(10)]))
+    device.go_online()
+    shows(page, [*faster, "one", "two"], ["stored"] * 2)
+    expect(page.get_by_role("status")).to_have_text("Connected")
+    assert room.texts() == [*faster, "one", "two"]
+
+
+def test_the_page_reloads_without_a_network_and_has_all_it_had(device: Device, room: Room) -> None:
+    write(page := device.signed_in(), "one")
+    shows(page, ["one"], ["stored"])
+    device.go_offline()
+    write(page, "two")
+    shows(page, ["one", "two"])
+    page.reload()
+    write(page, "three")
+    shows(page, ["one", "two", "three"], ["stored", "waiting", "waiting"])
+    device.go_online()
+    shows(page, ["one", "two", "three"], ["stored"] * 3)
+    assert room.texts() == ["one", "two", "three"]
+
+
+def test_a_message_whose_ack_is_lost_is_sent_again_and_stored_once(device: Device, room: Room) -> None:
+    page, network = device.signed_in(), device.network
+    network.swallow_acks = True
+    write(page, "once")
+    eventually(lambda: network.acks_swallowed, DEADLINE_S, "an ack")
+    network.cut()
+    eventually(lambda: network.acks_swallowed > 1, DEADLINE_S, "the retry's ack")
+    assert room.texts() == ["once"]
+    shows(page, ["once"], ["waiting"])
+    network.swallow_acks = False
+    network.cut()
+    write(page, "next")
+    shows(page, ["once", "next"], ["stored"] * 2)
+    assert room.texts() == ["once", "next"]
+
+
+def test_two_tabs_share_one_outbox_and_one_goes_on_when_the_other_closes(device: Device, room: Room) -> None:
+    tabs, texts = [device.signed_in(), device.tab()], ["one", "two", "three", "four"]
+    device.go_offline()
+    for n, text in enumerate(texts):
+        write(tabs[n % 2], text)
+        shows(tabs[1 - n % 2], texts[: n + 1])
+    device.go_online()
+    shows(tabs[0], texts, ["stored"] * 4)
+    tabs[0].close()
+    room.post("five")
+    write(tabs[1], "six")
+    shows(tabs[1], [*texts, "five", "six"], ["stored"] * 5)
+    assert room.texts() == [*texts, "five", "six"]
+
+
+def test_25_seconds_of_silence_are_a_dead_connection(device: Device, room: Room) -> None:
+    device.context.clock.install()
+    room.post("before")
+    shows(page := device.signed_in(), ["before"])
+    given_up = list[str]()
+    page.on("requestfailed", lambda request: given_up.append(request.url))
+    device.network.be_silent(True)
+    room.post("meanwhile")
+    page.clock.fast_forward(25_000)
+    expect(page.get_by_role("status")).to_contain_text("No connection")
+    eventually(lambda: page.title() and given_up, DEADLINE_S, "the page gives its connection up")  # a call delivers events
+    device.network.be_silent(False)
+    shows(page, ["before", "meanwhile"])
+
+
+# ---------------------------------------------------------------------- refusals
+
+
+def test_a_refused_message_stays_in_sight_and_blocks_no_later_one(device: Device, room: Room) -> None:
+    write(page := device.signed_in(write=[]), "refused")
+    shows(page, ["refused"], ["not sent"])
+    page.goto(device.address(token=(token := token_of(device.member))))
+    eventually(lambda: token in page.evaluate("Object.values(localStorage)"), DEADLINE_S, "the new token")
+    write(page, "later")
+    shows(page, ["later", "refused"], ["stored", "not sent"])
+    press(page, "Try again")
+    shows(page, ["later", "refused"], ["stored"] * 2)
+    assert room.texts() == ["later", "refused"]
+
+
+def test_messages_for_a_session_that_was_deleted_meanwhile_begin_a_new_one(device: Device, room: Room) -> None:
+    write(page := device.signed_in(), "old")
+    shows(page, ["old"], ["stored"])
+    device.go_offline()
+    write(page, "one", "two")
+    room.ask("DELETE")
+    device.go_online()
+    shows(page, ["one", "two"], ["stored"] * 2)
+    assert room.texts(after=1) == ["one", "two"]
+
+
+def test_messages_wait_for_a_new_token_when_the_old_one_has_expired(device: Device, room: Room) -> None:
+    page = device.signed_in()
+    assert "token" not in page.url
+    device.go_offline()
+    write(page, "patient")
+    expire = "old => Object.keys(localStorage).filter(key => key.includes('token')).forEach(key => localStorage[key] = old)"
+    page.evaluate(expire, token_of(device.member, valid_s=-1))
+    device.go_online()
+    page.get_by_label("Paste your token").fill(token_of(device.member))
+    press(page, "Continue")
+    shows(page, ["patient"], ["stored"])
+    assert room.texts() == ["patient"]
+
+
+def test_the_next_member_in_a_browser_sees_nothing_of_the_last_one(device: Device, room: Room) -> None:
+    write(page := device.signed_in(write=[]), "private")
+    shows(page, ["private"], ["not sent"])
+    press(page, "Sign out")
+    page.get_by_label("Paste your token").fill(token_of("somebody else"))
+    press(page, "Continue")
+    write(page, "hello")
+    shows(page, ["hello"], ["stored"])
+
+
+# ---------------------------------------------------------------------- reading
+
+
+def test_messages_are_unread_until_they_are_shown_and_then_their_sender_learns_it(
+    device: Device, new_device: Callable[..., Device], client: SyncClient, room: Room
+) -> None:
+    phone = new_device(viewport={"width": 390, "height": 780})
+    sender, reader = device.signed_in(), phone.signed_in()
+    reader.get_by_role("link", name="All sessions").click()
+    write(sender, "one", "two")
+    expect(link := reader.get_by_role("link", name=room.name)).to_contain_text("2 unread")
+    shows(sender, ["one", "two"], ["stored"] * 2)
+    link.click()
+    shows(sender, ["one", "two"], ["read"] * 2)
+    assert client.unread(phone.member) == {room.name: 0}
+    press(reader, "Leave")
+    expect(reader.get_by_role("navigation")).not_to_contain_text(room.name)
+    assert client.unread(phone.member) == {}
+
+
+def test_edits_reach_a_member_who_watches_and_one_who_was_offline(new_device: Callable[..., Device], room: Room) -> None:
+    devices = [new_device() for _ in range(3)]
+    pages = [device.signed_in(read=[room.name], write=[room.name]) for device in devices]  # no receipts
+    write(sender := pages[0], "tae?", "my password")
+    for page in pages:
+        shows(page, ["tae?", "my password"], ["stored"] * 2 if page is sender else [])
+        assert "my password" in page.evaluate(ALL_IN_INDEXED_DB)
+    devices[2].go_offline()
+    press(sender, "Edit or erase")
+    press(sender, "Erase for all")
+    shows(sender, ["tae?", "This message was erased."])
+    press(sender, "Edit or erase")
+    sender.get_by_label("New text").fill("tea?")
+    press(sender, "Save")
+    for device, page in zip(devices, pages, strict=True):
+        device.go_online()
+        shows(page, ["tea?", "This message was erased."])
+        assert "my password" not in page.evaluate(ALL_IN_INDEXED_DB)
+    assert room.texts() == ["tea?", ""]
+
+
+def test_scrolling_in_10_000_messages_loads_pages_without_a_jump_or_a_hole(device: Device, room: Room) -> None:
+    room.post(*map(str, range(1, 10_001)))
+    page = device.signed_in()
+    texts, scroller = page.locator("#messages .text"), page.get_by_role("region", name="Messages")
+    expect(texts.last).to_have_text("10000")
+    for edge, top in [(texts.first, 0)] * 6 + [(texts.last, 10**6)] * 2:
+        was = edge.inner_text()
+        scroller.evaluate("(scroller, top) => scroller.scrollTop = top", top)
+        expect(edge).not_to_have_text(was)
+        expect(texts.get_by_text(was, exact=True)).to_be_in_viewport()
+        shown = [*map(int, texts.all_inner_texts())]
+        assert shown == [*range(shown[0], shown[-1] + 1)][:200]
+    room.post("new")
+    expect(page.get_by_role("link", name=room.name)).to_contain_text("1 unread")
+    press(page, "Go to the newest")
+    expect(texts.get_by_text("new")).to_be_in_viewport()
+
+
+def test_hostile_html_and_odd_values_are_shown_as_text(device: Device, room: Room) -> None:
+    html = "<img src=x onerror=alert(1)><b>bold</b>"
+    room.post(html, None, {"toString": 1}, sender=html)
+    shows(page := device.signed_in(), [html, '{"text":null}', '{"text":{"toString":1}}'])
+    expect(page.locator(".sender").first).to_have_text(html)
+    page.goto(device.address(session=html))
+    expect(page.get_by_role("heading", name=html)).to_be_visible()
+    expect(page.get_by_role("link", name=html)).to_be_visible()
+    expect(page.locator("b, img[src=x]")).to_have_count(0)
+
+
+def test_a_keyboard_and_the_names_of_things_are_enough_to_sign_in_join_write_and_edit(
+    new_device: Callable[..., Device], system: LocalSystem, client: SyncClient, room: Room
+) -> None:
+    with LocalGateway(system) as without_key:
+        page = new_device(without_key).tab(session="")
+
+        def type_into(name: str, text: str) -> None:
+            expect(page.get_by_role("textbox", name=name, exact=True)).to_be_focused()
+            page.keyboard.press("ControlOrMeta+a")
+            page.keyboard.insert_text(text)
+            page.keyboard.press("Enter")
+
+        type_into("Your name", "Åsa 🌿")
+        expect(page.get_by_role("navigation", name="Sessions")).to_contain_text("Åsa 🌿")
+        page.keyboard.press("Tab")
+        type_into("Session to join", room.name)
+        type_into("Message", "helo")
+        shows(page, ["helo"], ["stored"])
+        room.post("welcome")
+        expect(page.get_by_role("log", name="New messages")).to_have_text("carol: welcome")
+        for key in ("ArrowUp", "ArrowUp", "Enter"):
+            page.keyboard.press(key)
+        type_into("New text", "hello")
+        expect(page.get_by_role("listitem").filter(has_text="hello")).to_be_focused()
+        page.keyboard.press("Escape")
+        expect(box(page)).to_be_focused()
+        assert not re.findall(r"- (?:button|link|textbox)(?! \")", page.locator("body").aria_snapshot())
+    assert (room.texts(), client.history(room.name)[0].sender) == (["hello", "welcome"], "Åsa 🌿")

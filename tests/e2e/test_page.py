@@ -20,7 +20,7 @@ from local_system.gateway import LocalGateway, token_of
 from local_system.proxy import BadHttpNetwork
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
-from trilogue import SyncClient
+from trilogue.client import SyncClient
 
 DEADLINE_S = 180
 ALL_IN_INDEXED_DB = """async () => {
@@ -124,7 +124,7 @@ def gateway(system: LocalSystem) -> Iterator[LocalGateway]:
 
 @pytest.fixture(scope="module")
 def client(system: LocalSystem) -> Iterator[SyncClient]:
-    with SyncClient(system.address, token=system.token) as client:
+    with SyncClient(address=system.run_file()["addresses"][0], token=system.token) as client:
         yield client
 
 
@@ -253,7 +253,7 @@ def test_two_tabs_share_one_outbox_and_one_goes_on_when_the_other_closes(device:
     assert room.texts() == [*texts, "five", "six"]
 
 
-def test_25_seconds_of_silence_are_a_dead_connection(device: Device, room: Room) -> None:
+def test_silence_is_taken_for_a_dead_connection(device: Device, room: Room) -> None:
     device.context.clock.install()
     room.post("before")
     shows(page := device.signed_in(), ["before"])
@@ -294,6 +294,17 @@ def test_messages_for_a_session_that_was_deleted_meanwhile_begin_a_new_one(devic
     assert room.texts(after=1) == ["one", "two"]
 
 
+def test_messages_of_an_earlier_system_at_this_address_are_forgotten(
+    device: Device, room: Room, client: SyncClient, gateway: LocalGateway
+) -> None:
+    room.post("old", "older")
+    shows(page := device.signed_in(), ["old", "older"])
+    (other := Room(client, gateway)).post("new")  # plays the same session in a new system
+    page.route("**/v1/stream/**", lambda route: route.continue_(url=route.request.url.replace(room.name[-8:], other.name[-8:])))
+    device.network.cut()
+    shows(page, ["new"])
+
+
 def test_messages_wait_for_a_new_token_when_the_old_one_has_expired(device: Device, room: Room) -> None:
     page = device.signed_in()
     assert "token" not in page.url
@@ -311,7 +322,8 @@ def test_messages_wait_for_a_new_token_when_the_old_one_has_expired(device: Devi
 def test_the_next_member_in_a_browser_sees_nothing_of_the_last_one(device: Device, room: Room) -> None:
     write(page := device.signed_in(write=[]), "private")
     shows(page, ["private"], ["not sent"])
-    press(page, "Sign out")
+    with page.expect_event("load"):
+        press(page, "Sign out")
     page.get_by_label("Paste your token").fill(token_of("somebody else"))
     press(page, "Continue")
     write(page, "hello")

@@ -126,6 +126,12 @@ export const trim = (name, first) => change(name, (session, stores) => {
   session.first = first
 })
 
+/** For a session that has got shorter: another system now runs at this address. The outbox stays. */
+export const startOver = name => change(name, (session, stores) => {
+  stores.messages.delete(between(name, 0, Infinity))
+  Object.assign(session, newSession(name), { listed: true, readSent: -1 })
+})
+
 export const forgetMessages = () => write(async stores => stores.messages.clear())
 
 // The outbox

@@ -18,6 +18,7 @@ const CONNECTION_WORDS = {
 const drafts = new Map()
 const fragment = () => new URLSearchParams(location.hash.slice(1))
 const below = () => $("scroller").scrollHeight - $("scroller").scrollTop - $("scroller").clientHeight
+const focusChat = () => $(matchMedia("(pointer: coarse)").matches ? "scroller" : "text").focus()  // opens no touch keyboard
 let chat = null       // the open session, and which part of it is shown
 let following = null  // ends its stream
 
@@ -98,7 +99,7 @@ function openSession() {
   showMessages([], [], 0)
   announce([])
   if (chat) db.join(name)
-  if (chat) $(matchMedia("(pointer: coarse)").matches ? "scroller" : "text").focus()
+  if (chat) focusChat()
   else link?.focus()
   followWhileVisible()
 }
@@ -115,7 +116,7 @@ const render = serial(async () => {
   const open = chat
   if (!open) return
   const shown = await db.snapshot(open.name, ({ first, last }) => {
-    if (open.end < first) open.end = null
+    if (open.end < first || open.end > last) open.end = null
     const to = open.end ?? last
     return [Math.max(first, to - open.count + 1), to]
   })
@@ -186,7 +187,7 @@ const loadMore = serial(async () => {
 
 function goToNewest() {
   Object.assign(chat, { end: null, count: sync.PAGE_MESSAGES, shown: null, problem: "" })
-  $("text").focus()
+  if (document.activeElement !== $("text")) focusChat()
   render()
 }
 
@@ -201,6 +202,7 @@ async function write() {
   const text = $("text").value.trim()
   if (!text) return
   $("text").value = ""
+  $("text").focus()
   goToNewest()
   try {
     await db.enqueue(chat.name, text)

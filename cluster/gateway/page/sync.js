@@ -97,7 +97,7 @@ async function fetchEdits(name) {
 }
 
 async function listen(name, signal, onEvent) {
-  const { revision } = await db.session(name), askOldest = () => history(name, 0, 1)
+  const { revision, last } = await db.session(name), askOldest = () => history(name, 0, 1)
   const oldest = await (revision === null ? creating(name, askOldest) : askOldest())  // looking does not undo a deletion
   await db.keepEdits(name, [], null, revisionOf(oldest))
   await db.trim(name, firstOf(oldest))
@@ -106,6 +106,7 @@ async function listen(name, signal, onEvent) {
     if (event !== "control") continue
     const session = await db.session(name), head = Number(data.streamNextOffset)
     const problem = data.streamClosed ? "This session is closed." : ""
+    if (head < last) return db.startOver(name)
     if (data.revision > session.revision) await fetchEdits(name)
     await fill(name, head - PAGE_MESSAGES + 1, head)
     if (problem !== session.problem) await db.set(name, { problem })

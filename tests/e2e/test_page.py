@@ -227,8 +227,11 @@ def test_a_message_whose_ack_is_lost_is_sent_again_and_stored_once(device: Devic
     network.swallow_acks = True
     write(page, "once")
     eventually(lambda: network.acks_swallowed, DEADLINE_S, "an ack")
-    network.cut()
-    eventually(lambda: network.acks_swallowed > 1, DEADLINE_S, "the retry's ack")
+    with page.expect_event("requestfailed", lambda request: "producer-id" in request.headers):
+        device.go_offline()  # after a mere cut, Chromium would send it again by itself
+    before = network.acks_swallowed
+    device.go_online()
+    eventually(lambda: network.acks_swallowed > before, DEADLINE_S, "the retry's ack")
     assert room.texts() == ["once"]
     shows(page, ["once"], ["waiting"])
     network.swallow_acks = False

@@ -1,8 +1,9 @@
 """Listens at an address, and lets in only peers with a token. Rules:
 
 1. A *stranger* has not proved a token yet. Strangers take no room from others: if there are too many, the oldest one of the
-   machine that has the most is turned away. A machine whose strangers fail again and again is *suspect*: its new ones are
-   greeted one by one, every `suspect_gap_ms`. A handshake of TLS takes as long as a message's whole way.
+   machine that has the most is turned away. A handshake of TLS is costly. So a machine whose handshakes fail again and again is
+   *suspect*: its new ones begin one by one, every `suspect_gap_ms`. But peers with a token may share its address, and must get
+   in: then none waits behind more than `suspects_max` others.
 2. Each message of a principal is checked here, on every port (``protocol.rights``). It is read only as fast as its rates allow.
    Principals leave a quarter of all connections to the system's own token.
 3. When a peer's token has ended, it must prove another one with the same rights, or its connection ends.
@@ -88,7 +89,7 @@ class Server:
         limits = self._limits
         self._strangers.setdefault(connection.machine, {})[connection] = None
         self._stranger_count += 1
-        if self._failed_upto_s.get(connection.machine, 0.0) > asyncio.get_running_loop().time() + limits.suspect_ms / 1000:
+        if self._must_wait(connection.machine):
             self._suspects[connection] = None
             self._greeting.after(limits.suspect_gap_ms / 1000)
         else:
@@ -96,6 +97,12 @@ class Server:
         if self._stranger_count > limits.strangers_max:
             most = max(self._strangers.values(), key=len)
             next(iter(most)).close("too many connections have not proved a token")
+
+    def _must_wait(self, machine: str) -> bool:
+        failed_s = self._failed_upto_s.get(machine, 0.0) - asyncio.get_running_loop().time()
+        if not self._trust.tls or failed_s <= self._limits.suspect_ms / 1000:
+            return False
+        return len(self._suspects) < self._limits.suspects_max or all(one.machine != machine for one in self.connections)
 
     def why_not(self, connection: Connection) -> str:
         """Why there is no room for this peer, which has proved its token; empty if there is."""

@@ -322,6 +322,11 @@ class Bulk:
         """The system's id; known once `partitions` has returned."""
         return self._links.routes.cluster or ""
 
+    @property
+    def may_read_all(self) -> bool:
+        """Whether its token may ask about all sessions of a partition."""
+        return (rights := self._links.routes.trust.rights) is None or "*" in rights.read
+
     async def heads(self, sessions: list[str]) -> dict[str, int]:
         """As `Client.heads`."""
         return await self._history.heads(sessions)

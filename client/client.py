@@ -328,7 +328,7 @@ class Client:
         """Give this message another body. It keeps its seq, and `Message.edit` says "replaced". The old body stays on disk.
 
         A token with rights may replace its own sender's messages, and all of a session that it may trim. Raises `InvalidRange`
-        if the message is not there, or erased. After `Unavailable` it may be done, now or a little later.
+        if the message is not there, or erased, and `SessionClosed`. After `Unavailable` it may be done, now or a little later.
         """
         self._home.check_open()
         body = as_bytes(body)

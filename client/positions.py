@@ -3,7 +3,7 @@
 1. A member's positions are the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}: the higher seq
    wins, and null takes the session off the member's list. Anything else in it is ignored.
 2. No count is kept anywhere. Each call reads the positions that are new, and then the heads: so no count is too low.
-3. Now and then a writer appends all positions again, unless somebody is faster, and then trims what came before.
+3. If the session is long, a writer first appends all positions again, with nothing in between, and trims what came before.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ import json
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
-from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed
+from trilogue.actors.asking import ask_until
+from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed, Unavailable
 from trilogue.actors.protocol.ids import POSITIONS, check_sender, check_session, partition_of
 from trilogue.actors.protocol.relays import ANY, APPEND, Outcome, Relay
 from trilogue.client.history import SEQ_MAX, History, check_count
@@ -85,22 +87,26 @@ class Positions:
         new = sum(seq is not None and not folded.has(session) for session, seq in positions.items())
         if folded.count + new > limits.positions_sessions_max:
             raise InvalidRange(f"{member} may have {limits.positions_sessions_max} sessions: take some off the list")
-        if (upto := folded.upto) - folded.first >= limits.positions_messages_max:
-            whole = {session: seq for some in folded.positions.values() for session, seq in some.items()}
-            if await self._append(member, whole, upto):
-                folded.first = await self._history.trim(POSITIONS + member, upto + 1)
-        if not await self._append(member, positions, ANY):
-            raise SessionClosed(f"session {POSITIONS + member!r} is closed: delete it")
+        if folded.upto - folded.first >= limits.positions_messages_max:
+            await ask_until(self._history.links.deadline(), partial(self._write_anew, member))
+        await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or folded.has(name)}, ANY)
 
-    async def _append(self, member: str, positions: Mapping[str, int | None], if_head: int) -> bool:
+    async def _write_anew(self, member: str) -> None:
+        folded = await self._folded(member)
+        if (upto := folded.upto) - folded.first >= self._limits.positions_messages_max:
+            await self._append(member, {name: seq for some in folded.positions.values() for name, seq in some.items()}, upto)
+            folded.first = await self._history.trim(POSITIONS + member, upto + 1)
+
+    async def _append(self, member: str, positions: Mapping[str, int | None], if_head: int) -> None:
         items, size = [*positions.items()], self._limits.positions_message_sessions_max
         for at in range(0, len(items), size):
             body = json.dumps(dict(items[at : at + size]), separators=(",", ":")).encode()
             answer = await self._relays.once(Relay(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
+            if answer.outcome == Outcome.OVERTAKEN:
+                raise Unavailable(f"others change the positions of {member} all the time: try again")
             if answer.outcome != Outcome.DONE:
-                return False
+                raise SessionClosed(f"session {POSITIONS + member!r} is closed: use another name")
             if_head = ANY if if_head == ANY else answer.seq
-        return True
 
     async def _folded(self, member: str) -> Folded:
         session, partitions = check_session(POSITIONS + check_sender(member)), await self._history.links.partitions()

@@ -11,7 +11,7 @@ import secrets
 from time import time_ns
 from typing import Any
 
-from trilogue.actors.protocol.errors import Forbidden, InvalidRange
+from trilogue.actors.protocol.errors import Forbidden, InvalidRange, SessionClosed
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, producer_id_of, sender_id_of
 from trilogue.actors.protocol.messages import Properties
 from trilogue.actors.protocol.relays import EPOCH_MAX, REPLACE, Outcome, Relay, Relayed, number_of
@@ -54,6 +54,8 @@ class Relays:
         answer = await self.once(Relay(session, REPLACE, body=body, seq=seq, of_anyone=of_anyone), sender)
         if answer.outcome == Outcome.NOT_OWN:
             raise Forbidden(f"message {seq} of session {session!r} is not from {sender}: that needs the right to trim")
+        if answer.outcome == Outcome.CLOSED:
+            raise SessionClosed(f"session {session!r} is closed: its messages can only be erased")
         if answer.outcome != Outcome.DONE:
             raise InvalidRange(f"session {session!r} has no message {seq}, or not any more: nothing was changed")
 

@@ -77,10 +77,10 @@ _SCHEMA: Final = (
     " PRIMARY KEY (segment, session, before)) STRICT, WITHOUT ROWID",
     "CREATE TABLE properties (segment INTEGER NOT NULL, session TEXT NOT NULL, revision INTEGER NOT NULL, says BLOB NOT NULL,"
     " crc INTEGER NOT NULL, PRIMARY KEY (segment, session, revision)) STRICT, WITHOUT ROWID",
-    "CREATE TABLE edits (segment INTEGER NOT NULL, session TEXT NOT NULL, revision INTEGER NOT NULL, seq INTEGER NOT NULL,"
-    " erases INTEGER NOT NULL, frame INTEGER NOT NULL, start INTEGER NOT NULL, size INTEGER NOT NULL,"
+    "CREATE TABLE edits (segment INTEGER NOT NULL, session TEXT NOT NULL, seq INTEGER NOT NULL, erases INTEGER NOT NULL,"
+    " revision INTEGER NOT NULL, frame INTEGER NOT NULL, start INTEGER NOT NULL, size INTEGER NOT NULL,"
     " record_crc INTEGER NOT NULL, crc INTEGER NOT NULL, PRIMARY KEY (segment, session, revision)) STRICT, WITHOUT ROWID",
-    "CREATE INDEX edits_by_seq ON edits (segment, session, seq)",
+    "CREATE INDEX edits_by_seq ON edits (segment, session, seq, erases, revision)",
     "CREATE TABLE counted (id INTEGER PRIMARY KEY CHECK (id = 1), says BLOB NOT NULL, crc INTEGER NOT NULL) STRICT",
 )
 _KIND: Final = FileKind(
@@ -139,7 +139,10 @@ _TRIMMED_BEHIND: Final = (
     "SELECT session, max(before) FROM trims WHERE segment = ? AND session > ? GROUP BY session ORDER BY session LIMIT ?"
 )
 _PROPERTIES: Final = "SELECT says, crc FROM properties WHERE segment = ? AND session = ? ORDER BY revision DESC LIMIT 1"
-_EDITS_OF: Final = "SELECT * FROM edits INDEXED BY edits_by_seq WHERE segment = ? AND session = ? AND seq BETWEEN ? AND ?"
+_EDIT_BELOW: Final = (
+    "SELECT * FROM edits INDEXED BY edits_by_seq WHERE segment = ? AND session = ? AND (seq, erases, revision) < (?, ?, ?)"
+    " ORDER BY seq DESC, erases DESC, revision DESC LIMIT 1"
+)
 _EDITS_BEHIND: Final = (
     "SELECT * FROM edits WHERE segment = ? AND (session, revision) > (?, ?) AND session <= ? ORDER BY session, revision LIMIT ?"
 )
@@ -165,7 +168,7 @@ _TABLES: Final = {"parts": "session, first_seq, at, last_seq, entries, crc",
                   "keys": "session, key, seq, stored_at_us, digest, crc",
                   "trims": "session, before, crc",
                   "properties": "session, revision, says, crc",
-                  "edits": "session, revision, seq, erases, frame, start, size, record_crc, crc"}  # fmt: skip
+                  "edits": "session, seq, erases, revision, frame, start, size, record_crc, crc"}  # fmt: skip
 _INSERTS: Final = {
     table: f"INSERT INTO {table} VALUES (?{', ?' * (columns.count(',') + 1)})" for table, columns in _TABLES.items()
 }
@@ -357,9 +360,9 @@ class Catalogue:
                 return Properties(*msgpack.unpackb(row[0]))
         return NO_PROPERTIES
 
-    def edits_of(self, partition: int, session: str, first: int, last: int) -> list[EditEntry]:
-        """The edits of these messages."""
-        return [entry for _, entry in self._edits(self.filled("edits", partition), _EDITS_OF, session, first, last)]
+    def edits_below(self, partition: int, session: str, bound: tuple[int, ...]) -> list[EditEntry]:
+        """The session's greatest entry below this (seq, erases, revision), of each segment."""
+        return [entry for _, entry in self._edits(self.filled("edits", partition), _EDIT_BELOW, session, *bound)]
 
     def edits_behind(
         self, partition: int, above: int, after: tuple[str, int], last: str, count: int

@@ -50,11 +50,14 @@ class Place(NamedTuple):
 
 
 class EditEntry(NamedTuple):
-    """Where an edit lies. A revision below 0 stands for a body that was taken out of its run: its edit comes later."""
+    """Where an edit lies. Of the entries of one message, the greatest is in force.
 
-    revision: int
+    A revision below 0 stands for a body that was taken out of its run: its edit comes later.
+    """
+
     seq: int
     erases: int  # 0 or 1
+    revision: int
     frame_index: int
     offset: int = 0
     size: int = 0

@@ -208,7 +208,7 @@ class PartitionIndex:
         size, next_seq = 0, after + 1
         if next_seq < self._trimmed(session):
             return self.first_available(session)
-        edits = self._in_force(session, next_seq, min(after + limit, SEQ_END))
+        last_edited = self._last_edited(session)
         for place in self._places_from(session, next_seq):
             if limit <= 0 or size >= bytes_max:
                 break
@@ -220,7 +220,7 @@ class PartitionIndex:
             if not isinstance(run, Run) or (run.session, run.first_seq) != (session, place.first_seq):
                 raise CatalogueDamaged(f"another record lies where seq {place.first_seq} of session {session!r} should be")
             count = min(limit, run.first_seq + len(run.bodies) - next_seq)
-            if edits:
+            if next_seq <= last_edited and (edits := self._in_force(session, next_seq, count)):
                 runs, count, more = self._edited(part_of(run, next_seq, count), edits, bytes_max - size - place.size, read)
                 found += runs
                 size += more
@@ -241,7 +241,7 @@ class PartitionIndex:
                 break
             trimmed, floor = self._trimmed(session), self.recent.floor
             heads, gone = (_heads_of(session, RUN, 8), _heads_of(session, KEYED, 9)), _heads_of(session, GONE, 8)
-            edits = self._in_force(session, after + 1, min(last, SEQ_END) + DEFAULT_LIMITS.run_messages_max)
+            last_edited = self._last_edited(session)
             for place in self._places_from(session, after + 1):
                 if place.first_seq <= after and not inside:
                     continue
@@ -256,8 +256,8 @@ class PartitionIndex:
                     return [b"".join(found), [session, place.first_seq + place.messages]]
                 if not record.startswith(heads):
                     raise CatalogueDamaged(f"another record lies where seq {place.first_seq} of session {session!r} should be")
-                if edits and not edits.keys().isdisjoint(range(place.first_seq, end := place.first_seq + place.messages)):
-                    first = max(place.first_seq, after + 1)
+                if place.first_seq <= last_edited and (edits := self._in_force(session, place.first_seq, place.messages)):
+                    first, end = max(place.first_seq, after + 1), place.first_seq + place.messages
                     run = part_of(Run(RUN, *msgpack.unpackb(record)[1:8]), first, end - first)
                     runs, count, _ = self._edited(run, edits, DEFAULT_LIMITS.history_bytes_max - size - place.size, read)
                     record = b"".join(map(msgpack.packb, runs))
@@ -291,17 +291,31 @@ class PartitionIndex:
 
     # ------------------------------------------------------------------ edited messages
 
-    def _edits_of(self, session: str, first: int, last: int) -> list[EditEntry]:
-        found = self._catalogue.edits_of(self.partition, session, first, last)
+    def _edit_below(self, session: str, bound: tuple[int, ...]) -> EditEntry | None:
+        found = self._catalogue.edits_below(self.partition, session, bound)
         for memory in (self.leaving, self.recent):
-            if memory is not None and session in memory.edits:
-                found += memory.edits_of(session, first, last)
+            if memory is not None and session in memory.edits and (entry := memory.edit_below(session, bound)):
+                found.append(entry)
+        return max(found) if found else None
+
+    def _last_edited(self, session: str) -> int:
+        entry = self._edit_below(session, (SEQ_END, 0, 0))
+        return entry.seq if entry is not None else 0
+
+    def _in_force(self, session: str, first: int, count: int) -> dict[int, EditEntry]:
+        """The edit that is in force for each of these messages that has any. Its earlier ones cost no time."""
+        found, before = dict[int, EditEntry](), first + count
+        while before > first and (entry := self._edit_below(session, (before, 0, 0))) and entry.seq >= first:
+            found[before := entry.seq] = entry
         return found
 
-    def _in_force(self, session: str, first: int, last: int) -> dict[int, EditEntry]:
-        """The edit that is in force for each of these messages that has any."""
-        entries = self._edits_of(session, first, last)
-        return {one.seq: one for one in sorted(entries, key=lambda one: (one.erases, one.revision))} if entries else {}
+    def replacements(self, session: str, first: int, before: int) -> Iterator[Place]:
+        """The places of all bodies that edits have given to these messages. The index may change between two of them."""
+        bound: tuple[int, ...] = before, 0, 0
+        while (entry := self._edit_below(session, bound)) and entry.seq >= first:
+            bound = entry[:3]
+            if not entry.erases:
+                yield entry.place
 
     def _edit(self, session: str, entry: EditEntry, read: ReadRecord) -> Edit:
         """Read an edit. If its body was taken out, it counts as an erasure."""
@@ -332,7 +346,7 @@ class PartitionIndex:
         for memory in filter(None, (self.leaving, self.recent)):
             names = [last] if after[0] == last else memory.edits
             found += ((name, one) for name in names for one in memory.edits.get(name, ()) if (name, one.revision) > after)
-        return nsmallest(EDITS_AT_ONCE, found)
+        return nsmallest(EDITS_AT_ONCE, found, key=lambda one: (one[0], one[1].revision))
 
     def edits(self, after: tuple[str, int], above: int | None, goes_on: GoesOn, read: ReadRecord) -> list[Any]:
         """The answer to EDITS. Of trimmed messages it has only the erasures."""
@@ -342,7 +356,7 @@ class PartitionIndex:
             if found and not goes_on(size):
                 return [found, after]
             after, seq = (session, entry.revision), entry.seq
-            counts = entry.revision > 0 and entry.frame_index > (above or 0) and self._in_force(session, seq, seq)[seq] == entry
+            counts = entry.revision > 0 and entry.frame_index > (above or 0) and self._in_force(session, seq, 1)[seq] == entry
             if counts and (entry.erases or seq >= self.first_available(session)):
                 found.append(self._edit(session, entry, read))
                 size += entry.size
@@ -353,15 +367,13 @@ class PartitionIndex:
         first, count = (item[2], 1) if item[0] == EDIT else (item[4], len(item[7]))
         if item[0] == EDIT and first < self.first_available(item[1]):
             return [first]
-        return [seq for seq, entry in self._in_force(item[1], first, first + count - 1).items() if entry.erases]
+        return [seq for seq, entry in self._in_force(item[1], first, count).items() if entry.erases]
 
-    def frames_to_erase(self, session: str, seq: int) -> list[int]:
-        """The frames that have had a body of this message, if it is erased."""
-        entries = self._edits_of(session, seq, seq)
-        if not any(one.erases for one in entries):
-            return []
-        places = chain(islice(self._places_from(session, seq), 1), (one.place for one in entries if not one.erases))
-        return [place.frame_index for place in places]
+    def places_to_erase(self, session: str, seq: int) -> Iterable[Place]:
+        """The places of all bodies that this message has had, if it is erased."""
+        if not any(one.erases for one in self._in_force(session, seq, 1).values()):
+            return ()
+        return chain([*islice(self._places_from(session, seq), 1)], self.replacements(session, seq, seq + 1))
 
     # ------------------------------------------------------------------ lost frames
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
-from operator import attrgetter
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -45,7 +44,6 @@ KEY_BYTES = 330
 TRIM_BYTES = 200
 EDIT_BYTES = 400  # also for properties
 
-_SEQ = attrgetter("seq")
 
 LastSeq = Callable[[str], int]
 """The last seq of a session in earlier frames."""
@@ -130,7 +128,7 @@ class Recent:
         self.sessions: dict[str, RecentSession] = {}
         self.trims: dict[str, int] = {}  # session -> its messages below this seq are gone
         self.properties: dict[str, Properties] = {}
-        self.edits: dict[str, list[EditEntry]] = {}  # in the order of their seqs
+        self.edits: dict[str, list[EditEntry]] = {}  # sorted
         self.floor = floor  # messages in frames up to this one are gone
         self.news: list[News] = []  # trims that the compactor has not taken yet
         self.size_bytes = 0
@@ -182,7 +180,7 @@ class Recent:
                 size += entry.note_keys(first_seq, stored_at_us, _keyed(record, item))
             if compacted and isinstance(record, Run) and str in map(type, item[7]):
                 seqs = [seq for seq, body in enumerate(item[7], first_seq) if type(body) is str]
-                size += sum(self._take_edit(session, EditEntry(-seq, seq, 1, frame_index)) for seq in seqs)
+                size += sum(self._take_edit(session, EditEntry(seq, 1, -seq, frame_index)) for seq in seqs)
             entry.entries += pack_entry(first_seq, first_n, frame_index, *where)
             size += RECORD_BYTES
         self.upto = frame_index
@@ -190,13 +188,13 @@ class Recent:
         self.size_bytes += size
 
     def _take_edit(self, session: str, entry: EditEntry) -> int:
-        insort(self.edits.setdefault(session, []), entry, key=_SEQ)
+        insort(self.edits.setdefault(session, []), entry)
         return EDIT_BYTES + 2 * len(session)
 
-    def edits_of(self, session: str, first: int, last: int) -> list[EditEntry]:
-        """The edits of these messages."""
+    def edit_below(self, session: str, bound: tuple[int, ...]) -> EditEntry | None:
+        """The session's greatest entry below this (seq, erases, revision)."""
         entries = self.edits.get(session, [])
-        return entries[bisect_left(entries, first, key=_SEQ) : bisect_right(entries, last, key=_SEQ)]
+        return entries[at - 1] if (at := bisect_left(entries, bound)) else None
 
     def _take_unnumbered(self, record: Unnumbered, where: tuple[int, int, int], trimmed_before: TrimmedBefore) -> int:
         """Take in a record without a number, with its offset, size and CRC. Returns how much more memory that takes."""
@@ -206,7 +204,7 @@ class Recent:
             return EDIT_BYTES + 2 * len(record.session)
         if isinstance(record, Edit):
             self.news.append(News(frame_index, record.session, record.seq, 0))
-            entry = EditEntry(record.revision, record.seq, int(record.body is None), frame_index, *where)
+            entry = EditEntry(record.seq, int(record.body is None), record.revision, frame_index, *where)
             return self._take_edit(record.session, entry)
         if isinstance(record, Leaps):
             self.leaps = record.leaps

@@ -90,7 +90,7 @@ def last_stored(frame: bytes | memoryview) -> int | None:
 
 def holds_messages(frame: bytes | memoryview) -> bool:
     """Whether an intact frame has bodies, which could be removed."""
-    return any(item[0] in (RUN, KEYED) for item, _, _ in items_of(frame))
+    return any(item[0] in (RUN, KEYED, EDIT) for item, _, _ in items_of(frame))
 
 
 def compact_frame(

@@ -20,6 +20,8 @@ RESERVED = "$trilogue/"
 """Sessions whose names begin with this belong to handlers: anybody may read them, and only workers write them."""
 POSITIONS = "~read/"
 """This and a member's name is the session that says how far the member has read."""
+HIDDEN = RESERVED, POSITIONS
+"""The pattern `*` of a token or a handler matches no session that begins so."""
 RELAYED = "e90c00000000"
 """The outbox id of a sender begins with this if its numbers have epochs (``relays``)."""
 EPOCH_NUMBERS = 1 << 32

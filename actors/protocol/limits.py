@@ -76,6 +76,7 @@ class Limits:
     stranger_bytes_max: int = 64 * KIB  # that one of them may send, with its certificates
     failure_ms: int = 50  # so long a failed handshake counts against its machine, after those before it
     suspect_ms: int = 3_000  # a machine whose failures count for longer is suspect
+    suspects_max: int = 64  # that a stranger waits behind, if its machine also has peers with a token
     suspect_gap_ms: int = 5  # between two handshakes of suspect machines
     tokens_look_ms: int = 1_000  # so often an actor looks whether the tokens of its peers have ended
     answers_max: int = 512  # that a SessionActor works on for one connection; further requests are not read meanwhile
@@ -195,6 +196,7 @@ class Limits:
     http_answer_ms: int = 10_000  # so long the system is asked, before the answer is 503
     http_bodies_bytes_max: int = 64 * MIB  # of all requests that have no answer yet
     http_requests_per_s: int = 20  # of a member, unless its token says otherwise
+    http_request_sessions_max: int = 250  # so many positions or counts are paid for as one request
     http_burst_ms: int = 5_000  # a member may use at once what its rates allow in this time
     http_open_max: int = 32  # requests and streams of a member, unless its token says otherwise
     http_tokens_kept_max: int = 16_384  # whose signature was checked

@@ -6,7 +6,7 @@ Gateways hand over what they are asked as relays, and so keep nothing. Rules, in
    producer has numbers of its own in each life, so its relay names the life that it means.
 2. A number is epoch · 2³² + count + 1. A sender may jump to the first number of a later epoch; then earlier epochs are *stale*.
 3. Any other number up to the sender's last one is a duplicate, whatever has become of the session.
-4. A relay with a content type needs a session that exists, and has that type or none. A closed session takes no message.
+4. A relay with a content type needs a session that exists, and has that type or none. A closed session takes no new body.
 5. A number that would leave a gap is refused, and so is a relay whose `if_head` is not the session's last seq.
 6. A relay that is refused takes no number. One that is done takes one, also if it brings no message: so it is done once (G5).
 7. Its records are in one frame. It is answered when all records of its session are committed, also if it is refused (G1, G8).
@@ -18,7 +18,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows, has_epochs
+from trilogue.actors.protocol.ids import EPOCH_NUMBERS, HIDDEN, follows, has_epochs
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
 from trilogue.actors.protocol.messages import EDIT, REVISED, RUN, SKIP, TRIM, Alias, Gone, Numbered, Properties, Run
 
@@ -43,6 +43,11 @@ class Relay(NamedTuple):
     if_head: int = ANY
     seq: int = 0  # of the message to replace
     of_anyone: bool = False  # whether that may be another sender's
+
+    @property
+    def erases_anything(self) -> bool:
+        """Whether it also erases a trimmed message: that may still be on disk, and in exports."""
+        return self.of_anyone and self.body is None
 
 
 class Outcome(IntEnum):
@@ -144,11 +149,12 @@ def _refusal(relay: Relay, now: Relayed) -> Outcome | None:
     if action == CREATE:
         if properties.content_type or properties.closed:
             return Outcome.EXISTS
+    elif action == REPLACE:
+        if not (0 if relay.erases_anything else properties.after) < relay.seq <= now.head or relay.session.startswith(HIDDEN):
+            return Outcome.MISSING
     elif not now.exists and (action != APPEND or relay.content_type or relay.closes):
         return Outcome.MISSING
-    if action == REPLACE and not properties.after < relay.seq <= now.head:
-        return Outcome.MISSING
-    if action == APPEND and properties.closed:
+    if properties.closed and (action == APPEND or (action == REPLACE and relay.body is not None)):
         return Outcome.CLOSED
     if relay.content_type and properties.content_type not in ("", relay.content_type):
         return Outcome.OTHER_TYPE

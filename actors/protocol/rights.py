@@ -20,7 +20,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.ids import POSITIONS, RESERVED, SESSION_BYTES_MAX, sender_of
+from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, RESERVED, SESSION_BYTES_MAX, sender_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
 from trilogue.actors.protocol.relays import DELETE, LOOK, REPLACE, Relay, relay_of
 from trilogue.actors.protocol.vocabulary import Say
@@ -104,7 +104,7 @@ class Rights:
         matches = _matcher(patterns)
 
         def is_allowed(session: str) -> object:
-            if not session.startswith((RESERVED, POSITIONS)):
+            if not session.startswith(HIDDEN):
                 return matches(session)
             if session.startswith(POSITIONS):
                 return not self._sender_refusal(session.removeprefix(POSITIONS))

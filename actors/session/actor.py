@@ -466,11 +466,12 @@ class SessionActor:
             async with connection.turn():
                 [head] = await self._reads.load([relay.session], lambda heads: heads)
                 page = await self._page(relay.session, relay.seq - 1, 1, 1) if 0 < relay.seq <= head else []
-            if isinstance(page, int) or not page:
+            run = Run(*page[0]) if isinstance(page, list) and page else None
+            if run is None and not relay.erases_anything:
                 outcome = Outcome.MISSING
-            elif not relay.of_anyone and sender_of(Run(*page[0]).sender_id) != sender_of(relay.sender_id):
+            elif run is not None and not relay.of_anyone and sender_of(run.sender_id) != sender_of(relay.sender_id):
                 outcome = Outcome.NOT_OWN
-            elif Run(*page[0]).kind == ERASED:
+            elif run is not None and run.kind == ERASED:
                 outcome = Outcome.DONE if relay.body is None else Outcome.MISSING
             else:
                 self._relay(connection, request, relay)

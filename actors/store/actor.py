@@ -54,7 +54,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
 )
 from trilogue.actors.protocol.holdings import Interval
-from trilogue.actors.protocol.ids import POSITIONS, RESERVED
+from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.log_clock import SteadyClock
 from trilogue.actors.protocol.silence import Silence
 from trilogue.actors.protocol.store import (
@@ -355,9 +355,9 @@ class StoreActor:
             )
         if say != Say.SESSIONS:
             return read()
-        (sessions, above), hidden = read(), (RESERVED, POSITIONS)
-        above = next((f"{prefix}\U0010ffff" for prefix in hidden if above.startswith(prefix)), above)
-        return [[one for one in sessions if not one[0].startswith(hidden)], above]
+        sessions, above = read()
+        above = next((f"{prefix}\U0010ffff" for prefix in HIDDEN if above.startswith(prefix)), above)
+        return [[one for one in sessions if not one[0].startswith(HIDDEN)], above]
 
     def _on_vote(self, connection: Connection, request: int, say: int, arguments: list[Any]) -> None:
         if self._acceptor is not None:

@@ -9,13 +9,14 @@ It counts how many bytes of each segment are gone. The reader's thread uses it, 
 3. Each trim is counted once. The index file keeps the counts, also when the process ends. They are estimates; if they are lost,
    all is counted again.
 4. A segment with an erased body is compacted whatever that saves, and the last one is closed for it. Such segments are
-   collected for `erase_every_ms`: otherwise each erasure would write a whole segment.
+   collected for `erase_every_ms`: otherwise each erasure would write a whole segment. A frame that is filled in may bring
+   an erased body back.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Container, Generator, Iterator
 from time import monotonic
 from typing import Any, Final
 
@@ -25,7 +26,7 @@ from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.index.recent import News
 from trilogue.actors.journal import Journal, Position
 from trilogue.actors.journal.compaction import LeftOf, Moves
-from trilogue.actors.protocol.compaction import compact_frame
+from trilogue.actors.protocol.compaction import compact_frame, is_compacted
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.log_clock import surely_ago
@@ -38,6 +39,7 @@ GAIN_SHARE: Final = 4
 """A segment is compacted when a quarter of its bytes is gone."""
 HAS_ERASED: Final = 1 << 60
 """A flag in a segment's count of bytes."""
+ALL_SEGMENTS: Final = range(1 << 32)
 STEP_FRAMES: Final = 256
 STEP_SESSIONS: Final = 64
 
@@ -109,6 +111,8 @@ class Compactor:
     def _count_a_little(self) -> bool:
         """Do a part of the counting. Returns whether there was something to count."""
         for partition, index in list(self._indexes.indexes.items()):
+            if partition not in self._counting and partition in self._held.filled and self._held.is_whole(partition):
+                self._counting[partition] = self._count_erasures(index, self._held.filled.pop(partition))
             if partition not in self._counting:
                 upto, counted = self._counted.get(partition, (0, -1))
                 floor, news = index.recent.floor, [one for one in index.take_news() if one.frame_index > upto]
@@ -135,21 +139,45 @@ class Compactor:
             for session, before in some:
                 yield from self._count_session(index, session, 1, before)
             yield
-        place = "", 0
-        while counted < 0 and (edits := index.edits_behind(place)):
-            for session, entry in edits:
-                place = session, entry.revision
-                yield from self._count_edit(index, session, entry.seq)
+        if counted < 0:
+            yield from self._count_erasures(index, ALL_SEGMENTS)
         for _, session, first, before in news:
             yield from self._count_session(index, session, first, before) if before else self._count_edit(index, session, first)
 
-    def _count_edit(self, index: PartitionIndex, session: str, seq: int) -> Iterator[None]:
-        for frame_index in index.frames_to_erase(session, seq):
-            if (position := self._places[index.partition].at(frame_index)) is not None:
-                self._gone_bytes[position.segment] = self._gone_bytes.get(position.segment, 0) | HAS_ERASED
+    def _count_erasures(self, index: PartitionIndex, segments: Container[int]) -> Iterator[None]:
+        after = "", 0
+        while edits := index.edits_behind(after):
+            for session, entry in edits:
+                after = session, entry.revision
+                if entry.erases and entry.revision > 0:
+                    yield from self._count_edit(index, session, entry.seq, segments)
+            yield
+
+    def _count_edit(
+        self, index: PartitionIndex, session: str, seq: int, segments: Container[int] = ALL_SEGMENTS
+    ) -> Iterator[None]:
+        """Flag those of these segments that still have a body of this message, if it is erased."""
+        for place in index.places_to_erase(session, seq):
+            position = self._places[index.partition].at(place.frame_index)
+            if position is not None and position.segment in segments:
+                gone = self._gone_bytes.get(position.segment, 0)
+                if not gone & HAS_ERASED and self._may_have_erased(index, position):
+                    self._gone_bytes[position.segment] = gone | HAS_ERASED
+            yield
         yield
 
+    def _may_have_erased(self, index: PartitionIndex, position: Position) -> bool:
+        try:
+            frame = self._journal.read(position)
+        except (Corrupt, Unavailable):
+            return True
+        return not is_compacted(frame) or _has_erased(index, frame)
+
     def _count_session(self, index: PartitionIndex, session: str, first: int, before: int) -> Iterator[None]:
+        for place in index.replacements(session, first, before):
+            if (position := self._places[index.partition].at(place.frame_index)) is not None:
+                self._note(position, min(place.size, position.size))
+            yield
         while first:
             records, first = index.gone_records(session, first, before, STEP_FRAMES)
             for frame_index, size in records:
@@ -256,7 +284,7 @@ class Compactor:
             if index is None or not (is_held or erases):
                 return frame
             if frame_index > min(index.upto, self._held.committed_upto(partition)):
-                if frame_index <= index.upto and compact_frame(frame, lambda _: False, 0, index.erased) is not frame:
+                if frame_index <= index.upto and _has_erased(index, frame):
                     self._put_off[place.segment] = HAS_ERASED
                 return frame
             if partition not in gone:
@@ -266,3 +294,7 @@ class Compactor:
             return compact_frame(frame, lambda item: is_held and is_gone(frame_index, item), keys_from_us, index.erased)
 
         return left_of
+
+
+def _has_erased(index: PartitionIndex, frame: bytes) -> bool:
+    return compact_frame(frame, lambda _: False, 0, index.erased) is not frame

@@ -34,6 +34,7 @@ class StoreContents:
         self.state = StoreState(log_id, limits)
         self.places: dict[int, FramePlaces] = {}
         self.frames_filled = 0  # since it was opened
+        self.filled: dict[int, set[int]] = {}  # partition -> segments with filled frames, until the compactor takes them
 
     def partitions(self) -> list[int]:
         """The partitions of which it has frames."""
@@ -73,7 +74,7 @@ class StoreContents:
                 places = self.places.get(write.partition) or self._places_of(write.partition)
                 places.take(write.frame_index, position)
             elif isinstance(write, WriteFill):
-                self._places_of(write.partition).fill(write.frame_index, position, write.base)
+                self._fill(write.partition, write.frame_index, position, write.base)
                 self.frames_filled += 1
             elif isinstance(write, WriteJoin) and write.kept is not None:
                 self._places_of(write.partition).join(write.first, write.kept, write.base)
@@ -94,7 +95,7 @@ class StoreContents:
         elif isinstance(entry, FrameFilled):
             partition = entry.header.partition
             state.replay_fill(entry.header)
-            self._places_of(partition).fill(entry.header.index, entry.position, state.partition(partition).base)
+            self._fill(partition, entry.header.index, entry.position, state.partition(partition).base)
         elif isinstance(entry, FenceRecord):
             state.replay_fence(entry.partition, Fence(entry.epoch, entry.writer, entry.address))
         elif isinstance(entry, JoinRecord):
@@ -107,6 +108,11 @@ class StoreContents:
             self._places_of(entry.partition).join(entry.first, kept, state.partition(entry.partition).base)
         else:
             state.replay_incarnation()
+
+    def _fill(self, partition: int, index: int, position: Position, base: int) -> None:
+        self._places_of(partition).fill(index, position, base)
+        if position.segment not in (segments := self.filled.get(partition, set())):
+            self.filled[partition] = segments | {position.segment}  # a new set: another thread may have taken the old one
 
     def _places_of(self, partition: int) -> FramePlaces:
         places = self.places.get(partition)

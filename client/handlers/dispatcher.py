@@ -40,7 +40,7 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.backoff import retry_after_s
-from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, sender_id_of
+from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.vocabulary import Code
@@ -365,7 +365,7 @@ class Dispatcher:
         cell = self._idle.pop(session, None)
         if cell is not None:
             self._idle_bytes -= cell.commit_bytes
-        elif session.startswith(RESERVED) or (handler := self._handler_of(session)) is None:
+        elif session.startswith(HIDDEN) or (handler := self._handler_of(session)) is None:
             return None
         else:
             cell = Cell(session, self._names.commits(session), self._names.sender(session), handler)

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     UsageError,
 )
-from trilogue.actors.protocol.ids import RESERVED, check_session, partition_of, sender_of
+from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of, sender_of
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.client.bulk import Span
 from trilogue.client.client import Client
@@ -285,7 +285,7 @@ async def _unfinished(access: Access, names: Names) -> tuple[dict[str, int | Non
     while frame < upto and len(found) < access.limits.status_sessions_max and clock() < end_s:
         frame, runs = await access.frames(frame, upto)
         for _, session, _, _, first_seq, *_ in runs:
-            is_new = found.get(session) is None and not session.startswith(RESERVED)
+            is_new = found.get(session) is None and not session.startswith(HIDDEN)
             if is_new and any(fnmatchcase(session, pattern) for pattern in checkpoint.patterns):
                 found[session] = first_seq - 1
     return found, frame >= upto and body is not None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
@@ -49,13 +50,14 @@ async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> 
 
 def leave_running(run: RunFile, wish: Wish | None) -> str:
     """Replace this machine's gateway, or only end it; return the new one's URL. Raises `LaunchError`."""
+    from trilogue.cluster.ray_head import head_environment, join
+
+    if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # `join` must be the first to import it
+        join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     import ray
 
     from trilogue.cluster.actor_classes import create_gateway
-    from trilogue.cluster.ray_head import head_environment, join
 
-    if not ray.is_initialized():
-        join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     record, node = read_record(Path(run.data)), ray.get_runtime_context().get_node_id()
     assert record is not None
     with contextlib.suppress(ValueError):

@@ -29,7 +29,7 @@ import pyarrow.parquet as pq
 from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, UsageError, WrongCluster, counted
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.messages import Run
+from trilogue.actors.protocol.messages import Edit, Run
 from trilogue.actors.protocol.subscriptions import MESSAGE_COST_BYTES
 from trilogue.client.bulk import PartitionStores, Span
 from trilogue.client.tables import SCHEMA, Columns, Rows, Tables, tables_of
@@ -163,8 +163,15 @@ class _Work:
             for file in files:
                 self.edited += edit_file(self._target, file, read_ranges(self._target, file), bodies, _parquet)
 
+        async def edits() -> AsyncIterator[Edit]:
+            above = min(file.upto for file in files) if self._tables.may_read_all else None
+            chosen = {name for name in self._chosen.sessions if partition_of(name, self.manifest.partitions) == partition}
+            for session in chosen if above is None else [""]:
+                async for edit in self._tables.all_edits(stores, (session, 0), above):
+                    yield edit
+
         size = 0
-        async for edit in self._tables.all_edits(stores, ("", 0), min(file.upto for file in files)):
+        async for edit in edits():
             if size > self._limits.part_bytes:
                 await asyncio.to_thread(edit_files)
                 bodies, size = {}, 0
@@ -172,6 +179,7 @@ class _Work:
             size += len(edit.body or b"") + MESSAGE_COST_BYTES
         if bodies:
             await asyncio.to_thread(edit_files)
+        if bodies and self._tables.may_read_all:
             await asyncio.to_thread(self._write_manifest, self.manifest.edited(partition, upto))
 
     def _write_manifest(self, manifest: Manifest) -> None:

@@ -259,12 +259,18 @@ class Gateway:
         return json_answer({"name": call.rights.name, "tokens": self._members.has_keys})
 
     async def _unread(self, call: Call) -> Answer:
-        return json_answer(await self._positions.unread(call.rights.name, call.rights.may("read")))
+        counts = await self._positions.unread(call.rights.name, call.rights.may("read"))
+        self._pay_for(call, len(counts))
+        return json_answer(counts)
+
+    def _pay_for(self, call: Call, sessions: int) -> None:
+        call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)
 
     async def _read(self, call: Call) -> Answer:
         positions, most = value_of(call.request.body), self._limits.heads_sessions_max
         if not isinstance(positions, dict) or len(positions) > most:
             return problem(400, f'send up to {most} sessions with the last seq that was read in each: {{"kitchen": 17}}')
+        self._pay_for(call, len(positions))
         for session, seq in positions.items():
             if seq is not None:
                 _check(call.rights, Relay(session))

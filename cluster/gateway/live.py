@@ -179,6 +179,7 @@ class Live:
                 try:
                     async with self._client.subscribe(session, followed.state.head, on_change=changed) as news:
                         while messages := await news.batch():
+                            await asyncio.sleep(0)  # `changed` comes first
                             if looking is not None:  # they may be of the session's next life
                                 await looking
                             followed.add(messages)

@@ -124,4 +124,6 @@ class Members:
 
 def _believed(name: bytes) -> Rights:
     sender, endless = check_sender(unquote_to_bytes(name).decode(errors="replace")), 1 << 60
-    return Rights(sender, ALL, ALL, ALL, connections_max=endless, bytes_per_s=endless, expires_s=endless)
+    return Rights(
+        sender, ALL, ALL, ALL, connections_max=endless, requests_per_s=endless, bytes_per_s=endless, expires_s=endless
+    )

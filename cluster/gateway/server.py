@@ -156,6 +156,9 @@ class HttpConnection(HttpToolsProtocol):
         if self._head_bytes > limits.http_head_bytes_max < len(self.url) + sum(len(a) + len(b) + 4 for a, b in self.headers):
             self._is_deaf = True
             raise ProtocolError("the head is too large")
+        if self.parser.should_upgrade() and self.parser.get_method() in (b"POST", b"PUT"):  # the parser would drop its body
+            self.refuse(400, "this gateway speaks only HTTP/1.1: send no Upgrade")
+            raise ProtocolError("an upgrade")
         super().on_headers_complete()
         self._has_head, self._head_bytes = True, 0
         self._door.unserved.pop(self, None)

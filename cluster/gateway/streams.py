@@ -86,6 +86,8 @@ def change_of(request: Request) -> tuple[Relay, str]:
 
 def edit_of(request: Request) -> Relay:
     """The relay for a PUT or DELETE of SESSION/SEQ. Raises `BadRequest`."""
+    if b"if-match" in request.headers:
+        raise BadRequest(400, "an edit has no condition: leave If-Match out")
     session, _, seq = request.name.rpartition("/")
     kind, body = _message(request) if request.method == "PUT" else ("", None)
     return Relay(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))

@@ -126,6 +126,7 @@ def abuse(port: int) -> dict[str, set[int]]:
         "no token": [post("")], "expired": [post(token_of("eve", -1))], "another's": [post(token_of("eve", write=["own"]))],
         "forged": [post(eve, "trilogue-sender: ann\r\n\r\n")], "100 MB": [said, chunked], "slow": slow,
         "long head": [post("x" * 40_000)], "no HTTP": [begin("\x16\3\1 hello")],
+        "upgrade": [post(eve, "connection: upgrade\r\nupgrade: h2c\r\nstream-closed: true\r\ncontent-length: 1\r\n\r\n1")],
     }  # fmt: skip
     return {name: {*map(answer, some)} for name, some in asked.items()}
 
@@ -148,7 +149,7 @@ def test_each_abuse_gets_one_clear_refusal_and_a_good_member_goes_on_g11(system:
                 beside.append(wait_ms())
         assert abusing.result() == {
             "no token": {401}, "expired": {401}, "another's": {403}, "forged": {403}, "100 MB": {413}, "slow": {408},
-            "long head": {431}, "no HTTP": {400},
+            "long head": {431}, "no HTTP": {400}, "upgrade": {400},
         }  # fmt: skip
         assert int(http.head("stream/room").headers["stream-next-offset"]) == len(alone) + len(beside)
         assert process.memory_info().rss - before < 50_000_000

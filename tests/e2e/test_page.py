@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
-import shutil
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,6 +18,8 @@ from local_system.gateway import LocalGateway, token_of
 from local_system.proxy import BadHttpNetwork
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
+from redis_server import missing
+from trilogue.bench.redis_server import find_server
 from trilogue.client import SyncClient
 
 DEADLINE_S = 180
@@ -91,8 +91,8 @@ class Device:
 
 def chromium() -> dict[str, Any]:
     """How to launch it; without it the test is skipped, or fails in CI."""
-    if not (path := shutil.which("chromium")):
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("NOT TESTED: no chromium here. `apt-get install chromium`")
+    if not (path := find_server("chromium")):
+        missing("chromium")
     return {"executable_path": path, "args": ["--no-proxy-server", "--disable-gpu"]}
 
 

@@ -67,7 +67,7 @@ def test_wheel_holds_every_module_of_the_tree_and_nothing_else(wheel: Path) -> N
         f"trilogue/{path.relative_to(ROOT)}"
         for folder in FOLDERS
         for path in (ROOT / folder).rglob("*")
-        if path.name == "py.typed" or path.suffix == ".py"
+        if path.name == "py.typed" or path.suffix == ".py" or path.parent.name == "page"
     }
     assert inside == tree
     assert {f"trilogue/{folder}/py.typed" for folder in FOLDERS} <= inside

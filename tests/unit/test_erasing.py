@@ -10,11 +10,12 @@ from trilogue.actors.index.catalogue import FILE, remove
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.keys import digest_of
 from trilogue.actors.protocol.limits import MIB, Limits
-from trilogue.actors.protocol.messages import EDIT, KEYED, REVISED, RUN, SKIP, Properties, messages_of
+from trilogue.actors.protocol.messages import EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
 from trilogue.actors.protocol.relays import APPEND, Outcome, Relay
 from trilogue.actors.protocol.retries import answers_of
 from trilogue.actors.protocol.sequencer import Sequencer
 from trilogue.actors.protocol.submissions import Acked, Decided, LookedUp, Question, Retry, Told
+from trilogue.actors.protocol.vocabulary import Piece
 from trilogue.cluster.commands.judge import Findings, PartitionJudge
 from trimmed_store import ANN, Store, run
 
@@ -84,6 +85,29 @@ def test_a_second_erasure_waits_for_its_turn_and_a_restart_does_not_forget_it(tm
     assert b"secret" in compact(store)
     assert store.compactor.to_erase() == {1}
     assert b"secret" not in compact(store.reopen())
+
+
+def test_a_body_that_a_refill_brings_back_is_erased_again_and_only_once(tmp_path: Path) -> None:
+    store = Store(tmp_path)
+    whole = store.frame(store.append((RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES)))
+    edit(store, 1, 2, None)
+    assert b"secret" not in store.indexes.of(0).records([Piece("s", 2, 3, True)], bool, store.read)[0]
+    compact(store)
+    store.found_bad(0, 1, "")
+    store.fill(whole)
+    for compactions in (1, 0):
+        store = store.reopen()
+        assert b"secret" not in compact(store)
+        assert store.compactor.segments_compacted == compactions
+
+
+def test_a_trim_gives_the_space_of_replacements_back(tmp_path: Path) -> None:
+    store = Store(tmp_path)
+    store.append(run("s", 1, 3))
+    for revision in range(1, 200):
+        edit(store, revision, 1, b"replaced".ljust(4000))
+    store.append((TRIM, "s", 4, 5))
+    assert compact(store).count(b"replaced") < 40
 
 
 def test_verify_finds_a_message_after_the_end_a_missing_revision_and_a_jump_of_an_outbox(tmp_path: Path) -> None:

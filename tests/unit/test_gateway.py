@@ -222,6 +222,8 @@ async def test_a_member_that_asks_too_much_waits_alone_and_its_streams_end_with_
     async with serving(system, has_key=True) as ask:
         eve, bob = bearer("eve"), bearer("bob", 150)
         assert 100 <= [(await ask("GET", "me", **eve)).status for _ in range(150)].count(200) <= 102
+        many, greedy = dict.fromkeys(range(10_000)), bearer("greedy")
+        assert [(await ask("POST", "read", many, **greedy)).status for _ in range(4)] == [204, 204, 204, 429]
         readers = [ask("GET", SSE, **bob) for _ in range(33)]
         assert [one.status for one in await asyncio.gather(*readers)] == [200] * 32 + [429]
         assert (await ask("GET", "me", **eve)).status == 200

@@ -163,18 +163,20 @@ async def test_silent_strangers_take_no_room_from_those_who_have_a_token() -> No
 
 
 @in_loop
-async def test_a_machine_that_fails_again_and_again_waits_for_its_handshakes_until_it_has_stopped() -> None:
-    server, clock = await echo("t"), asyncio.get_running_loop().time
+async def test_a_machine_that_fails_again_and_again_waits_for_its_handshakes_and_is_not_locked_out(tmp_path: Path) -> None:
+    trust = Trust("t", tls=str(issue(tmp_path)))
+    server, clock = await echo(trust), asyncio.get_running_loop().time
 
-    async def twenty_take_s() -> float:
+    async def time_s_of(count: int) -> float:
         began_s = clock()
-        await asyncio.gather(*(dial(server, "t") for _ in range(20)))
+        await asyncio.gather(*(dial(server, trust) for _ in range(count)))
         return clock() - began_s
 
     await asyncio.gather(*(dial(server, "wrong") for _ in range(100)), return_exceptions=True)
-    assert await twenty_take_s() >= 0.1
+    await asyncio.sleep(0.01)
+    assert 0.1 <= await time_s_of(20) < await time_s_of(150) < 0.4
     await asyncio.sleep(3)
-    assert await twenty_take_s() < 0.005
+    assert await time_s_of(20) < 0.005
 
 
 def test_a_machine_that_has_missed_a_rotation_brings_no_retired_token_back(tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ class GatewaysStory(Story):
             elif what == "r" and sent:
                 await ask(204, "POST", path, sent[k := dice.randrange(len(sent))], **producer(k, epoch))
                 await ask(403 if epoch else 409, "POST", path, text, **producer(len(sent) + 1, max(epoch - 1, 0)))
-            elif what == "x" and seq in values:
+            elif what == "x" and seq in values and (state == "open" or text % 2 == 0):
                 await (
                     ask(204, "PUT", f"message/{name}/{seq}", text) if text % 2 else ask(204, "DELETE", f"message/{name}/{seq}")
                 )
@@ -116,7 +116,7 @@ class GatewaysStory(Story):
 
 GATEWAY_BUGS = {
     "the index's file has no properties": (Catalogue, "properties", lambda *_: NO_PROPERTIES),
-    "the index's file has no edits": (Catalogue, "edits_of", lambda *_: []),
+    "the index's file has no edits": (Catalogue, "edits_below", lambda *_: []),
     "If-Match is ignored": (sequencer, "decide", lambda relay, *more: relays.decide(relay._replace(if_head=-1), *more)),
     "numbers outlive a deletion": (relaying, "producer_id_of", lambda name, producer, _: ids.producer_id_of(name, producer, 0)),
     "a lost answer makes a duplicate": (actor, "compared", lambda _relay, duplicate, _original: duplicate),

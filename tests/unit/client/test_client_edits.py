@@ -32,6 +32,8 @@ async def test_every_way_of_reading_has_the_edits_and_seqs_stay_dense_g3_g7(syst
     for seq in (1, 4, 6):
         with pytest.raises(InvalidRange):
             await client.replace("s", seq, b"")
+    await client.erase("s", 1)
+    assert [one.seq for one in await client.edits("s", after=4)] == [1]
 
 
 @in_system
@@ -99,7 +101,7 @@ async def test_unread_is_the_head_less_a_position_that_never_goes_back(system: S
 
 
 @in_system
-async def test_positions_are_folded_while_two_clients_change_them_and_none_is_lost_or_comes_back(system: System) -> None:
+async def test_positions_are_folded_while_three_clients_change_them_and_none_is_lost_or_comes_back(system: System) -> None:
     async def change(name: str) -> None:
         async with system.new_client(Limits(positions_messages_max=8, positions_message_sessions_max=10)) as client:
             for k in range(40):
@@ -107,6 +109,6 @@ async def test_positions_are_folded_while_two_clients_change_them_and_none_is_lo
                 await client.read(f"{name}{k}", None if k % 4 else 0)
 
     assert await system.client.unread() == {}
-    await asyncio.gather(change("a"), change("b"))
-    assert await system.client.unread() == {f"{name}{k}": 0 for name in "ab" for k in range(0, 40, 4)}
-    assert len(await system.bodies("~read/alice")) < 80
+    await asyncio.gather(change("a"), change("b"), change("c"))
+    assert await system.client.unread() == {f"{name}{k}": 0 for name in "abc" for k in range(0, 40, 4)}
+    assert len(await system.bodies("~read/alice")) < 20

@@ -700,7 +700,8 @@ def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: i
         ("unread", f"{unread.p50:.1f} ms p50", f"p99 {unread.p99:.1f}; {sessions:,} sessions in one call"),
     ]
     return Outcome(
-        result=result, rows=rows, examples=run.report.verdict.examples, panels=[plots.percentiles(curves)],
+        result=result, rows=rows, examples=run.report.verdict.examples, widths=(1, 1),
+        panels=[plots.percentiles(dict([*curves.items()][at : at + 2])) for at in (0, 2)],
         answer=f"{post.p50:.2f} ms (p50) for a POST, {post.p50 - send.p50:+.2f} beside a plain send",
         read=f"all messages, {len(crowd_ns):,} deliveries and all counts compared", span="one POST at a time",
     )  # fmt: skip

@@ -686,7 +686,7 @@ def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: i
         run.report.verdict.add(verdict)
     curves = {
         "POST": run.report.waits_ns, "a plain send": np.array(run.report.sends_ns),
-        f"POST to {readers:,} readers": np.array(crowd_ns), f"unread of {sessions:,} sessions": np.array(unread_ns),
+        f"{readers:,} readers": np.array(crowd_ns), "unread": np.array(unread_ns),
     }  # fmt: skip
     post, send, crowd, unread = map(Latency.of, curves.values())
     result = run.result(

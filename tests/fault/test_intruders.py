@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -29,7 +30,7 @@ from trilogue.actors.wire import connect, pack, split_address
 from trilogue.client import Client, Rights, new_token
 from trilogue.cluster.commands.certs import issue
 
-BAD, HALF_OPEN, ALONE = 10_000, 200, 3_000
+BAD, HALF_OPEN, ALONE, TURN = 10_000, 200, 3_000, 200
 
 
 async def intrude(token: str, tls: str, *addresses: str) -> None:
@@ -72,10 +73,17 @@ def test_bad_and_half_open_connections_and_a_client_that_never_reads_harm_nobody
             alone = await waits_s(client, lambda count: count < ALONE)
             print(new_token(system.token, Rights("eve", read=["*"])), file=intruder.stdin, flush=True)
             assert intruder.stdout.readline() == "ready\n"
-            beside = await waits_s(client, lambda _: intruder.poll() is None)
+            beside, between = list[float](), list[float]()
+            while intruder.poll() is None:  # in turn: a machine's speed changes within seconds
+                beside += await waits_s(client, lambda count: count < 3 * TURN and intruder.poll() is None)
+                intruder.send_signal(signal.SIGSTOP)
+                try:
+                    between += await waits_s(client, lambda count: count < TURN)
+                finally:
+                    intruder.send_signal(signal.SIGCONT)
             alone += await waits_s(client, lambda count: count < ALONE)
-            assert await client.heads(["room"]) == {"room": len(alone) + len(beside)}
-            return {"alone": sorted(alone), "beside the intruder": sorted(beside)}
+            assert await client.heads(["room"]) == {"room": len(alone) + len(beside) + len(between)}
+            return {"alone": sorted(alone), "beside the intruder": sorted(beside), "while it is stopped": sorted(between)}
 
     with LocalSystem(1, ("--tls", tls or "off")) as system:
         owner = system.owner_of(0)

@@ -2,8 +2,8 @@
 
 1. A *stranger* has not proved a token yet. Strangers take no room from others: if there are too many, the oldest one of the
    machine that has the most is turned away. A handshake of TLS is costly. So a machine whose handshakes fail again and again is
-   *suspect*: its new ones begin one by one, every `suspect_gap_ms`. But peers with a token may share its address, and must get
-   in: then none waits behind more than `suspects_max` others.
+   *suspect*: its new ones begin one by one, every `suspect_gap_ms`, in a thread. But peers with a token may share its address,
+   and must get in: then none waits behind more than `suspects_max` others.
 2. Each message of a principal is checked here, on every port (``protocol.rights``). It is read only as fast as its rates allow.
    Principals leave a quarter of all connections to the system's own token.
 3. When a peer's token has ended, it must prove another one with the same rights, or its connection ends.
@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from trilogue.actors.counts import Counts
@@ -49,6 +50,7 @@ class Server:
         self._stranger_count = 0
         self._failed_upto_s: dict[str, float] = {}  # by machine: each failure adds `failure_ms`
         self._suspects: dict[Connection, None] = {}  # that wait to be greeted
+        self._aside = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
         self._greeting = Timer(self._greet_suspect)
         self._principals: dict[str, Principal] = {}
         self._trust, self._info, self._limits = Trust.of(trust), info, limits
@@ -89,20 +91,17 @@ class Server:
         limits = self._limits
         self._strangers.setdefault(connection.machine, {})[connection] = None
         self._stranger_count += 1
-        if self._must_wait(connection.machine):
+        failed_s = self._failed_upto_s.get(connection.machine, 0.0) - asyncio.get_running_loop().time()
+        if not self._trust.tls or failed_s <= limits.suspect_ms / 1000:
+            connection.greet()
+        elif len(self._suspects) >= limits.suspects_max and any(one.machine == connection.machine for one in self.connections):
+            connection.greet(self._aside)
+        else:
             self._suspects[connection] = None
             self._greeting.after(limits.suspect_gap_ms / 1000)
-        else:
-            connection.greet()
         if self._stranger_count > limits.strangers_max:
             most = max(self._strangers.values(), key=len)
             next(iter(most)).close("too many connections have not proved a token")
-
-    def _must_wait(self, machine: str) -> bool:
-        failed_s = self._failed_upto_s.get(machine, 0.0) - asyncio.get_running_loop().time()
-        if not self._trust.tls or failed_s <= self._limits.suspect_ms / 1000:
-            return False
-        return len(self._suspects) < self._limits.suspects_max or all(one.machine != machine for one in self.connections)
 
     def why_not(self, connection: Connection) -> str:
         """Why there is no room for this peer, which has proved its token; empty if there is."""
@@ -151,7 +150,7 @@ class Server:
         if self._suspects:
             del self._suspects[connection := next(iter(self._suspects))]
             self._greeting.after(self._limits.suspect_gap_ms / 1000)
-            connection.greet()
+            connection.greet(self._aside)
 
     def _forget_stranger(self, connection: Connection) -> None:
         del self._strangers[connection.machine][connection]

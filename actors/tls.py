@@ -43,6 +43,7 @@ class Tls:
         self._awaited = b"" if accepts else preamble
         self._early: list[bytes] | None = []  # what is to be sent after the TLS handshake
         self._has_failed = False
+        self._error: ssl.SSLError | None = None  # of `prepare`
         if accepts:
             write(preamble)
         else:
@@ -56,6 +57,21 @@ class Tls:
             self._ssl.write(data)
             self._write(self._out.read())
 
+    @property
+    def shakes_hands(self) -> bool:
+        """Whether the handshake of TLS is still to be done."""
+        return self._early is not None
+
+    def prepare(self, data: bytes) -> None:
+        """Do an acceptor's work on these bytes of the handshake, in any thread. Then call `take`, with no bytes."""
+        self._in.write(data)
+        try:
+            self._ssl.do_handshake()
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            self._error = error.with_traceback(None)
+
     def take(self, data: bytes) -> bytes:
         """Decrypt what has come, as far as it is whole. Raises `NotAuthorized` or `ProtocolError`."""
         if awaited := self._awaited:
@@ -65,6 +81,8 @@ class Tls:
         self._in.write(data)
         parts: list[bytes] = []
         try:
+            if self._error is not None:
+                raise self._error
             if self._early is not None:
                 self._ssl.do_handshake()
                 early, self._early = self._early, None
@@ -77,7 +95,7 @@ class Tls:
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._has_failed = True
+            self._has_failed, self._error = True, None
             raise self._explained(error) from None
         finally:
             if self._out.pending:  # also an alert, which tells the peer what is wrong

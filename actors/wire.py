@@ -24,6 +24,7 @@ import socket
 import struct
 import sys
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Executor
 from time import thread_time
 from typing import Any, Final, NamedTuple, Protocol, cast
 from zlib import crc32
@@ -127,6 +128,7 @@ class Connection(asyncio.Protocol):
 
     # With more than 30 attributes and no slots, Python 3.11 looks each one up in a dictionary.
     __slots__ = (
+        "_aside",
         "_buffer",
         "_bytes_max",
         "_counts",
@@ -203,7 +205,8 @@ class Connection(asyncio.Protocol):
         self._is_paused = False  # between `pause_reading` and `resume_reading`
         self._requests: dict[int, tuple[asyncio.Future[Any], Say, float]] = {}  # each with its deadline
         self._late = Timer(self._fail_late_requests)
-        self._unread: bytearray | None = None  # what has come while it waits for `greet`
+        self._unread: bytearray | None = None  # what has come while it waits for `greet`, or for `_aside`
+        self._aside: Executor | None = None
         self._ids = itertools.count(1)
         self._drained: asyncio.Future[None] | None = None
         self._reason = ""
@@ -338,8 +341,9 @@ class Connection(asyncio.Protocol):
         self._unread = bytearray()
         self.greet() if self._door is None else self._door.came(self)
 
-    def greet(self) -> None:
-        """Begin the handshake."""
+    def greet(self, aside: Executor | None = None) -> None:
+        """Begin the handshake. That of TLS is worked on `aside`, if this is given: it would hold the loop up for 5 ms."""
+        self._aside = aside
         transport, unread, self._unread = self._transport, self._unread, None
         assert transport is not None
         self._write, trust, accepts = transport.write, self._trust, self._handshake.accepting
@@ -379,12 +383,24 @@ class Connection(asyncio.Protocol):
         if self._is_behind:
             self._read_or_not()
 
+    def _prepared(self, _: object) -> None:
+        unread, self._unread = self._unread, None
+        self.data_received(b"")
+        if unread:
+            self.data_received(bytes(unread))
+
     def _decrypted(self, tls: Tls, data: bytes) -> bytes:
         try:
             if not self.version:
                 self._early_bytes += len(data)
                 if self._early_bytes > self._limits.stranger_bytes_max:
                     raise ProtocolError("the handshake has too many bytes")
+                if self._aside is not None and data and tls.shakes_hands:
+                    self._unread = bytearray()
+                    work = self._loop.run_in_executor(self._aside, tls.prepare, data)
+                    work.add_done_callback(self._prepared)
+                    self.authenticated.add_done_callback(lambda _: work.cancel())
+                    return b""
             return tls.take(data)
         except (NotAuthorized, ProtocolError) as error:
             self._fail(error)

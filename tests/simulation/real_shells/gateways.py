@@ -37,7 +37,7 @@ class GatewaysStory(Story):
         self._found: list[str] = []
         user = Process(self.world, "user", lambda _: None, self.system.network).create_task(self._use())
         self.suffer()
-        self.world.run(4 * PATIENCE_S, until=user.done)
+        self.world.run(4 * PATIENCE_S, until=lambda: user.done() or bool(self._found))
         return [*self.world.problems, *(self._found[:1] or (user.result() if user.done() else ["stuck: no answer"]))]
 
     async def _use(self) -> list[str]:
@@ -62,7 +62,7 @@ class GatewaysStory(Story):
 
     async def _goes_on(self) -> bool:
         await asyncio.sleep(self.world.dice.uniform(0, 0.2))
-        return self.world.now < BEGIN_S + FAULTS_END_S + 1
+        return self.world.now < BEGIN_S + FAULTS_END_S + 1 and not self._found
 
     async def _race(self) -> int:
         won, offset = 0, "0" * 16

@@ -38,7 +38,7 @@ test: check      ## set up, check, then every test but faults and long runs
 shortfaults: $(READY)  ## one fault of each kind, with real processes
 	$(REAL) -m "not long" tests/fault
 
-fault: $(READY)  ## the long runs with real processes, for an hour: before an issue is called resolved
+fault: $(READY)  ## the long runs with real processes, for hours: before an issue is called resolved
 	$(BIN)/pytest -m long --durations=15 tests/integration tests/e2e tests/fault
 
 soak: $(READY)   ## the simulation until Ctrl-C (SOAK="--seeds 20000", SOAK="--real --minutes 30" for the real processes)

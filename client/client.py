@@ -254,7 +254,7 @@ class Client:
     async def history(self, session: str, after: int = 0, limit: int = 100, last: int | None = None) -> list[Message]:
         """The session's messages after seq `after`, at most `limit`, in order and without a hole; `last=50`: the newest 50.
 
-        Fewer than asked for means that there are no more. No message that this client has an ack for is missing. Raises
+        Fewer than asked for means that there are no more. It has all that was acked to this client before the call. Raises
         `InvalidSession`, `InvalidRange`, and `Unavailable` when the system does not answer for a while.
 
         Raises `HistoryTrimmed`, and returns nothing, when the message after `after` is gone, or a later one is trimmed while

@@ -88,10 +88,10 @@ class Positions:
         if folded.count + new > limits.positions_sessions_max:
             raise InvalidRange(f"{member} may have {limits.positions_sessions_max} sessions: take some off the list")
         if folded.upto - folded.first >= limits.positions_messages_max:
-            await ask_until(self._history.links.deadline(), partial(self._write_anew, member))
+            await ask_until(self._history.links.deadline(), partial(self._shorten, member))
         await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or folded.has(name)}, ANY)
 
-    async def _write_anew(self, member: str) -> None:
+    async def _shorten(self, member: str) -> None:
         folded = await self._folded(member)
         if (upto := folded.upto) - folded.first >= self._limits.positions_messages_max:
             await self._append(member, {name: seq for some in folded.positions.values() for name, seq in some.items()}, upto)

@@ -184,7 +184,7 @@ class Limits:
     # read positions
     positions_sessions_max: int = 65_536  # of one member
     positions_kept_max: int = 500_000  # of all members, in a client's memory
-    positions_messages_max: int = 256  # after so many, a member's positions are written anew, and the older ones trimmed
+    positions_messages_max: int = 256  # after so many, a client writes all of a member's positions again, and trims
     positions_message_sessions_max: int = 512  # JSON may take six bytes for each byte of a name
 
     # a gateway

@@ -165,14 +165,13 @@ class Gone(NamedTuple):
 
 
 class Properties(NamedTuple):
-    """What a session is, beside its messages. It was deleted `life` times, the last time after the seq `after`. `revision`
-    counts its edits, and the changes of these fields."""
+    """A session's properties."""
 
     content_type: str = ""
     closed: bool = False
-    after: int = 0
-    life: int = 0
-    revision: int = 0
+    after: int = 0  # its last seq when it was last deleted
+    life: int = 0  # how often it was deleted
+    revision: int = 0  # each edit raises it, and so does each change of the other fields
 
 
 NO_PROPERTIES = Properties()

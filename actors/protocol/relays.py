@@ -23,7 +23,7 @@ from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US,
 from trilogue.actors.protocol.messages import EDIT, REVISED, RUN, SKIP, TRIM, Alias, Gone, Numbered, Properties, Run
 
 LOOK, APPEND, CREATE, DELETE, REPLACE = range(5)
-"""What a relay does. LOOK changes nothing, and has no sender. REPLACE without a body erases."""
+"""The actions of a relay. LOOK changes nothing, and has no sender. REPLACE without a body erases."""
 ANY: Final = -1
 EPOCH_MAX: Final = 2**31 - 2
 
@@ -51,7 +51,7 @@ class Relay(NamedTuple):
 
 
 class Outcome(IntEnum):
-    """What became of a relay. Only DONE has changed anything."""
+    """A relay's outcome. Only DONE has changed anything."""
 
     DONE = 0
     DUPLICATE = 1  # it was done before

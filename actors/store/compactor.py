@@ -73,8 +73,11 @@ class Compactor:
         self._job: Generator[None] | None = None
         self._erase_every_s, self._erase_at_s = limits.erase_every_ms / 1000, 0.0
         self._erasing: set[int] = set()  # the segments whose turn has come (rule 4)
-        self.erases_upto = 0
-        """The last of these. The store closes it."""
+
+    @property
+    def erases_upto(self) -> int:
+        """The last segment that it erases in now; 0: none. The store closes that one. Any thread may ask."""
+        return max(self._erasing, default=0)
 
     def to_erase(self) -> set[int]:
         """The segments that still hold erased bodies, as far as the indexes know. Any thread may ask."""
@@ -207,7 +210,7 @@ class Compactor:
         if damaged and all(map(self._held.is_whole, self._held.partitions())):
             return min(damaged)
         if (waiting := self.to_erase()) and monotonic() >= self._erase_at_s:
-            self._erasing, self.erases_upto, self._erase_at_s = waiting, max(waiting), monotonic() + self._erase_every_s
+            self._erasing, self._erase_at_s = waiting, monotonic() + self._erase_every_s
         if ready := self._erasing.intersection(closed):
             return min(ready)
         due = (one for one, gone in self._gone_bytes.items() if gone % HAS_ERASED >= self._gain_bytes and one in closed)
@@ -221,7 +224,7 @@ class Compactor:
         self._erasing = self._erasing - {segment}
 
     def _write_again(self, segment: int, gone_bytes: int) -> Generator[None]:
-        journal, erases = self._journal, gone_bytes & HAS_ERASED
+        journal, erases = self._journal, bool(gone_bytes & HAS_ERASED)
         compaction = journal.compaction(segment, self._left_of(erases), self._lies_at)
         moves = compaction.moves
         try:
@@ -274,7 +277,7 @@ class Compactor:
                     self._found_bad(partition, frame_index, f"it lay in what cannot be read of segment {segment}")
         return lacks
 
-    def _left_of(self, erases: int) -> LeftOf:
+    def _left_of(self, erases: bool) -> LeftOf:
         """Make the function that compacts a frame. It does not change frames that are not in an index yet. Out of a frame that
         has moved, or was replaced, it takes only erased bodies."""
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}

@@ -88,7 +88,7 @@ class Followed:
         self._newest, self._bytes, self._events = [], 0, {}
 
     def has_news(self, page: Page) -> bool:
-        """Whether a reader that has got this page lacks something."""
+        """Whether a message or a revision is newer than this page."""
         return self.state.head > page.upto or self.state.properties.revision > page.state.properties.revision
 
     def after(self, seq: int, limit: int) -> list[Message]:

@@ -1,7 +1,7 @@
 """Who asks, and how much it may. Rules:
 
 1. A *member* proves its name and its `Rights` by a JWT, which the application's back end has signed. The key decides the
-   algorithm, never the token. What the rights allow is decided by ``protocol.rights``, as on every port.
+   algorithm, never the token. ``protocol.rights`` judges each request, as on every port.
 2. A gateway without a key believes any name. So it serves only this machine, and no web page of another origin.
 3. All tokens of one name share its limits, in each gateway. Too much is refused, with the time to wait.
 """
@@ -53,7 +53,7 @@ def read_key(path: str | Path) -> tuple[Any, str]:
 
 @dataclass(slots=True)
 class Account:
-    """What a member has used. `open` counts its requests that have not ended."""
+    """A member's budget. `open` counts its requests that have not ended."""
 
     budget: Budget
     open: int = 0

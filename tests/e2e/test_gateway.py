@@ -99,7 +99,7 @@ def test_an_erased_message_leaves_the_disks_and_the_export(system: LocalSystem) 
 
 
 def abuse(port: int) -> dict[str, set[int]]:
-    """What each kind of abuse is answered with."""
+    """Abuse the gateway; return its statuses for each kind of abuse."""
 
     def begin(text: str) -> socket.socket:
         one = socket.create_connection(("127.0.0.1", port))

@@ -125,6 +125,6 @@ GATEWAY_BUGS = {
 
 
 def first_anomaly_with(bug: str) -> str:
-    """What the first story finds that notices this bug; empty if none does."""
+    """Plant the bug, and play stories until one has an anomaly. Return that; empty if none has."""
     outcomes = (play(seed, before=partial(setattr, *GATEWAY_BUGS[bug]), kind=GatewaysStory) for seed in range(60))
     return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")

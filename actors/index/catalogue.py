@@ -12,8 +12,10 @@
    is removed.
 6. The write-ahead log is synced before the file is written from it (`synchronous=NORMAL`). So a power cut may remove the newest
    segments, but never parts of one.
-7. For a session without entries, SQLite makes one look-up in each segment; there are fewer than `index_merge_segments_max` of
-   each level. Other queries read only the rows that they return; `CROSS JOIN` says which table comes first.
+7. The last `index_filters_max` segments that this process has written leave a filter of their sessions in memory
+   (``filters``). For a session without entries, SQLite makes one look-up in each older segment. When merges have caught up,
+   there are fewer than `index_merge_segments_max` of each level.
+8. Other queries read only the rows that they return; `CROSS JOIN` says which table comes first.
 
     identity  mark: what rule 1 compares
     segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, floor (messages in frames up
@@ -44,6 +46,7 @@ import msgpack
 
 from trilogue.actors.clocks import wall_us
 from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, EditEntry, Part, Place, sender_crc, seq_at
+from trilogue.actors.index.filters import Filter, OfSegment, perhaps_in
 from trilogue.actors.index.recent import Recent, RecentSession
 from trilogue.actors.protocol.errors import NewerFormat
 from trilogue.actors.protocol.keys import KnownKey
@@ -97,7 +100,7 @@ _KIND: Final = FileKind(
     _SCHEMA,
 )
 _SEGMENTS_WITH: Final = (
-    "SELECT id FROM segments WHERE partition = ?1 AND EXISTS"
+    "SELECT id FROM segments WHERE partition = ?1 AND upto <= ?3 AND EXISTS"
     " (SELECT 1 FROM senders WHERE segment = segments.id AND session = ?2) ORDER BY upto"
 )
 _NEWEST_PART: Final = (
@@ -216,7 +219,9 @@ class Catalogue:
         self.path = path
         self.database = database
         self.segments: list[Segment] = []  # those that count, oldest first
+        self.filters: list[Filter] = []  # oldest first; those of a partition reach to its newest segment without a gap
         self._filled: dict[tuple[str, int], list[int]] = {}  # (table, partition) -> the segments with rows in it
+        self._filtered: dict[int, tuple[int, list[OfSegment]]] = {}  # partition -> its `_filters_of`
 
     @classmethod
     def open(cls, path: Path | None, mark: str) -> Catalogue:
@@ -266,8 +271,22 @@ class Catalogue:
         return next((segment for segment in reversed(self.segments) if segment.partition == partition), None)
 
     def segments_with(self, partition: int, session: str) -> list[int]:
-        """The segments with entries of the session, oldest first."""
-        return [row[0] for row in self.database.execute(_SEGMENTS_WITH, (partition, session))]
+        """The segments with entries of the session, oldest first. Rarely one of them has none."""
+        upto, filters = self._filtered.get(partition) or self._filtered.setdefault(partition, self._filters_of(partition))
+        older = [row[0] for row in self.database.execute(_SEGMENTS_WITH, (partition, session, upto))] if upto else []
+        return older + perhaps_in(filters, session)
+
+    def _filters_of(self, partition: int) -> tuple[int, list[OfSegment]]:
+        """Up to which frame SQLite must be asked; and the filters of the later segments."""
+        filters = [one for one in self.filters if one.partition == partition]
+        upto, below, found = 0, 0, list[OfSegment]()
+        for segment in (one for one in self.segments if one.partition == partition):
+            if not filters or below < filters[0].after:
+                upto = segment.upto
+            else:
+                found += [OfSegment(segment.id, one.words) for one in filters if below < one.upto <= segment.upto]
+            below = segment.upto
+        return upto, found
 
     def names(self, partition: int, above: str, count: int) -> list[str]:
         """The names of sessions above `above`: the first `count` of each segment, so that some may come several times."""
@@ -349,7 +368,11 @@ class Catalogue:
 
     def use(self, segments: list[Segment]) -> None:
         """These segments count from now on."""
-        self.segments, self._filled = sorted(segments, key=lambda one: one.upto), {}
+        self.segments, self._filled, self._filtered = sorted(segments, key=lambda one: one.upto), {}, {}
+
+    def add_filter(self, new: Filter, most: int) -> None:
+        """Add the filter of the segment that was just written, and keep the newest `most`."""
+        self.filters, self._filtered = [*self.filters, new][-most:], {}
 
     def properties(self, partition: int, segments: list[int], session: str) -> Properties:
         """The session's newest properties in these segments."""
@@ -456,7 +479,7 @@ class Segments:
 
     def __init__(self, catalogue: Catalogue, limits: Limits) -> None:
         self._catalogue = catalogue
-        self._merge_at_once = limits.index_merge_segments_max
+        self._merge_at_once, self._filters_max = limits.index_merge_segments_max, limits.index_filters_max
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._database = catalogue.database
         there = {id for table in _TABLES for id in self._ids_in(table)}
@@ -494,7 +517,13 @@ class Segments:
         yield from self._insert("properties", ((segment.id, *row, crc_of(row[0], row[2])) for row in packed))
         edits = ((name, *entry) for name, entries in sorted(recent.edits.items()) for entry in entries)
         yield from self._insert("edits", ((segment.id, *row, crc_of(*row)) for row in edits))
+        before = self._catalogue.newest(partition)
+        made = Filter.empty(partition, before.upto if before is not None else 0, segment.upto, len(names))
+        for first in range(0, len(names), SORTED_AT_ONCE):
+            made.add(names[first : first + SORTED_AT_ONCE])
+            yield
         self._register(segment, [])
+        self._catalogue.add_filter(made, self._filters_max)
 
     def merge(self) -> Job | None:
         """The next merge that is due; None if none is."""

@@ -176,6 +176,7 @@ class Limits:
     index_resting_bytes_max: int = 1 * MIB
     index_merge_segments_max: int = 8  # segments of its catalogue
     senders_answered_max: int = 64
+    index_filters_max: int = 64  # in memory; each takes less than 1/200 of the entries that it was made of
 
     # retention
     retention_look_ms: int = 10_000  # so often a writer looks for messages that are too old, or too many

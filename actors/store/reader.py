@@ -359,7 +359,7 @@ def _for_a_while_below(bound: int) -> Callable[[int], bool]:
 
 def _asked_for(item: Any) -> Question:
     """One question of STATES. Raises `ProtocolError` for an unknown shape."""
-    match item:
-        case [str(session), list(senders), list(keys)] if all(type(name) is str for name in (*senders, *keys)):
-            return Question(session, senders, keys)
+    # No `match`: it would take 3 µs of the event loop for each of thousands.
+    if type(item) is list and [*map(type, item)] == [str, list, list] and {*map(type, item[1] + item[2])} <= {str}:
+        return Question._make(item)
     raise ProtocolError("a session whose state is asked for has an unknown shape")

@@ -1,0 +1,66 @@
+"""Filters save queries, and never hide a session: one that passed for new would get its seqs a second time."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from indexed_log import FOR_EVER, SENDERS, SMALL, Log
+from trilogue.actors.index.keeper import IndexKeeper
+from trilogue.actors.protocol.messages import RUN, Run
+from trilogue.actors.protocol.submissions import Question
+
+NAMES = [f"s-{k}" for k in range(12)]
+
+
+class Store:
+    """The indexes of two partitions, and what they should know."""
+
+    def __init__(self, directory: Path, filters_max: int) -> None:
+        self.logs, self.heads = [Log([]), Log([])], [Counter[str](), Counter[str]()]
+        self._directory, self._limits = directory, replace(SMALL, index_filters_max=filters_max)
+        self.open()
+
+    def open(self) -> None:
+        self.keeper = IndexKeeper(self._directory, "mark", lambda p, index: self.logs[p].crc_at(0, index), self._limits)
+
+    def write(self, partition: int, names: list[str]) -> None:
+        """One more message to each of these sessions; all goes into the catalogue."""
+        log, heads = self.logs[partition], self.heads[partition]
+        heads.update(names)
+        log.append([Run(RUN, name, SENDERS[0], heads[name], heads[name], 5, [7], [b""]) for name in names])
+        self.keeper.advance(partition, len(log.frames), log.frame, FOR_EVER)
+        self.keeper.tidy(FOR_EVER, rest=True)
+
+    def told(self, partition: int, names: list[str]) -> list[int]:
+        states = self.keeper.of(partition).states([Question(name, [], []) for name in names], 64, 1 << 30)[2]
+        return [state[0] for state in states]
+
+
+@pytest.mark.parametrize("filters_max", [1, 3, 64])
+def test_each_session_is_found_through_merges_restarts_and_forgotten_filters_g3(tmp_path: Path, filters_max: int) -> None:
+    dice, store = Random(filters_max), Store(tmp_path, filters_max)
+    for _ in range(80):
+        if dice.random() < 0.1:
+            store.keeper.close()
+            store.open()
+        store.write(dice.randrange(2), dice.sample(NAMES, 2))
+        assert [store.told(p, NAMES) for p in (0, 1)] == [[heads[name] for name in NAMES] for heads in store.heads]
+        assert len(store.keeper.catalogue.filters) <= filters_max
+    store.keeper.close()
+
+
+def test_few_of_the_sessions_that_are_not_there_cost_a_query(tmp_path: Path) -> None:
+    store, queries = Store(tmp_path, 64), list[str]()
+    there = [[f"{part}-{k}" for k in range(400)] for part in range(3)]
+    for names in there:
+        store.write(0, names)
+    assert [store.told(0, names) for names in there] == [[1] * 400] * 3
+    store.keeper.catalogue.database.set_trace_callback(queries.append)
+    assert store.told(0, [f"new-{k}" for k in range(2_000)]) == [0] * 2_000
+    assert len(queries) < 400, "about 60 are expected, and 2,000 without filters"
+    store.keeper.close()

@@ -20,8 +20,9 @@ An `Outbox` has all lanes of a client, a `Flow` those of one partition. ``commit
 3. A message is submitted after it was saved: in memory that is at once, in a file when its commit has returned.
 4. Nothing is submitted before the SessionActor said OPEN, or if its epoch is below the highest seen. After each OPEN, a lane
    starts from its lowest number without an outcome.
-5. A lane without an answer is submitted again after 1, 3, 5, 5 … seconds; any outcome starts this count again. Answers come in
-   the order of the submissions: while earlier ones are still being answered, the seconds begin with the last answer.
+5. A lane without an answer is submitted again after 1, 3, 5, 5 … seconds; any outcome starts this count again. While earlier
+   submissions are still being answered, the seconds begin with the last such answer. Answers to later ones change nothing:
+   sessions in the SessionActor's memory overtake those that it has to look up.
 6. A submission has at most one run of each lane, and lanes take turns. So the order in a lane is the order of submissions.
 
 *Answers*
@@ -42,11 +43,12 @@ An `Outbox` has all lanes of a client, a `Flow` those of one partition. ``commit
 from __future__ import annotations
 
 import logging
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import count, repeat
-from math import isfinite
+from math import inf, isfinite
 from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.protocol.backoff import retry_after_s
@@ -64,7 +66,7 @@ from trilogue.actors.protocol.errors import (
     UsageError,
 )
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable, partition_of, sender_id_of
-from trilogue.actors.protocol.limits import CONFLICTS_KEPT_MAX, HEADS_KEPT_MAX, Limits
+from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, CONFLICTS_KEPT_MAX, HEADS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.vocabulary import REPEATED_KEY, Code, error_of, has_moved, is_final
@@ -690,8 +692,7 @@ class Flow:
         self.jitter = 0.0  # of its retries
         self.submit_now: Callable[[Lane], bool] = lambda lane: False  # the link's: submits a message that is alone
         self._outbox, self._limits = outbox, outbox.limits
-        self._answered_at = 0.0  # when the last ack came
-        self._answered_upto = 0.0  # what was submitted before this time has been answered, or was passed over
+        self._answers: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, answered at): both grow
         self._watched: list[Lane] = []
 
     def add(self, lane: Lane) -> None:
@@ -850,6 +851,7 @@ class Flow:
             return None
         next_due: float | None = None
         still: list[Lane] = []
+        answers = [*self._answers]
         for lane in self._watched:
             if lane.sent == 0 and not lane.held:
                 lane.watched = False
@@ -857,8 +859,8 @@ class Flow:
             still.append(lane)
             wait_s = retry_after_s(lane.tries, self.jitter)
             due = lane.tried_at + wait_s
-            if lane.tried_at >= self._answered_upto and not lane.held:
-                due = max(due, self._answered_at + wait_s)
+            if not lane.held and (earlier := bisect_right(answers, (lane.tried_at, inf))):
+                due = max(due, answers[earlier - 1][1] + wait_s)
             if due <= now:
                 lane.tries += 1
                 lane.tried_at = now
@@ -881,7 +883,7 @@ class Flow:
         lanes = self.lanes
         outbox = self._outbox
         heads = outbox.heads.recent
-        newest = self._answered_upto
+        oldest = inf  # when the first of these runs was submitted
         for session, sender_id, first_n, messages, first_seq, duplicate in runs:
             lane = lanes.get((session, sender_id))
             if lane is None:
@@ -891,9 +893,7 @@ class Flow:
                 before = lane.first_n
                 self._take_outcome(lane, first_n, Outcome(messages, first_seq, duplicate, copies, epoch, None, machines))
                 if lane.first_n != before:  # only an outcome of the lane's first message begins its wait anew
-                    lane.tried_at = now
-                else:
-                    newest = now  # the first one was passed over, and others may have been
+                    oldest, lane.tried_at = min(oldest, lane.tried_at), now
                 continue
             sender = lane.sender
             session = lane.session
@@ -906,13 +906,17 @@ class Flow:
                 n += 1
             if seq > heads.get(session, 1):
                 heads[session] = seq - 1
-            if lane.tried_at > newest:
-                newest = lane.tried_at
+            if lane.tried_at < oldest:
+                oldest = lane.tried_at
             lane.tried_at = now
             lane.tries = lane.back_to = 0
             if lane.conflicted:
                 self._end_conflict(lane)
-        self._answered_at, self._answered_upto = now, newest
+        if oldest != inf:
+            answers = self._answers
+            while answers and answers[-1][0] >= oldest:
+                answers.pop()
+            answers.append((oldest, now))
         if len(heads) > outbox.heads.half:
             outbox.heads.bound()
         if outbox.drainers:

@@ -37,6 +37,7 @@ OUTBOX_DISK_TRIES = 4  # after so many failed commits to a full disk, the waitin
 OUTBOX_DELETABLE_MAX = 16_384  # messages with an outcome that are still in the file
 CONFLICTS_KEPT_MAX = 1_000  # that a client remembers
 HEADS_KEPT_MAX = 131_072  # sessions of which a client knows the last seq
+ANSWERS_KEPT_MAX = 4_096  # of which a client knows when they came, for each partition
 ADDRESSES_MAX = 4_096  # that a client remembers
 WHERE_AT_ONCE = 3  # actors that a client asks at first where the partitions are
 WINDOW_MESSAGES = 8_192  # that wait for the reader of a subscription, or are on their way to it

@@ -7,7 +7,7 @@ Rules:
 3. After a takeover, it asks until a store answers. Later, if none answers for a second, the submissions that wait are refused
    for now. Otherwise they would pile up.
 4. Sessions are asked for in the order of their names: among a million, a store finds thousands twice as fast that way.
-5. Answers are used in the order of the questions: a client sends a message again if later ones have overtaken it.
+5. Answers are used in the order of the questions: a client sends a message again if only later ones are answered.
 """
 
 from __future__ import annotations

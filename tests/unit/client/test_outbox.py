@@ -77,6 +77,21 @@ def test_a_lane_that_was_passed_over_is_submitted_again_in_time() -> None:
     assert bench.submitted(1.0) == [(early, 1, [b"1"])]
 
 
+def test_a_lane_that_is_overtaken_is_not_submitted_again_while_earlier_ones_are_answered() -> None:
+    """Ann and Bob wait for a look-up, Cat does not. With thousands like Bob, their retries would make the wait longer."""
+    bench, moments = Bench(), {"ann": 0.0, "bob": 0.1, "cat": 0.2}
+    ann, bob, cat = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in moments.items())
+    bench.flow.acked(0.3, 1, 3, [["red", cat, 1, 1, 1, False]])
+    bench.flow.acked(0.9, 1, 3, [["red", ann, 1, 1, 2, False]])
+    bench.post(b"2", sender="cat")
+    bench.submitted(1.0)
+    bench.flow.acked(1.5, 1, 3, [["red", cat, 2, 1, 3, False]])
+    assert bench.flow.retry(1.8) == 1.9, "a second after the answer to Ann"
+    assert bench.submitted(1.8) == []
+    bench.flow.retry(1.9)
+    assert bench.submitted(1.9) == [(bob, 1, [b"1"])]
+
+
 def test_a_submission_has_a_bounded_number_of_lanes() -> None:
     bench = Bench(limits=Limits(turn_runs_max=2))
     for sender in "abcde":

@@ -176,8 +176,8 @@ class Limits:
     index_recent_bytes_max: int = 48 * MIB
     index_resting_bytes_max: int = 1 * MIB
     index_merge_segments_max: int = 8  # segments of its catalogue
-    senders_answered_max: int = 64
     index_filters_max: int = 64  # in memory; each takes less than 1/200 of the entries that it was made of
+    senders_answered_max: int = 64
 
     # retention
     retention_look_ms: int = 10_000  # so often a writer looks for messages that are too old, or too many
@@ -278,7 +278,7 @@ class Limits:
     worker_turn_ms: int = 5  # after so long a worker lets its event loop do other things
     worker_end_ms: int = 10_000  # so long a worker that is stopped waits for its calls and commits
     step_threads_max: int = 256  # for steps that are plain functions
-    status_sessions_max: int = 50_000  # `handlers status` reads no further when it has met so many sessions,
+    status_sessions_max: int = 10_000  # `handlers status` reads no further when it has met so many sessions,
     status_ms: int = 3_000  # or after so long
 
     # histories for other programs: a part is a block of a dataset, or a row group of a Parquet file

@@ -206,7 +206,7 @@ def export(
 def handlers(
     messages: Messages = 500_000,
     sessions: Sessions = 64,
-    probes: Annotated[int, _count("How many single messages are timed, in each of three ways.", 100_000, 2)] = 2_000,
+    probes: Annotated[int, _count("How many messages are timed in a row, in each of three ways.", 100_000, 2)] = 2_000,
     kills: Annotated[int, _count("How many workers are killed, one after another.", limits.KILLS_MAX)] = 5,
     seconds: Annotated[int, _count("For how long the idle group is measured.")] = 10,
     seed: Seed = 1,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import time
@@ -56,10 +57,11 @@ async def trouble(event: Event, _: Context) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandledReport(Report):
-    """`seconds` runs from the first hand-over to the last commit. `memory_mib`: the worker's, each second."""
+    """`seconds` runs from the first hand-over to the last commit. `memory_mib`: each second, of the largest process of each
+    role."""
 
     commits: int
-    memory_mib: list[float]
+    memory_mib: dict[str, list[float]]
 
 
 async def worker_pids(client: Client) -> list[int]:
@@ -74,11 +76,14 @@ async def worker_pids(client: Client) -> list[int]:
 async def pour(parent: Parent, target: Target, workload: Workload, warm_up: int) -> HandledReport:
     """Send as `load.send_all` does, wait until all is handled, and compare each state with what was sent."""
     async with Load(parent, target, workload) as load:
-        worker, memory_mib = psutil.Process((await worker_pids(load.client))[0]), list[float]()
+        worker = psutil.Process((await worker_pids(load.client))[0])
+        roles = {"worker": [worker.pid], **target.pids}
+        memory_mib: dict[str, list[float]] = {role: [] for role in roles}
 
         async def watch() -> None:
             while True:
-                memory_mib.append(round(worker.memory_info().rss / MIB, 1))
+                for role, pids in roles.items():
+                    memory_mib[role].append(max(map(_memory_mib, pids)))
                 parent.done += worker.cpu_percent() > 100 * limits.QUIET_CORES  # as long as it works, nothing is stuck
                 await asyncio.sleep(1.0)
 
@@ -98,6 +103,14 @@ async def pour(parent: Parent, target: Target, workload: Workload, warm_up: int)
         commits, last_us = await _judge(parent, load.client, workload, load.verdict)
         seconds = max(seconds, last_us / 1e6 - began_s)  # the probe may have overtaken sessions that were behind
         return load.report(HandledReport, seconds=seconds, commits=commits, memory_mib=memory_mib)
+
+
+def _memory_mib(pid: int) -> float:
+    """Without shared pages, which the kernel takes away and gives back as it likes. 0 if the process has ended."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        memory = psutil.Process(pid).memory_info()
+        return round(float(memory.rss - memory.shared) / MIB, 1)
+    return 0.0
 
 
 async def _judge(parent: Parent, client: Client, workload: Workload, verdict: Verdict) -> tuple[int, int]:
@@ -148,9 +161,11 @@ async def _prober(client: Client) -> AsyncIterator[Callable[[], Awaitable[None]]
         yield probe
 
 
-async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: int) -> list[int]:
+async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: int, gap_s: float = 0.0) -> list[int]:
     waits_ns = []
     for _ in range(times):
+        if gap_s:
+            await asyncio.sleep(gap_s)
         began_ns = time.monotonic_ns()
         await once()
         waits_ns.append(time.monotonic_ns() - began_ns)
@@ -160,10 +175,14 @@ async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: i
 
 async def waits(parent: Parent, target: Target, probes: int) -> dict[str, list[int]]:
     """How long single messages take, in ns: until the ack of a `plain` one, until one is `handled`, and the same `beside` a
-    parked and a slow session."""
+    parked and a slow session. Each of these follows the last one at once; those that are `alone` come to a system at rest."""
     parent.enter("handling one by one")
     hold_garbage()
-    found: dict[str, list[int]] = {"plain": [], "handled": []}
+    found: dict[str, list[int]] = {"plain": [], "handled": [], "plain_alone": [], "handled_alone": []}
+
+    async def both_ways(name: str, once: Callable[[], Awaitable[object]], times: int) -> None:
+        found[f"{name}_alone"] += await _timed(parent, once, math.ceil(times * limits.ALONE_SHARE), limits.ALONE_GAP_S)
+        found[name] += await _timed(parent, once, times)
 
     async def in_turn(count: int) -> None:
         """A machine's speed changes within seconds. The worker stands still for the plain ones, or it would slow them down."""
@@ -171,11 +190,11 @@ async def waits(parent: Parent, target: Target, probes: int) -> dict[str, list[i
             times, worker = min(limits.PROBES_IN_A_TURN, count - done), (await worker_pids(client))[0]
             os.kill(worker, signal.SIGSTOP)
             try:
-                found["plain"] += await _timed(parent, lambda: client.send("plain/probe", BODY), times)
+                await both_ways("plain", lambda: client.send("plain/probe", BODY), times)
             finally:
                 os.kill(worker, signal.SIGCONT)
             await probe()
-            found["handled"] += await _timed(parent, probe, times)
+            await both_ways("handled", probe, times)
 
     async with target.client() as client, _prober(client) as probe:
         await in_turn(probes // 2)

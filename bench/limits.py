@@ -69,10 +69,14 @@ IDLE_TIMEOUT_S: Final = 600.0
 # handlers
 SLOW_MESSAGES: Final = 1_000  # of half a second each: more than the probes beside them take
 PROBES_IN_A_TURN: Final = 50
+PROBES_BEFORE_A_KILL: Final = 200
+ALONE_SHARE: Final = 0.25  # so many more messages are timed alone,
+ALONE_GAP_S: Final = 0.01  # each this long after the last one
+
+# the gateway
 CROWD_MESSAGES: Final = 100  # to the readers of one session, through a gateway
 CROWD_GAP_S: Final = 0.1
 UNREAD_TIMES: Final = 100
-PROBES_BEFORE_A_KILL: Final = 200
 
 # the floor
 FLOOR_PART_S: Final = 0.5

@@ -171,6 +171,20 @@ def over_time(result: Result, acked_at_s: Floats, messages_each: int) -> Panel:
     return draw
 
 
+def memory(mib: Mapping[str, Sequence[float]]) -> Panel:
+    """The memory of each role, second by second."""
+
+    def draw(axes: Axes) -> None:
+        for role, values in mib.items():
+            axes.plot(values, color=ROLE_COLOURS.get(role, AMBER), linewidth=1.6, label=role)
+        axes.set(title="Memory under load", xlabel="seconds", ylabel="MiB of one process")
+        axes.set_ylim(bottom=0)
+        axes.margins(x=0)
+        _legend(axes)
+
+    return draw
+
+
 def bars(title: str, unit: str, values: Mapping[str, float], colours: Sequence[str] = (BLUE,), form: str = "{:,.0f}") -> Panel:
     """A horizontal bar for each name, with its value; of many the first ones."""
     shown = dict(list(values.items())[:BARS_MAX])

@@ -487,28 +487,37 @@ def _idle_group(system: System, progress: Progress, seconds: int) -> dict[str, f
 
 def _handlers_outcome(result: Result, verdict: Verdict, curves: Mapping[str, Any]) -> Outcome:
     own = result.own
-    plain, one, beside = (own["one_ms"][name] for name in ("plain", "handled", "beside"))
+    one, beside = own["one_ms"]["handled"], own["one_ms"]["beside"]
     stall, idle, memory = own["stall_ms"], own["idle_percent"], own["memory_mib"]
     system = f"the system {idle['system']:.1f} %, without them {idle['system_alone']:.1f} %"
+
+    def latency(way: str, what: str) -> tuple[str, str]:
+        handled_ms, plain_ms = (own["one_ms"][name + way].p50 for name in ("handled", "plain"))
+        return f"{handled_ms:.2f} ms p50", f"{what}: {handled_ms / plain_ms:.2f} × a plain send of {plain_ms:.2f} ms"
+
+    def held(role: str, name: str) -> tuple[str, str, str]:
+        first_half = memory[role][: len(memory[role]) // 2 + 1]
+        return name, f"{max(memory[role]):.0f} MiB", f"of memory at most; {max(first_half):.0f} in the first half"
+
     rows = [
         ("plain", f"{own['plain_per_s']:,.0f} messages/s", "the same load, while no worker runs"),
-        ("one message", f"{one.p50:.2f} ms p50", f"until a reader has its commit: {one.p50 / plain.p50:.2f} × a plain send"),
+        ("one alone", *latency("_alone", "until a reader has its commit")),
+        ("in a row", *latency("", "each right after the last one")),
         ("in trouble", f"{beside.p99:.2f} ms p99", f"beside a parked and a slow session; {one.p99:.2f} without them"),
         ("a kill", f"{stall.p50:.0f} ms p50", f"longest {stall.max:.0f}; until the neighbour has handled a later message"),
         ("restart", f"{own['restart_s']:.1f} s", "from `app.start` of two new actors to the first commit"),
-        (
-            "memory",
-            f"{max(memory):.0f} MiB",
-            f"the worker's, at most; {max(memory[: len(memory) // 2 + 1]):.0f} in the first half",
-        ),
+        held("worker", "a worker"),
+        held("session", "a SessionActor"),
+        held("store", "a store"),
         ("idle", f"{idle['workers']:.1f} %", f"of a core, two workers; two empty actors {idle['empty']:.1f} %; {system}"),
     ]
     names = {"plain": "a plain send", "handled": "handled", "beside": "handled, beside a parked and a slow session"}
+    percentiles = plots.percentiles({label: curves[name] for name, label in names.items()})
     share = result.messages_per_s / own["plain_per_s"]
     return Outcome(
         result=result, rows=rows, examples=verdict.examples, span=f"in {counted(own['commits'], 'commit')}",
         answer=f"{result.messages_per_s:,.0f} messages/s handled, {share:.2f} × plain sends",
-        read="all states read back", panels=[plots.percentiles({names[name]: waits for name, waits in curves.items()})],
+        read="all states read back", panels=[[percentiles, plots.memory(memory)]], height=7.5,
     )  # fmt: skip
 
 

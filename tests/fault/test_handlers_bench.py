@@ -27,3 +27,4 @@ def test_bench_handlers_kills_a_worker_measures_and_finds_each_state_right_g5() 
         shutil.rmtree(place)
     assert (result["messages"], result["lost"], result["duplicated"], result["reordered"]) == (5_000, 0, 0, 0)
     assert 64 <= result["commits"] < 5_500
+    assert {role for role, mib in result["memory_mib"].items() if min(mib) > 0} == {"worker", "session", "store"}

@@ -464,7 +464,7 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
             carry_out(progress, handled.first_handled, target)
             restart_s = time.monotonic() - began_s
         _until_idle(system, progress)
-        idle_percent["system_alone"] = _percents(progress, seconds, [[*chain(*target.pids.values())]])[0]
+        idle_percent["system_alone"] = _percents(progress, seconds, [[*_pids(system).values()]])[0]
         sent = carry_out(progress, send_all, target, plain, warm_up=warm_up, is_read_back=False)
     run.report.verdict.add(sent.verdict)
     curves = {name: np.array(waits) for name, waits in waits_ns.items()}

@@ -5,6 +5,7 @@ Ray restarts a process that has ended. After a mere exception in a method it wou
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import gc
 import logging
@@ -22,6 +23,10 @@ logger = logging.getLogger(__name__)
 
 EXIT_CODE = 70
 THREAD_SWITCH_S = 0.0005
+NEW_OBJECTS_MAX = 50_000  # between two garbage collections
+BUSY_NEW_OBJECTS_MAX = 500_000  # the same while they are put off
+BUSY_CORES = 0.1  # a process is busy if it has used so much,
+BUSY_LOOK_S = 5.0  # for so long
 Arguments = TypeVarTuple("Arguments")
 
 
@@ -71,5 +76,18 @@ def settle_process() -> None:
     cycles). Threads switch quickly, so that appends do not wait for a read."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
+    gc.set_threshold(NEW_OBJECTS_MAX, 20, 100)
     sys.setswitchinterval(THREAD_SWITCH_S)
+
+
+async def put_off_collections() -> None:
+    """Let garbage collections wait while this process is busy. Never returns.
+
+    Under a flood of new sessions a SessionActor has 260,000 live objects. On a full machine a collection then took up to 1.1 s,
+    and a spare took the partition.
+    """
+    while True:
+        used_s = time.process_time()
+        await asyncio.sleep(until_beat_s(BUSY_LOOK_S))
+        is_busy = time.process_time() - used_s > BUSY_CORES * BUSY_LOOK_S
+        gc.set_threshold(BUSY_NEW_OBJECTS_MAX if is_busy else NEW_OBJECTS_MAX)

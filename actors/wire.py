@@ -200,7 +200,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
         self._turn_is_over = False
-        self._is_behind = False  # whole frames wait in the buffer for the next turn of the loop
+        self._is_behind = False  # frames wait in the buffer for the next turn of the loop
         self._is_held = False  # they wait for longer (rule 7)
         self._is_paused = False  # between `pause_reading` and `resume_reading`
         self._requests: dict[int, tuple[asyncio.Future[Any], Say, float]] = {}  # each with its deadline
@@ -268,6 +268,7 @@ class Connection(asyncio.Protocol):
             return await future
         finally:
             self._requests.pop(request_id, None)
+            del future  # its error refers to this frame: that cycle would keep the items until a garbage collection
 
     def _fail_late_requests(self) -> None:
         """One timer serves all requests: one for each would take as long as the rest of a request."""
@@ -450,7 +451,8 @@ class Connection(asyncio.Protocol):
                     raise ProtocolError(f"a frame of {length} bytes: {self._bytes_max} at most")
                 start = offset + _PREFIX_BYTES
                 end = start + length
-                if size < end:
+                # After `end_turn` even a part of a frame ends the turn: uvloop would read on, up to 8 MB.
+                if size < end and not self._turn_is_over:
                     break
                 if offset >= turn_bytes or not frames_left or self._turn_is_over:
                     self._is_behind = True

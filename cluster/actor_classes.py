@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from trilogue.actors.config import NOBODY, SessionConfig, StoreConfig, by_name
 from trilogue.actors.logs import begin_logs
-from trilogue.actors.process import settle_process, spawn, until_beat_s
+from trilogue.actors.process import put_off_collections, settle_process, spawn, until_beat_s
 from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session import actor as session_actor
@@ -163,6 +163,7 @@ class SessionActor(_Remote):
     def __init__(self, config: SessionConfig, book: RayAddressBook) -> None:
         _be_watched(self, config.data, config.system, config.name)
         self._actor = session_actor.SessionActor(replace(config, listen=_listen_here(config.listen)), book)
+        spawn(put_off_collections(), "garbage collections")
 
 
 class Supervisor(_Remote):

@@ -233,6 +233,7 @@ class ReplicatedLog:
         try:
             return await first_answer((partial(one.request, say, *items) for one in connected), self._limits.hedge_ms / 1000)
         except (Unavailable, Refused) as error:
+            error.__traceback__ = None  # its frames refer to it: that cycle would keep the items until a garbage collection
             why = error if connected else self.why_waiting()
             raise Unavailable(f"no store of partition {self.partition} answers: {why}") from None
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import re
 import struct
 import tracemalloc
+import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
@@ -91,11 +93,21 @@ class Pipe(asyncio.Transport):
 class End:
     """One end of a connection: what it heard, and why it ended."""
 
-    def __init__(self, info: dict[str, Any] | None, token: str = TOKEN, limits: Limits = SMALL) -> None:
+    def __init__(
+        self,
+        info: dict[str, Any] | None,
+        token: str = TOKEN,
+        limits: Limits = SMALL,
+        on_message: Callable[[Connection], None] = lambda _: None,
+    ) -> None:
+        def hear(connection: Connection, message: list[Any]) -> None:
+            self.heard.append(message)
+            on_message(connection)
+
         self.heard: list[Any] = []
         self.reason: str | None = None
         self.pipe = Pipe()
-        self.connection = Connection(token, lambda _, message: self.heard.append(message), self._closed, limits, info)
+        self.connection = Connection(token, hear, self._closed, limits, info)
         self.connection.connection_made(self.pipe)
 
     def _closed(self, _: Connection, reason: str) -> None:
@@ -188,6 +200,20 @@ def test_what_one_connection_has_sent_is_handled_in_bounded_turns_in_its_order_a
         assert pipe.reading
         acceptor.feed(pack([Say.PING, 300])[-1:])
         assert heard[-1] == [Say.PING, 300]
+
+    run(check())
+
+
+def test_nothing_more_is_read_in_a_turn_that_was_ended_also_if_the_next_frame_is_not_whole() -> None:
+    async def check() -> None:
+        acceptor, connector = End({"name": "session-0"}, on_message=Connection.end_turn), End(None)
+        flow(acceptor, connector)
+        acceptor.feed(pack([Say.PING, 1]) + pack([Say.PING, 2])[:-1])
+        assert not acceptor.pipe.reading
+        await asyncio.sleep(0)
+        assert acceptor.pipe.reading
+        acceptor.feed(pack([Say.PING, 2])[-1:])
+        assert (acceptor.heard, acceptor.pipe.reading) == ([[Say.PING, 1], [Say.PING, 2]], True)
 
     run(check())
 
@@ -431,6 +457,29 @@ def test_reading_can_be_paused_and_resumed() -> None:
         assert acceptor.pipe.reading
 
     check()
+
+
+def test_a_refused_request_leaves_nothing_to_the_garbage_collector() -> None:
+    class Question(list[str]):
+        """A list to which a weak reference can be made."""
+
+    async def check() -> None:
+        (acceptor, connector), question = pair(), Question(["s"])
+        asking = asyncio.ensure_future(connector.connection.request(Say.HEADS, question))
+        await asyncio.sleep(0)
+        acceptor.connection.refuse(1, Code.UNAVAILABLE, "ask again")
+        flow(acceptor, connector)
+        await asyncio.sleep(0)
+        assert isinstance(asking.exception(), Refused)
+        is_kept = weakref.ref(question)
+        del asking, question
+        assert is_kept() is None
+
+    gc.disable()
+    try:
+        run(check())
+    finally:
+        gc.enable()
 
 
 def test_requests_are_answered_whatever_the_order_of_the_replies() -> None:

@@ -1,0 +1,30 @@
+"""Numbered migration steps, and the choice of the steps that lead from a stored format to the current one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+Action = TypeVar("Action")
+
+
+@dataclass(frozen=True, slots=True)
+class Step(Generic[Action]):
+    """`apply` converts data of format `source` to the higher format `target`."""
+
+    source: int
+    target: int
+    apply: Action
+
+
+def steps_between(steps: Sequence[Step[Action]], found: int, current: int) -> list[Step[Action]] | None:
+    """Return the steps that lead from format `found` to `current`, in order; None if no release has written format `found`."""
+    by_source = {step.source: step for step in steps}
+    chosen = []
+    while found != current:
+        if (step := by_source.get(found)) is None:
+            return None
+        chosen.append(step)
+        found = step.target
+    return chosen

@@ -1,0 +1,58 @@
+"""The golden files are published with the source, so they reveal nothing about the machine that wrote them."""
+
+import json
+import re
+import socket
+import tarfile
+
+import pytest
+
+import golden
+
+ARCHIVES = sorted(golden.FOLDER.glob("*/*.tar.xz"))
+ABSOLUTE_PATH = re.compile(rb"/(?:tmp|var|home|root|usr|opt|srv|mnt|work|Users|private)/[ -~]*")
+ADDRESS = re.compile(rb"\.\d{1,3}\.\d{1,3}\.\d{1,3}")
+HEX_SECRET = re.compile(rb"[0-9a-f]{64}")
+
+
+def private_details(name, content):
+    """Everything in a file that may be a path, an address, a host name or a secret."""
+    content = content.rstrip(b"\0")
+    found = ABSOLUTE_PATH.findall(content) + ADDRESS.findall(content.replace(b"127.0.0.1", b""))
+    host = socket.gethostname().encode()
+    if len(host) >= 8 and host in content:  # A shorter name occurs in binary data by chance.
+        found.append(host)
+    if name.endswith(("token", ".pem", ".key")) and content.strip() != golden.TOKEN.encode():
+        found.append(content)
+    if name.endswith(".json"):
+        found += HEX_SECRET.findall(content)
+    return found
+
+
+@pytest.mark.parametrize("path", ARCHIVES, ids=lambda path: f"{path.parent.name}/{path.name}")
+def test_archive_has_no_path_address_owner_or_real_secret(path):
+    with tarfile.open(path, "r|xz") as archive:
+        for member in archive:
+            assert (member.uid, member.gid, member.uname, member.gname) == (0, 0, "", "")
+            assert private_details(member.name, archive.extractfile(member).read()) == [], member.name
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("journal.trl", b'\x92File "/home/ann/shop.py"\0\0'),
+        ("register.db", b"\xab10.1.2.3:7000"),
+        ("data/token", b"hunter2\n"),
+        ("run.json", b'{"token": "%s"}' % (b"5e" * 32)),
+    ],
+)
+def test_a_private_detail_is_detected(name, content):
+    assert private_details(name, content)
+
+
+@pytest.mark.parametrize("release", golden.RELEASES)
+def test_release_has_all_its_archives_and_a_clean_record(release):
+    record = (golden.FOLDER / release / "expected.json").read_bytes()
+    assert private_details("expected.json", record) == []
+    parts = {"data", "outbox", "export"} | ({"backup"} & set(json.loads(record)["features"]))
+    assert {path.name for path in ARCHIVES if path.parent.name == release} == {f"{part}.tar.xz" for part in parts}

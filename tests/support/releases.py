@@ -1,0 +1,49 @@
+"""The source code of released commits, taken from the git history."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+
+REPOSITORY = Path(__file__).parents[2]
+
+
+def git(*arguments: str) -> bytes:
+    """The output of a git command in this repository."""
+    done = subprocess.run(["git", "-C", str(REPOSITORY), *arguments], capture_output=True)
+    assert done.returncode == 0, (
+        f"`git {' '.join(arguments)}` failed: {done.stderr.decode().strip()}\n"
+        "This needs a clone with the full history. In a shallow clone, run `git fetch --unshallow`."
+    )
+    return done.stdout
+
+
+def install(commit: str, directory: Path) -> Path:
+    """Replace the trilogue in `directory` with that of `commit`, and return the directory.
+
+    A process runs this code if the directory is first in its PYTHONPATH (`next_version.environment`). It also finds the
+    commit's version number and commands there. All other packages are those of the current environment.
+    """
+    settings = tomllib.loads(git("show", f"{commit}:pyproject.toml").decode())
+    folders = settings["tool"]["setuptools"]["package-dir"].values()
+    uninstall(directory)
+    (directory / "trilogue").mkdir(parents=True)
+    subprocess.run(["tar", "-x", "-m", "-C", str(directory / "trilogue")], input=git("archive", commit, *folders), check=True)
+
+    project = settings["project"]
+    metadata = directory / f"trilogue-{project['version']}.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: trilogue\nVersion: {project['version']}\n")
+    with (metadata / "entry_points.txt").open("w") as file:
+        for group, entries in project.get("entry-points", {}).items():
+            print(f"[{group}]", *(f"{name} = {target}" for name, target in entries.items()), sep="\n", file=file)
+    return directory
+
+
+def uninstall(directory: Path) -> None:
+    """Remove the trilogue in `directory`, if there is one."""
+    for path in directory.glob("trilogue*"):
+        if path.name == "trilogue" or path.suffix == ".dist-info":
+            shutil.rmtree(path)

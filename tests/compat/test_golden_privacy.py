@@ -31,7 +31,7 @@ def private_details(name, content):
 
 @pytest.mark.parametrize("path", ARCHIVES, ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_archive_has_no_path_address_owner_or_real_secret(path):
-    with tarfile.open(path, "r|xz") as archive:
+    with tarfile.open(path, "r:xz") as archive:
         for member in archive:
             assert (member.uid, member.gid, member.uname, member.gname) == (0, 0, "", "")
             assert private_details(member.name, archive.extractfile(member).read()) == [], member.name

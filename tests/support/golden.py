@@ -80,7 +80,7 @@ class Golden(NamedTuple):
 def unpack(release: str, root: Path, parts: Iterable[str] = ("data", "outbox", "export")) -> Golden:
     """Unpack these parts ("data", "outbox", "export", "backup") of a release's files into `root`."""
     for part in parts:
-        with tarfile.open(FOLDER / release / f"{part}.tar.xz", "r|xz") as archive:
+        with tarfile.open(FOLDER / release / f"{part}.tar.xz", "r:xz") as archive:
             for member in archive:
                 path = root / member.name
                 path.parent.mkdir(parents=True, exist_ok=True)

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.trust import Trust
@@ -45,6 +46,7 @@ from trilogue.cluster.settings import (
     settings_of,
     system_name,
 )
+from trilogue.cluster.spread import spread_advice
 from trilogue.cluster.starting import answers_of, check_free, end_actors, start_lock, start_system
 from trilogue.cluster.terminal import run, to_paste
 
@@ -136,6 +138,7 @@ def launch(
     data: str | os.PathLike[str] | None = None,
     listen: str | None = None,
     ray_address: str | None = None,
+    spread: bool | None = None,
     allow_tmpfs: bool = False,
     name: str | None = None,
     on: str | Sequence[str] | None = None,
@@ -166,6 +169,8 @@ def launch(
     a text such as "50GiB", "500MB"). With both, whichever lets go first. What was said stays in force at later launches
     that do not say it; "forever" and "all" end it. Who reads what is gone gets `HistoryTrimmed`.
 
+    `spread` is deprecated. True refuses to start on fewer Ray nodes than copies; False keeps the stores on one machine.
+
     Raises `InvalidSettings`; `SettingsDiffer` when the data, or the system that runs, has other settings; another
     `DataError` for an unusable directory or server; `LaunchError` when Ray or a partition does not come up within
     `timeout_s`.
@@ -173,8 +178,10 @@ def launch(
     settings = settings_of(
         partitions=partitions, copies=copies, stores=stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
-        cpus=cpus, memory=memory, tls=tls, mutual=mutual,
+        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread,
     )  # fmt: skip
+    if spread is not None:
+        warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
     given = data is not None
     connected = _is_connected()
     if connected:
@@ -191,6 +198,12 @@ def launch(
                 return found  # somebody else was starting it
             adopt(settings.data, living_nodes())
         return _start(settings, timeout_s, owns_ray=not connected)
+
+
+def start_isolated(settings: Settings, timeout_s: float) -> Cluster:
+    """Start the system of existing data on a private Ray, whatever `RAY_ADDRESS` names. Raises as `launch` does."""
+    with start_lock(settings.data):
+        return _start(settings, timeout_s, owns_ray=True)
 
 
 def _start(settings: Settings, timeout_s: float, *, owns_ray: bool) -> Cluster:

@@ -38,6 +38,7 @@ from trilogue.cluster.files import (
     write_record,
     write_whole,
 )
+from trilogue.cluster.spread import apply_spread
 
 PARTITIONS_DEFAULT: Final = 4
 COPIES_DEFAULT: Final = 3
@@ -88,6 +89,7 @@ class Settings:
     memory: int | None = None
     tls: str | None = None
     mutual: bool | None = None
+    spread: bool | None = None  # deprecated: see ``spread``
 
 
 def settings_of(
@@ -108,6 +110,7 @@ def settings_of(
     memory: KeepBytes | None = None,
     tls: str | os.PathLike[str] | None = None,
     mutual: bool | None = None,
+    spread: bool | None = None,
 ) -> Settings:
     """Checked settings; `stores` is how many there are, or the URL of each. Raises `InvalidSettings`."""
     if data is not None and (not os.fspath(data) or "\0" in os.fspath(data)):
@@ -127,6 +130,7 @@ def settings_of(
         urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_what_nodes_need(on) if on else None,
         cpus=cpus, memory=size_of("--memory", memory) if memory is not None else None,
         tls=None if tls is None else "" if tls == OFF else str(whole_path(tls)), mutual=bool(mutual) if tls == OFF else mutual,
+        spread=spread,
     )  # fmt: skip
     if cpus is not None and not (0 <= cpus <= 1 or (cpus > 1 and cpus % 1 == 0)):
         raise InvalidSettings(f"--cpus {cpus}: Ray reserves a part of one, as in 0.5, or a whole number; 0 is none")
@@ -165,9 +169,9 @@ def split_listen(listen: str) -> tuple[str, int]:
 # ---------------------------------------------------------------------- into the ClusterRecord
 
 
-def open_data(settings: Settings, nodes: int = 1) -> tuple[ClusterRecord, str]:
+def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterRecord, str]:
     """The record of `settings.data`, changed as the settings say, and the token; both are created if the directory is new. How
-    many stores new data gets depends on the number of Ray nodes.
+    many stores new data gets depends on the number of Ray nodes, which is None before Ray is known.
 
     Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` for what never changes.
     """
@@ -175,7 +179,10 @@ def open_data(settings: Settings, nodes: int = 1) -> tuple[ClusterRecord, str]:
     record = read_record(settings.data)
     if record is None:
         record = _create(settings)
-    return _as_asked(settings, record, nodes), _token(settings.data)
+    record = _as_asked(settings, record, 1 if nodes is None or settings.spread is False else nodes)
+    if nodes is not None:
+        record = apply_spread(record, settings.spread, nodes)
+    return record, _token(settings.data)
 
 
 def system_name(settings: Settings) -> str:

@@ -132,6 +132,7 @@ def up(
     ray_address: Annotated[
         str | None, _option("ADDR", "Join this Ray (HOST:PORT of its head, or auto) instead of starting one.")
     ] = None,
+    spread: Annotated[bool | None, typer.Option("--spread/--no-spread", hidden=True)] = None,
     name: Annotated[str | None, _option("NAME", "For a second system on the same Ray.")] = None,
     on: Annotated[
         list[str] | None,
@@ -157,7 +158,10 @@ def up(
     from trilogue.cluster.commands import gateway, show, up_down
     from trilogue.cluster.files import data_run_file
     from trilogue.cluster.settings import settings_of
+    from trilogue.cluster.spread import spread_advice
 
+    if spread is not None:
+        _deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), 'place')} with --store: leave --stores out")
     if not http and (http_key or http_origin):
@@ -166,7 +170,7 @@ def up(
     settings = settings_of(
         partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
-        cpus=cpus, memory=memory, tls=tls, mutual=mutual,
+        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread,
     )  # fmt: skip
 
     def left() -> str:
@@ -478,14 +482,32 @@ def verify(
     data: Data = None,
     json: Json = False,
     export: Annotated[str | None, _option("DIR_OR_URL", "Compare an export with the stores instead.", "--export")] = None,
+    repair: Annotated[bool, typer.Option("--repair", hidden=True)] = False,
+    accept_loss: Annotated[bool, typer.Option("--accept-loss", hidden=True)] = False,
 ) -> None:
     from trilogue.cluster.commands import show
     from trilogue.cluster.commands.verify_down import verify_up_or_down
 
+    if accept_loss and not repair:
+        raise UsageError("--accept-loss needs --repair")
+    if repair and export is not None:
+        raise UsageError("--export compares an export, and --repair changes stores: pass only one of them")
+    if repair:
+        _repair(address, data, accept_loss, json)
     if export is not None:
         _verify_export(address, data, export, json)
     with says("reading the stores", "nothing was changed"), show.bars() as bars:
         report = verify_up_or_down(address, data, bars)
+    end_with(report, json, show.verified, report["ok"])
+
+
+def _repair(address: str | None, data: Path | None, accept_loss: bool, json: bool) -> NoReturn:
+    from trilogue.cluster.commands import show
+    from trilogue.cluster.commands.repair import repair
+
+    _deprecated("--repair --accept-loss" if accept_loss else "--repair", "`trilogue up` repairs damaged stores by itself")
+    with says("repairing the stores", "the same command continues the repair"), show.bars() as bars:
+        report = repair(address, data, bars, accept_loss=accept_loss)
     end_with(report, json, show.verified, report["ok"])
 
 
@@ -538,6 +560,11 @@ def rescue(
     if report is None:
         raise Unavailable("nothing was changed")
     end_with(report, json, lambda _: show.rescued(report, named_by(address, data)), report["ok"])
+
+
+def _deprecated(option: str, advice: str) -> None:
+    """Print a deprecation notice on standard error, so that the output of `--json` stays valid."""
+    print(f"warning: {option} is deprecated: {advice}", file=sys.stderr)
 
 
 def named_by(address: str | None, data: Path | None) -> tuple[object, ...]:

@@ -66,7 +66,7 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
     record = read_record(data)
     if record is None:
         raise Unavailable(f"there is no data in {data}: name the directory with --data")
-    findings, notes = Findings(), list[str]()
+    findings, notes, damaged_files, lost = Findings(), list[str](), dict[str, list[str]](), 0
     with ExitStack() as opened:
         stores: list[_Store] = []
         for number, name in enumerate(store_names(record), 1):
@@ -90,8 +90,12 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
                     notes.append(f"{where} is damaged, and what lay there lies elsewhere by now")
                 else:
                     findings.add("damaged", where, damage.what)
+                    file = str(segment_path(store.medium.directory, damage.segment))
+                    files = damaged_files.setdefault(store.name, [])
+                    if file not in files and not record.server_of(store.name):
+                        files.append(file)
         for partition in sorted({partition for store in stores for partition in store.held.partitions()}):
-            _judge(record, partition, stores, findings, notes, bars)
+            lost += _judge(record, partition, stores, findings, notes, bars)
     return {
         "ok": findings.problem_count == 0,
         "cluster": record.cluster,
@@ -104,6 +108,9 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
         "notes": notes,
         "seconds": round(time.monotonic() - started, 3),
         "offline": True,
+        "damaged_files": damaged_files,
+        "mendable": bool(damaged_files) and not lost,
+        "repairs": [],  # ``repair`` fills this in
     }
 
 
@@ -128,17 +135,18 @@ def _medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> 
 
 def _judge(
     record: ClusterRecord, partition: int, stores: list[_Store], findings: Findings, notes: list[str], bars: Bars
-) -> None:
-    """Check the partition's log, with each frame from any store that has it."""
+) -> int:
+    """Check the partition's log, with each frame from any store that has it. Returns how many frames no store has."""
     if partition >= record.partitions:
         findings.add("misplaced", f"partition {partition}", "there are frames of it, and it does not exist")
-        return
-    chain = _chain(partition, stores)
+        return 0
+    chain, lost = _chain(partition, stores), 0
     judge = PartitionJudge(partition, record.partitions, {ALL: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
     for index, crc in enumerate(chain, 1):
         frame = next(_copies(partition, index, crc, stores), None) if crc is not None else None
         if frame is None:
             judge.unreadable(ALL, "no store has it whole")
+            lost += 1
         else:
             judge.take(ALL, [frame])
         bars.advance(f"partition {partition}", index, len(chain))
@@ -148,6 +156,7 @@ def _judge(
         for store in stores
         if (lacks := store.held.state.partition(partition).lacks)
     ]
+    return lost
 
 
 def _chain(partition: int, stores: list[_Store]) -> list[int | None]:

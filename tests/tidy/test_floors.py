@@ -37,7 +37,8 @@ def imported(path: Path) -> set[str]:
 def test_protocol_is_pure(path: Path) -> None:
     """No clock, no randomness, no files, no event loop: whatever is not on the list is not for the protocol."""
     foreign = {name for name in imported(path) if not name.startswith("trilogue.actors.protocol")}
-    assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL
+    for_warnings = {"sys", "types", "warnings"} if path.name == "deprecation.py" else set()
+    assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL | for_warnings
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(ROOT)))

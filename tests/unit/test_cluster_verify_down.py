@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -199,3 +200,31 @@ def test_the_command_says_what_is_damaged_and_what_to_do(
     said = capsys.readouterr().out
     assert "damaged: store-1 journal-00000001.trl bytes" in said
     assert "fills in on each store what the others have" in said
+
+
+def repair(data: Data, capsys: pytest.CaptureFixture[str], *flags: str) -> tuple[int, dict[str, Any]]:
+    """Run `verify --repair --json`. The unit tests refuse Ray, so these cases must not start the system."""
+    code = cli(["verify", "--data", str(data.path), "--json", "--repair", *flags])
+    printed = capsys.readouterr()
+    assert printed.err.count("is deprecated") == 1
+    return code, json.loads(printed.out)
+
+
+def test_repair_of_intact_stores_exits_zero(data: Data, capsys: pytest.CaptureFixture[str]) -> None:
+    code, report = repair(data, capsys, "--accept-loss")
+    assert (code, report["ok"], report["repairs"], report["mendable"]) == (0, True, [], False)
+
+
+def test_repair_gives_up_no_frame_without_accept_loss(data: Data, capsys: pytest.CaptureFixture[str]) -> None:
+    data.hit("store-1", 3)
+    assert data.verify()["mendable"]
+    data.hit("store-2", 3)
+    data.hit("store-3", 3)
+    code, report = repair(data, capsys)
+    assert (code, report["repairs"], report["mendable"]) == (1, [], False)
+    assert report["notes"][-1].endswith("--repair --accept-loss`")
+
+
+@pytest.mark.parametrize("flags", [["--accept-loss"], ["--repair", "--export", "somewhere"]])
+def test_repair_flags_in_a_wrong_combination_are_a_usage_error(data: Data, flags: list[str]) -> None:
+    assert cli(["verify", "--data", str(data.path), *flags]) == 2

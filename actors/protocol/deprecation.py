@@ -1,0 +1,23 @@
+"""Deprecation notices for Python callers. A deprecated name keeps working in every later release."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from types import FrameType
+
+
+def warn_deprecated(what: str, advice: str) -> None:
+    """Warn in one line, at the first caller outside this package.
+
+    The category is `FutureWarning`, because Python hides a `DeprecationWarning` everywhere except in `__main__`.
+    """
+    frame: FrameType | None = sys._getframe()
+    level = 1
+    while frame is not None and _is_internal(str(frame.f_globals.get("__name__"))):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(f"{what} is deprecated: {advice}", FutureWarning, stacklevel=level)
+
+
+def _is_internal(module: str) -> bool:
+    return module.startswith("trilogue.") or module == "dataclasses"  # `dataclasses.replace` calls constructors

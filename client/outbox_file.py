@@ -17,6 +17,7 @@ thread, and carries out what ``commits`` decides. Rules:
 7. If somebody removes the file or its log, the next commit makes it again. The file is in WAL mode until it is closed: if it is
    found so without a log, the log is lost. Then no number may be used again: `log_is_lost` says so while old ones are left.
 8. After a failed fsync nobody knows what is on the disk: that outbox takes nothing more. A full disk is waited for.
+9. A file of an earlier format is migrated when it is opened (``actors.migrations.outbox``).
 
     outbox   one row: the outbox id under which new lanes number
     lanes    (session, sender, outbox_id) -> next_n, retired
@@ -50,7 +51,7 @@ from trilogue.actors.locks import holder_of
 from trilogue.actors.protocol.backoff import retry_after_s
 from trilogue.actors.protocol.errors import NewerFormat, OutboxDiskFull, OutboxInUse, OutboxUnusable, TrilogueError, counted
 from trilogue.actors.protocol.limits import OUTBOX_LOCK_AGAIN_S, OUTBOX_LOCK_TRIES, Limits
-from trilogue.actors.sqlite import FileKind, OtherFile, open_sqlite
+from trilogue.actors.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 from trilogue.actors.tasks import Timer
 from trilogue.client.commits import Commit, FileOutbox, LaneRow, Stored, StoredRun
 
@@ -115,16 +116,7 @@ class OutboxFile:
 
     def load(self) -> Stored:
         """All that the file holds. Raises `OutboxUnusable` when it is damaged."""
-        try:
-            (outbox_id,) = self._database.execute("SELECT outbox_id FROM outbox").fetchone()
-            lanes = self._database.execute("SELECT session, sender, outbox_id, next_n, retired FROM lanes").fetchall()
-            rows = self._database.execute("SELECT id, payload, crc FROM batches ORDER BY id")
-            batches = [(number, _runs(self.path, number, payload, crc)) for number, payload, crc in rows]
-            given_up = self._database.execute("SELECT * FROM given_up").fetchall()
-            log_is_lost = bool(self._database.execute("SELECT 1 FROM sqlite_master WHERE name = 'log_is_lost'").fetchone())
-        except (sqlite3.Error, TypeError, ValueError) as error:
-            raise _unusable(self.path, error) from error
-        return Stored(outbox_id, lanes, batches, tuple(given_up), log_is_lost)
+        return _load(self.path, self._database)
 
     def commit(self, commit: Commit) -> None:
         """Apply `commit` durably, whole or not at all.
@@ -280,7 +272,7 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
     for attempt in range(1, OUTBOX_LOCK_TRIES + 1):
         try:
             has_log = os.path.exists(log)
-            database = open_sqlite(path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), timeout_s=0)
+            database = _open_current(path, outbox_id)
             try:
                 was_open = database.execute("PRAGMA journal_mode").fetchone() == ("wal",)
                 database.execute("BEGIN EXCLUSIVE")  # the lock stays when this ends
@@ -306,6 +298,32 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
             time.sleep(OUTBOX_LOCK_AGAIN_S * random.random())
     holder = holder_of(path).replace("another process", "another process, or lies on a file system without locks")
     raise OutboxInUse(f"the outbox {path} is in use by {holder}: close it there, or give another file")
+
+
+def _open_current(path: str, outbox_id: str | None) -> sqlite3.Connection:
+    """Open the file, and migrate it first if it has an earlier format."""
+    connect = partial(open_sqlite, path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), timeout_s=0)
+    # This release never creates FILE-shm. An earlier one may be using the file, and only the migration knows its lock.
+    if not (os.path.exists(f"{path}-shm") and os.path.exists(path)):
+        with contextlib.suppress(OlderFormat):
+            return connect()
+    from trilogue.actors.migrations.outbox import migrate
+
+    migrate(path, _KIND, partial(_load, path))
+    return connect()
+
+
+def _load(path: str, database: sqlite3.Connection) -> Stored:
+    try:
+        (outbox_id,) = database.execute("SELECT outbox_id FROM outbox").fetchone()
+        lanes = database.execute("SELECT session, sender, outbox_id, next_n, retired FROM lanes").fetchall()
+        rows = database.execute("SELECT id, payload, crc FROM batches ORDER BY id")
+        batches = [(number, _runs(path, number, payload, crc)) for number, payload, crc in rows]
+        given_up = database.execute("SELECT * FROM given_up").fetchall()
+        log_is_lost = bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = 'log_is_lost'").fetchone())
+    except (sqlite3.Error, TypeError, ValueError) as error:
+        raise _unusable(path, error) from error
+    return Stored(outbox_id, lanes, batches, tuple(given_up), log_is_lost)
 
 
 def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:

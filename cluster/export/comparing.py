@@ -28,7 +28,8 @@ from trilogue.client.bulk import PartitionStores, Span
 from trilogue.client.tables import SCHEMA, Columns, Tables, tables_of
 from trilogue.cluster.asking import Known, client_of
 from trilogue.cluster.commands.judge import Findings
-from trilogue.cluster.export.exporting import read_manifest, read_ranges
+from trilogue.cluster.export.exporting import read_ranges
+from trilogue.cluster.export.formats import read_manifest
 from trilogue.cluster.export.manifest import MANIFEST, Coverage, DataFile, Manifest, coverage, is_ours, is_read, rows_of
 from trilogue.cluster.export.target import Target
 from trilogue.cluster.terminal import one_line

@@ -11,6 +11,7 @@
 5. In memory are pages that are being received, a row group that is being filled, one that is being written, and the ranges of
    one partition.
 6. Messages that were edited after they were exported get their new bodies first (``editing``).
+7. An export of an earlier format is migrated before it is continued (``formats``).
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from trilogue.client.bulk import PartitionStores, Span
 from trilogue.client.tables import SCHEMA, Columns, Rows, Tables, tables_of
 from trilogue.cluster.asking import Known, client_of
 from trilogue.cluster.export.editing import Bodies, edit_file
+from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges_bytes
 from trilogue.cluster.export.manifest import (
     MANIFEST,
     RANGES,
@@ -73,6 +75,7 @@ async def export(known: Known, where: str, chosen: Chosen, say: Progress, limits
             raise UsageError(f"there is no partition {chosen.partition}: they are 0 to {partitions - 1}")
         await asyncio.to_thread(_check, target, tables.cluster, partitions)
         with target.lock() as is_alone:
+            await asyncio.to_thread(migrate, target, _parquet, say)
             manifest = await asyncio.to_thread(begin, target, tables.cluster, partitions, is_alone=is_alone)
             work = _Work(target, manifest, tables, chosen, say, limits)
             wanted = range(partitions) if chosen.partition is None else [chosen.partition]
@@ -86,15 +89,6 @@ async def export(known: Known, where: str, chosen: Chosen, say: Progress, limits
         "messages_in_all": sum(file.rows for file in work.manifest.files),
         "edited": work.edited, "seconds": round(time.monotonic() - started, 3),
     }  # fmt: skip
-
-
-def read_manifest(target: Target) -> Manifest | None:
-    """The manifest of an export; None if there is none."""
-    try:
-        data = target.read(MANIFEST)
-    except pa.ArrowInvalid as error:
-        raise UsageError(f"{target.name} has a {MANIFEST} that is no manifest: {error}; name another directory") from None
-    return Manifest.of_json(data, target.name) if data is not None else None
 
 
 def _check(target: Target, cluster: str, partitions: int) -> tuple[Manifest, set[str]]:
@@ -346,7 +340,7 @@ def _parquet(stream: Any) -> Any:
 
 def read_ranges(target: Target, file: DataFile) -> pa.Table:
     """The ranges of a data file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` when they are damaged."""
-    data = target.read(file.ranges)
+    data = read_ranges_bytes(target, file)
     if data is None:
         raise FileNotFoundError(f"{file.ranges}, which has its ranges, is gone")
     try:

@@ -27,7 +27,7 @@ from pydantic import TypeAdapter, ValidationError
 from trilogue.actors.protocol.errors import NewerFormat, UsageError
 from trilogue.actors.protocol.messages import Run
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
 UNFINISHED: Final = "_writing-"
 """The name of a file that is not whole yet begins so."""
@@ -73,12 +73,12 @@ class Manifest:
         return json.dumps({"trilogue_export": FORMAT, **asdict(self)}, indent=1).encode()
 
     @classmethod
-    def of_json(cls, data: bytes, where: str) -> Manifest:
-        """The manifest in these bytes. Raises `NewerFormat`, or `UsageError` if they are no manifest."""
+    def of_json(cls, data: bytes, where: str, path: str = MANIFEST) -> Manifest:
+        """Parse the manifest `path` of this or an earlier format. Raises `NewerFormat`, or `UsageError` if it is invalid."""
         try:
             value: dict[str, Any] = json.loads(data)
             version = value.pop("trilogue_export")
-            if version != FORMAT:
+            if version not in range(1, FORMAT + 1):
                 raise NewerFormat(f"{where} is an export of format {version}, this program knows {FORMAT}: upgrade it")
             return _SHAPE.validate_python(value)
         except ValidationError as error:
@@ -86,7 +86,7 @@ class Manifest:
             why = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             why = str(error)
-        raise UsageError(f"{where} has a {MANIFEST} that is no manifest: {why}; name another directory")
+        raise UsageError(f"{where} has a {path} that is no manifest: {why}; name another directory")
 
     def next_run(self, run_id: str) -> Manifest:
         """The manifest with which the next run begins."""

@@ -15,7 +15,7 @@ import contextlib
 import errno
 import os
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import pyarrow as pa
@@ -38,7 +38,7 @@ class Target:
     """The place of one export. All methods block, and raise `OSError` when the place cannot be used."""
 
     def __init__(self, system: Any, root: str, name: str) -> None:
-        self._system, self._root, self.name = system, root.rstrip("/"), name
+        self.system, self.root, self.name = system, root.rstrip("/"), name
         self.is_local = isinstance(system, fs.LocalFileSystem)
 
     @classmethod
@@ -66,9 +66,9 @@ class Target:
         """Lock the place for this export; gives whether it has locks. Raises `DirectoryInUse` while another export writes."""
         lock = None
         if self.is_local:
-            self._system.create_dir(self._root, recursive=True)
+            self.system.create_dir(self.root, recursive=True)
             try:
-                lock = lock_directory(self._root)
+                lock = lock_directory(self.root)
             except DirectoryInUse:
                 raise DirectoryInUse(f"another export writes to {self.name} now: wait for its end") from None
             except OSError as error:
@@ -96,7 +96,7 @@ class Target:
 
     def open_input(self, path: str) -> Any:
         """Open a file for reading at any position. Raises `FileNotFoundError`."""
-        return self._system.open_input_file(self._at(path))
+        return self.system.open_input_file(self._at(path))
 
     def write(self, path: str, data: bytes) -> None:
         """Write a note; one of the same name is replaced."""
@@ -104,33 +104,48 @@ class Target:
             note.add_key_value_metadata({NOTE: b64encode(data)})
 
     @contextlib.contextmanager
-    def writing(self, path: str) -> Iterator[Any]:
-        """A stream to a new file. It gets its name when the block ends; if the block raises, there is no file."""
+    def writing(self, path: str, verify: Callable[[Any], None] | None = None) -> Iterator[Any]:
+        """A stream to a new file, which gets its name when the block ends.
+
+        `verify` is given the finished file to read before that. If it or the block raises, the new file is discarded.
+        """
+
+        def check(written: str) -> None:
+            if verify is not None:
+                with self.system.open_input_file(written) as file:
+                    verify(file)
+
         folder, _, name = path.rpartition("/")
         meanwhile = f"{folder}/{UNFINISHED}{name}"
-        self._system.create_dir(self._at(folder), recursive=True)
+        self.system.create_dir(self._at(folder), recursive=True)
         descriptor = _nameless_file(self._at(folder)) if self.is_local else None
         if descriptor is not None:
             try:
-                with self._system.open_output_stream(f"/proc/self/fd/{descriptor}") as stream:
+                with self.system.open_output_stream(f"/proc/self/fd/{descriptor}") as stream:
                     yield stream
                 os.fsync(descriptor)
+                check(f"/proc/self/fd/{descriptor}")
                 _name(descriptor, self._at(meanwhile), self._at(path))
             finally:
                 os.close(descriptor)
         else:
             try:
-                with self._system.open_output_stream(self._at(meanwhile)) as stream:
+                with self.system.open_output_stream(self._at(meanwhile)) as stream:
                     yield stream
+                check(self._at(meanwhile))
             except BaseException:
                 with contextlib.suppress(OSError):
-                    self._system.delete_file(self._at(meanwhile))
+                    self.system.delete_file(self._at(meanwhile))
                 raise
             if self.is_local:
                 sync(self._at(meanwhile))
-            self._system.move(self._at(meanwhile), self._at(path))
+            self.system.move(self._at(meanwhile), self._at(path))
         if self.is_local:
             sync(self._at(folder))
+
+    def has_folder(self, name: str) -> bool:
+        """Whether the export has a folder of this name."""
+        return bool(self.system.get_file_info(self._at(name)).type == fs.FileType.Directory)
 
     def files(self) -> set[str]:
         """The names of all files that exports have written here, whole or not, and of others that readers would read, too."""
@@ -141,17 +156,17 @@ class Target:
 
     def _list(self, folder: str, *, recursive: bool = False) -> list[tuple[str, bool]]:
         """What is in the folder: (name, whether it is a folder)."""
-        at = self._at(folder) if folder else self._root
-        found = self._system.get_file_info(fs.FileSelector(at, allow_not_found=True, recursive=recursive))
-        return [(info.path.removeprefix(self._root).lstrip("/"), info.type == fs.FileType.Directory) for info in found]
+        at = self._at(folder) if folder else self.root
+        found = self.system.get_file_info(fs.FileSelector(at, allow_not_found=True, recursive=recursive))
+        return [(info.path.removeprefix(self.root).lstrip("/"), info.type == fs.FileType.Directory) for info in found]
 
     def remove(self, path: str) -> None:
         """Remove the file if an export has written it."""
         if is_ours(path):
-            self._system.delete_file(self._at(path))
+            self.system.delete_file(self._at(path))
 
     def _at(self, path: str) -> str:
-        return f"{self._root}/{path}"
+        return f"{self.root}/{path}"
 
 
 def _nameless_file(folder: str) -> int | None:

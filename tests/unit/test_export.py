@@ -29,7 +29,8 @@ from trilogue.client.tables import SCHEMA
 from trilogue.cluster.asking import Known
 from trilogue.cluster.export import exporting
 from trilogue.cluster.export.comparing import compare
-from trilogue.cluster.export.exporting import Chosen, begin, export, read_manifest
+from trilogue.cluster.export.exporting import Chosen, begin, export
+from trilogue.cluster.export.formats import read_manifest
 from trilogue.cluster.export.manifest import (
     MANIFEST,
     RANGES,

@@ -1,0 +1,274 @@
+"""Reads and migrates exports of earlier formats.
+
+Format number 1 was used for two layouts:
+
+- The *JSON layout* has a folder `_trilogue` with `manifest.json`, one Arrow file `….ranges` for each data file, the file
+  `lock`, and unfinished files `….writing`. Its data files declare the column `body` as not null.
+- The *Parquet layout* is the layout of format 2.
+
+Both have the fields of today's manifest, or a subset. A migration follows these rules:
+
+1. It writes and verifies everything else first, then the new manifest. It removes `manifest.json` after it has read the new
+   manifest back, and the rest of the folder last. An interrupted migration is repeated, and skips the finished data files.
+2. While both manifests exist, `manifest.json` is valid if it names more files: an earlier release has continued the export.
+3. Each data file is rewritten under its name with a nullable `body`, because an erased body is null and readers take the schema
+   of a dataset from its first file. The copy replaces the original only after their rows have been compared.
+4. A missing or damaged file stays missing or damaged, and `verify --export` reports it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import logging
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from pyarrow import fs
+
+from trilogue.actors.migrations.steps import Step, steps_between
+from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, UsageError
+
+logger = logging.getLogger(__name__)
+
+FOLDER: Final = "_trilogue"
+JSON_MANIFEST: Final = f"{FOLDER}/manifest.json"
+LOCK: Final = f"{FOLDER}/lock"
+JSON_LAYOUT: Final = 0
+"""The number of the JSON layout in `STEPS`. No manifest contains it."""
+NOTE_OVERHEAD_BYTES: Final = 8 * 1024
+
+Fields = dict[str, Any]
+"""A manifest as parsed JSON."""
+
+
+class Location(Protocol):
+    """The directory or object store prefix of an export. Paths are relative to `root`."""
+
+    system: Any
+    root: str
+    name: str
+    is_local: bool
+
+    def read(self, path: str) -> bytes | None:
+        """Return the content of a note (a Parquet file without rows), or None if it does not exist."""
+
+    def write(self, path: str, data: bytes) -> None:
+        """Write a note atomically."""
+
+    def writing(self, path: str, verify: Callable[[Any], None] | None = None) -> AbstractContextManager[Any]:
+        """Write a file atomically. `verify` reads it before it gets its name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Migration:
+    """What the steps need from the current release."""
+
+    location: Location
+    manifest_path: str
+    current_format: int
+    schema: pa.Schema
+    parquet_writer: Callable[[Any], Any]
+    progress: Callable[[str], object]
+
+
+# ---------------------------------------------------------------------- reading without migrating
+
+
+def read_file(location: Location, path: str) -> bytes | None:
+    """Return a manifest or the ranges of a data file in the JSON layout, or None if the file does not exist."""
+    try:
+        with location.system.open_input_stream(f"{location.root}/{path}") as stream:
+            return bytes(stream.read())
+    except FileNotFoundError:
+        return None
+
+
+def json_manifest_is_valid(location: Location, json_paths: set[str], parquet_paths: set[str]) -> bool:
+    """Decide between two manifests by the data files that they name (rule 2). Raises `UsageError` if they contradict."""
+    if json_paths - parquet_paths and parquet_paths - json_paths:
+        text = f"{location.name} has two manifests that name different files"
+        raise UsageError(f"{text}: remove {JSON_MANIFEST} and the files that it names, or name another directory")
+    return bool(json_paths - parquet_paths)
+
+
+# ---------------------------------------------------------------------- steps
+
+
+def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
+    location, files = migration.location, manifest["files"]
+
+    def check_alone() -> None:
+        """Without locks, another run shows itself by changing or removing the manifest."""
+        stored = json.loads(read_file(location, JSON_MANIFEST) or "null")
+        if stored is None or (stored.get("run_id", ""), len(stored.get("files", ()))) != (manifest["run_id"], len(files)):
+            raise TrilogueError(f"another export writes to {location.name} now: this one ends; nothing of it was lost")
+
+    _check_free_space(location, files)
+    moved = []
+    for done, file in enumerate(files):
+        migration.progress(f"migrating the export: file {done + 1} of {len(files)}")
+        folder, _, name = file["path"].rpartition("/")
+        note = f"{folder}/_{name}"
+        if (ranges := read_file(location, file["ranges"])) is not None:
+            _write_verified(location, note, ranges)
+        try:
+            _make_body_nullable(migration, file["path"], check_alone)
+        except _UnreadableFile as error:
+            logger.warning("%s in %s cannot be read, and is left as it is: %s", file["path"], location.name, error)
+        moved.append({**file, "ranges": note})
+    check_alone()
+    return {**manifest, "files": moved}
+
+
+def _only_renumber(migration: Migration, manifest: Fields) -> Fields:
+    return manifest
+
+
+STEPS: Final[tuple[Step[Callable[[Migration, Fields], Fields]], ...]] = (
+    Step(JSON_LAYOUT, 1, _leave_json_layout),
+    Step(1, 2, _only_renumber),
+)
+
+
+def migrate(migration: Migration, read_manifest: Callable[[], tuple[Fields, int] | None]) -> None:
+    """Bring an export to the current format, and remove what the JSON layout has left. The caller holds the export's lock.
+
+    `read_manifest` returns the validated manifest and its number in `STEPS`. Raises `DirectoryInUse` while an earlier release
+    exports, `TrilogueError` or `OSError`. After an error the export is still complete, and the next call continues.
+    """
+    location = migration.location
+    with _lock_file_held(location):
+        if (stored := read_manifest()) is not None and stored[1] != migration.current_format:
+            manifest, found = stored
+            steps = steps_between(STEPS, found, migration.current_format)
+            assert steps is not None, found
+            for step in steps:
+                manifest = step.apply(migration, manifest)
+            manifest = {**manifest, "trilogue_export": migration.current_format}
+            _write_verified(location, migration.manifest_path, json.dumps(manifest, indent=1).encode())
+            logger.warning("migrated the export %s from format %d to format %d", location.name, found or 1, steps[-1].target)
+        _remove_folder(location)
+
+
+@contextlib.contextmanager
+def _lock_file_held(location: Location) -> Iterator[None]:
+    """Hold the lock that an export in the JSON layout takes on a local file system. Raises `DirectoryInUse`."""
+    if not location.is_local or not os.path.isdir(f"{location.root}/{FOLDER}"):
+        yield
+        return
+    with open(f"{location.root}/{LOCK}", "ab") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise DirectoryInUse(f"another export writes to {location.name} now: wait for its end") from None
+        except OSError:
+            pass  # The file system has no locks. As in an object store, a changed manifest reveals another writer.
+        yield
+
+
+def _check_free_space(location: Location, files: list[Fields]) -> None:
+    """A migration needs space for a copy of the largest data file, and for all ranges in base64."""
+    if not location.is_local:
+        return
+
+    def sizes(field: str) -> list[int]:
+        return [info.size or 0 for info in location.system.get_file_info([f"{location.root}/{one[field]}" for one in files])]
+
+    needed_bytes = max(sizes("path"), default=0) + 2 * sum(sizes("ranges")) + (len(files) + 1) * NOTE_OVERHEAD_BYTES
+    free_bytes = shutil.disk_usage(location.root).free
+    if free_bytes < needed_bytes:
+        text = f"migrating the export {location.name} needs {needed_bytes:,} bytes of disk space, and {free_bytes:,} are free"
+        raise TrilogueError(f"{text}: free some space there (the export is not migrated)")
+
+
+def _write_verified(location: Location, path: str, data: bytes) -> None:
+    location.write(path, data)
+    if location.read(path) != data:
+        raise TrilogueError(
+            f"{path} in {location.name} differs from what was just written: check the storage, then export again"
+        )
+
+
+class _UnreadableFile(Exception):
+    """An original data file is damaged."""
+
+
+@contextlib.contextmanager
+def _reading_original() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, pa.lib.ArrowException, UnicodeDecodeError) as error:
+        raise _UnreadableFile(" ".join(str(error).split())) from error
+
+
+def _make_body_nullable(migration: Migration, path: str, check_alone: Callable[[], None]) -> None:
+    """Rewrite one data file, one row group at a time (rule 3). Raises `_UnreadableFile`."""
+    location, schema = migration.location, migration.schema
+    if location.system.get_file_info(f"{location.root}/{path}").type == fs.FileType.NotFound:
+        return  # Users may remove data files that they have loaded elsewhere: an export continues from the ranges.
+    with location.system.open_input_file(f"{location.root}/{path}") as source:
+        with _reading_original():
+            original = pq.ParquetFile(source)
+            stored_schema = original.schema_arrow
+        if not stored_schema.equals(schema.set(schema.get_field_index("body"), pa.field("body", pa.binary(), nullable=False))):
+            return  # It is migrated already, or another program has rewritten it.
+
+        def row_group(number: int) -> pa.Table:
+            with _reading_original():
+                return pa.table(original.read_row_group(number).columns, schema=schema)
+
+        def verify(written: Any) -> None:
+            copy, count = pq.ParquetFile(written), original.num_row_groups
+            if copy.num_row_groups != count or not all(_same_rows(copy.read_row_group(k), row_group(k)) for k in range(count)):
+                raise TrilogueError(
+                    f"the copy of {path} in {location.name} differs from it: check the storage, then export again"
+                )
+            check_alone()
+
+        with location.writing(path, verify) as stream, migration.parquet_writer(stream) as writer:
+            for rows in map(row_group, range(original.num_row_groups)):
+                writer.write_table(rows, row_group_size=rows.num_rows)
+
+
+def _same_rows(first: pa.Table, second: pa.Table) -> bool:
+    """Compare values only: equal columns may have different dictionaries."""
+    plain = pa.schema(
+        [(one.name, one.type.value_type if pa.types.is_dictionary(one.type) else one.type) for one in first.schema]
+    )
+    return bool(first.cast(plain).equals(second.cast(plain)))
+
+
+def _remove_folder(location: Location) -> None:
+    """Remove the files of the JSON layout, its manifest first. Other files, and then the folder, stay."""
+    system, folder = location.system, f"{location.root}/{FOLDER}"
+    if system.get_file_info(folder).type != fs.FileType.Directory:
+        return
+    _sync(location, location.root)  # The folder of the new manifest may be new.
+    listing = fs.FileSelector(folder, allow_not_found=True)
+    names = [info.base_name for info in system.get_file_info(listing)]
+    if "manifest.json" in names:
+        system.delete_file(f"{location.root}/{JSON_MANIFEST}")
+        _sync(location, folder)
+    for name in names:
+        if name == "lock" or name.endswith((".ranges", ".writing")):
+            system.delete_file(f"{folder}/{name}")
+    if not system.get_file_info(listing):
+        with contextlib.suppress(FileNotFoundError):  # In an object store, a folder may vanish with its last file.
+            system.delete_dir(folder)
+
+
+def _sync(location: Location, directory: str) -> None:
+    if location.is_local:
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)

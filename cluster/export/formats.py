@@ -1,0 +1,76 @@
+"""Reads the manifest and the ranges of an export in any released format, and migrates an export before it is continued.
+
+``actors.migrations.export`` knows the earlier formats. It is imported only when one of them is found.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import asdict
+from typing import Any, Final
+
+import pyarrow as pa
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.tables import SCHEMA
+from trilogue.cluster.export.manifest import FORMAT, MANIFEST, DataFile, Manifest, is_ours
+from trilogue.cluster.export.target import Target
+from trilogue.cluster.terminal import Progress
+
+EARLIER_FOLDER: Final = "_trilogue"
+"""Only exports of an earlier format have this folder."""
+
+
+def read_manifest(target: Target) -> Manifest | None:
+    """Return the manifest of an export, or None if there is none. Changes nothing. Raises `NewerFormat` or `UsageError`."""
+    stored = _stored_manifest(target)
+    return stored[0] if stored is not None else None
+
+
+def read_ranges_bytes(target: Target, file: DataFile) -> bytes | None:
+    """Return the ranges of a data file as an Arrow file, or None if they are missing."""
+    if not file.ranges.startswith(f"{EARLIER_FOLDER}/"):
+        return target.read(file.ranges)
+    from trilogue.actors.migrations import export as earlier
+
+    return earlier.read_file(target, file.ranges)
+
+
+def migrate(target: Target, parquet_writer: Callable[[Any], Any], progress: Progress) -> None:
+    """Bring the export to the current format, if it has an earlier one. The caller holds `Target.lock`."""
+
+    def fields_and_format() -> tuple[dict[str, Any], int] | None:
+        stored = _stored_manifest(target)
+        return (asdict(stored[0]), stored[1]) if stored is not None else None
+
+    if target.has_folder(EARLIER_FOLDER) or ((stored := _stored_manifest(target)) is not None and stored[1] != FORMAT):
+        from trilogue.actors.migrations import export as earlier
+
+        earlier.migrate(earlier.Migration(target, MANIFEST, FORMAT, SCHEMA, parquet_writer, progress), fields_and_format)
+
+
+def _stored_manifest(target: Target) -> tuple[Manifest, int] | None:
+    """Return the valid manifest, and the format from which a migration starts."""
+    try:
+        data = target.read(MANIFEST)
+    except pa.ArrowInvalid as error:
+        raise UsageError(f"{target.name} has a {MANIFEST} that is no manifest: {error}; name another directory") from None
+    stored = (Manifest.of_json(data, target.name), json.loads(data)["trilogue_export"]) if data is not None else None
+    if not target.has_folder(EARLIER_FOLDER):
+        return stored
+    from trilogue.actors.migrations import export as earlier
+
+    if (data := earlier.read_file(target, earlier.JSON_MANIFEST)) is None:
+        return stored
+    manifest = Manifest.of_json(data, target.name, earlier.JSON_MANIFEST)
+    if foreign := [file.path for file in manifest.files if not is_ours(file.path)]:
+        text = f"{earlier.JSON_MANIFEST} in {target.name} names {foreign[0]!r}, which is not a data file of an export"
+        raise UsageError(f"{text}; name another directory")
+    if stored is None or earlier.json_manifest_is_valid(target, _paths(manifest), _paths(stored[0])):
+        return manifest, earlier.JSON_LAYOUT
+    return stored
+
+
+def _paths(manifest: Manifest) -> set[str]:
+    return {file.path for file in manifest.files}

@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from trilogue.actors.clocks import wall_us
-from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
+from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable, VersionMismatch
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.tls import HOW
@@ -37,6 +37,11 @@ OLDEST: Final = 4
 NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
+TOO_OLD: Final = "is too old for the one that it talks to"
+"""These words mark a verdict as a version mismatch. They must not change, and a verdict cannot get a third item for a code:
+released connectors accept only `[1, text]`."""
+_CLIENT_IS_OLDER: Final = " (the client is the older side)"
+_SERVER_IS_OLDER: Final = " (the server is the older side)"
 Send = Callable[[list[Any]], None]
 
 
@@ -68,7 +73,7 @@ class Handshake:
         """Handle the next message of `peer`, and send the answer. True: the peer has proved a token. An acceptor asks `why_not`
         before its verdict, which may name a reason to turn the peer away all the same.
 
-        Raises `ProtocolError`, `NotAuthorized` (also if there is no common version), or `Unavailable` when one side does not
+        Raises `ProtocolError`, `NotAuthorized`, `VersionMismatch` (the connector), or `Unavailable` when one side does not
         take this connection.
         """
         match message:
@@ -107,7 +112,7 @@ class Handshake:
                 self._token = self._token or next(iter(self._trust.tokens()), "")
                 grant, secret = split_token(self._token)
                 if newest < self._oldest:
-                    raise NotAuthorized(self._too_old(peer, newest))
+                    raise VersionMismatch(self._too_old(peer, newest))
                 self._peer_nonce = nonce
                 proof = _proof(secret, b"connector", nonce, self._nonce)
                 send([b"TRLG", self.version, self._nonce, proof, *filter(None, [grant])])
@@ -120,7 +125,7 @@ class Handshake:
         try:
             self._token, self.rights, own_proof = self._proved(message)
             if message[1] < self._oldest:
-                raise NotAuthorized(self._too_old(peer, message[1]))
+                raise VersionMismatch(self._too_old(peer, message[1]))
         except NotAuthorized as error:
             send([1, str(error)])
             raise ProtocolError("a connection with a wrong token" if str(error) == WRONG_TOKEN else str(error)) from None
@@ -149,16 +154,19 @@ class Handshake:
                 if not hmac.compare_digest(proof, _proof(secret, b"acceptor", self._peer_nonce, self._nonce)):
                     raise ProtocolError("the acceptor does not know the token: it is another system")
                 self.peer_info = info
+            case [1, str(text)] if TOO_OLD in text:
+                raise VersionMismatch(text if text.endswith(_CLIENT_IS_OLDER) else text + _CLIENT_IS_OLDER)
             case [1, str(text)]:
                 raise NotAuthorized(text)
             case _:
                 raise ProtocolError("the verdict has an unknown shape")
 
     def _too_old(self, peer: str, newest: int) -> str:
-        """The same text for both sides."""
+        """Tell the user to upgrade `peer`. Both sides may be on one host, so the text also names the peer's role."""
         host = peer.rpartition(":")[0] or peer
         need = f"it speaks version {newest}, and {self._oldest} is needed"
-        return f"the trilogue on {host} is too old for the one that it talks to ({need}): upgrade it there"
+        side = _CLIENT_IS_OLDER if self.accepting else _SERVER_IS_OLDER
+        return f"the trilogue on {host} {TOO_OLD} ({need}): upgrade it there{side}"
 
 
 def _proof(secret: str, role: bytes, acceptor_nonce: bytes, connector_nonce: bytes) -> bytes:

@@ -33,7 +33,7 @@ import msgpack
 
 from trilogue.actors.counts import Counts
 from trilogue.actors.handshake import TLS_ONLY, Handshake
-from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable, VersionMismatch
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.protocol.vocabulary import GOODBYE, REPLY, SINCE, Code, Say
@@ -446,7 +446,7 @@ class Connection(asyncio.Protocol):
             while size - offset >= _PREFIX_BYTES and not self.closed:
                 mark, length, crc = _unpack_prefix(view, offset)
                 if mark != _MARK:
-                    raise _wrong_mark(mark)
+                    raise _wrong_mark(mark, self.peer)
                 if length > self._bytes_max:
                     raise ProtocolError(f"a frame of {length} bytes: {self._bytes_max} at most")
                 start = offset + _PREFIX_BYTES
@@ -480,7 +480,7 @@ class Connection(asyncio.Protocol):
                     self._reason = f"{self.peer} said: {message[-1] if type(message[-1]) is str else ''}"
                 else:
                     self._on_message(self, message)
-        except ProtocolError as error:
+        except (ProtocolError, VersionMismatch) as error:
             self._fail(error)
         return offset
 
@@ -615,11 +615,12 @@ class Connection(asyncio.Protocol):
         self._on_closed(self, reason)
 
 
-def _wrong_mark(mark: int) -> ProtocolError:
+def _wrong_mark(mark: int, peer: str) -> ProtocolError | VersionMismatch:
     magic, framing, zero = mark & 0xFFFF, mark >> 16 & 0xFF, mark >> 24
     if magic != MAGIC or zero:
         return ProtocolError(f"wrong magic {magic:#06x}: this is not the trilogue protocol")
-    return ProtocolError(f"framing {framing} where {FRAMING} is known: upgrade the older side")
+    older = f"at {peer}" if framing < FRAMING else f"on the side that uses framing {FRAMING}"
+    return VersionMismatch(f"{peer} uses framing {framing}, and its peer uses framing {FRAMING}: upgrade trilogue {older}")
 
 
 def _notice_dead_machines(raw: socket.socket, silent_ms: int) -> None:
@@ -650,8 +651,12 @@ async def connect(
     trust = Trust.of(trust)
     *newer, oldest = trust.tokens() or [""]
     for token in newer:
-        with contextlib.suppress(NotAuthorized):  # the peer may not have it yet
+        try:
             return await _connect(address, trust, token, on_message, on_closed, limits)
+        except VersionMismatch:
+            raise
+        except NotAuthorized:
+            continue  # the peer may not have this token yet
     return await _connect(address, trust, oldest, on_message, on_closed, limits)
 
 

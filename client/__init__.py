@@ -44,6 +44,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     Unsent,
     UsageError,
+    VersionMismatch,
     WrongCluster,
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -62,7 +63,7 @@ __all__ = [
     "UsageError", "InvalidSession", "InvalidSender", "InvalidRange", "InvalidKey", "MessageTooLarge", "InvalidSettings",
     "ConflictingRetry", "ConflictingKey", "OutboxInUse", "OutboxUnusable", "OutboxDiskFull", "ClientClosed", "Unsent",
     "GivenUp", "HistoryTrimmed", "NumberTooHigh", "SessionClosed", "SessionParked",
-    "NotAuthorized", "Forbidden", "ProtocolError", "Overloaded", "Unavailable", "ProofOfLoss",
+    "NotAuthorized", "Forbidden", "VersionMismatch", "ProtocolError", "Overloaded", "Unavailable", "ProofOfLoss",
     "DataError", "DirectoryInUse", "WrongCluster", "NewerFormat", "DirectoryUnusable", "ServerUnusable", "Corrupt",
     "LaunchError", "SettingsDiffer",
 ]  # fmt: skip

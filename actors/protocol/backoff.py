@@ -1,6 +1,6 @@
 """How long to wait before trying again: longer after each failure.
 
-There are three rows of waits (``limits``). A message without an answer is submitted again after 1, 3, 5, 5 … s. A round of the
+The waits are set in ``limits``. A message without an answer is submitted again after 1, 3, 5, 5 … s. A round of the
 register begins again after a random time, so that processes which hindered each other do not do so again. For everything else
 the waits begin with 10 and 20 ms: a spare has a dead writer's partition after some 50 ms, so nobody notices a failover. Later
 one attempt a second is enough.
@@ -20,9 +20,9 @@ from trilogue.actors.protocol.limits import (
     RECONNECT_JITTER,
     RECONNECT_MS,
     REGISTER_JITTER,
-    REGISTER_MS,
     RETRY_JITTER,
     RETRY_MS,
+    Limits,
 )
 
 
@@ -42,12 +42,13 @@ def reconnect_after_s(attempt: int, jitter: float) -> float:
     return _step_s(RECONNECT_MS, attempt) * (1.0 - RECONNECT_JITTER * jitter)
 
 
-def register_after_s(fruitless: int, jitter: float) -> float:
+def register_after_s(fruitless: int, jitter: float, limits: Limits) -> float:
     """Seconds to wait after round number `fruitless` (0 is the first one) of the register has failed.
 
     `jitter` in [0, 1) makes them shorter by up to four fifths.
     """
-    return _step_s(REGISTER_MS, fruitless) * (1.0 - REGISTER_JITTER * jitter)
+    longest_ms = min(limits.register_backoff_longest_ms, limits.register_backoff_ms << min(fruitless + 1, 16))
+    return longest_ms / 1000 * (1.0 - REGISTER_JITTER * jitter)
 
 
 def _step_s(steps_ms: tuple[int, ...], failures: int) -> float:

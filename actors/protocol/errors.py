@@ -22,7 +22,8 @@ carries it between processes.
     ├── ClientClosed              the client was closed
     │   └── Unsent                … while messages of an outbox in memory were not acked: `count` of them
     ├── GivenUp                   the message was given up: by its deadline, or by `cancel`; see `may_be_stored`
-    ├── NotAuthorized             a token or a certificate is wrong or missing, or one side is too old for the other
+    ├── NotAuthorized             a token or a certificate is wrong or missing
+    │   ├── VersionMismatch       not the token: one side is too old for the other, and must be upgraded
     │   └── Forbidden             the token has not the right to do this: nothing was done
     ├── ProtocolError             the peer does not speak this protocol, or its frame is malformed
     ├── Overloaded                a bound is reached: wait (`drain`), then try again
@@ -45,6 +46,9 @@ carries it between processes.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any, overload
+
+from trilogue.actors.protocol.deprecation import warn_deprecated
 
 
 def counted(count: int, noun: str) -> str:
@@ -157,7 +161,11 @@ class GivenUp(TrilogueError):
 
 
 class NotAuthorized(TrilogueError):
-    """A token or a certificate is wrong or missing, or this program and the system are too many versions apart."""
+    """A token or a certificate is wrong or missing. Catch `VersionMismatch` first: it is not about credentials."""
+
+
+class VersionMismatch(NotAuthorized):
+    """Two processes have no protocol version in common. The message names the side to upgrade; another token does not help."""
 
 
 class Forbidden(NotAuthorized):
@@ -186,9 +194,30 @@ class HistoryTrimmed(TrilogueError):
 
     The messages from `first_gone` on are gone. `first_available` is the next seq that can be read, or that the next message
     will get. `gone` is a mapping {session: first_available}: `sync` can name several sessions at once.
+
+    The constructor takes `(session, first_gone, first_available, gone=None)`. The form without `first_gone` is deprecated, and
+    means that the messages from 1 on are gone.
     """
 
-    def __init__(self, session: str, first_gone: int, first_available: int, gone: Mapping[str, int] | None = None) -> None:
+    session: str
+    first_gone: int
+    first_available: int
+    gone: dict[str, int]
+
+    @overload
+    def __init__(self, session: str, first_gone: int, first_available: int, gone: Mapping[str, int] | None = None) -> None: ...
+
+    @overload
+    def __init__(self, session: str, first_available: int, gone: Mapping[str, int] | None = None) -> None: ...
+
+    def __init__(self, session: str, *args: Any, **kwargs: Any) -> None:
+        seqs = [value for value in args if value is not None and not isinstance(value, Mapping)]
+        if "first_gone" not in kwargs and len(seqs) + ("first_available" in kwargs) == 1:
+            warn_deprecated("HistoryTrimmed(session, first_available)", "pass (session, first_gone, first_available)")
+            args = (1, *args)
+        self._initialize(session, *args, **kwargs)
+
+    def _initialize(self, session: str, first_gone: int, first_available: int, gone: Mapping[str, int] | None = None) -> None:
         super().__init__(session, first_gone, first_available)
         self.session, self.first_gone, self.first_available = session, first_gone, first_available
         self.gone = dict(gone or {session: first_available})

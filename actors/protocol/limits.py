@@ -7,10 +7,11 @@ for the small ones of tests.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final
 
+from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.invariants import require
 
 KIB = 1024
@@ -19,11 +20,10 @@ MIB = 1024 * KIB
 # How long to wait before trying again (``backoff``), by the number of failures.
 RETRY_MS = (1_000, 3_000, 5_000)  # a message that no answer came for
 RETRY_JITTER = 0.2
-REGISTER_MS = (20, 40, 80, 160, 300)  # a round of the register that has failed
-REGISTER_JITTER = 0.8  # so that two that hindered each other do not do so again
+REGISTER_JITTER = 0.8  # after a failed round of the register, so that two proposers do not collide again
 RECONNECT_MS = (0, 10, 10, 20, 20, 20, 20, 40, 40, 80, 80, 160, 160, 300, 500, 1_000)  # anything else
 RECONNECT_JITTER = 0.5
-for _ladder in (RETRY_MS, REGISTER_MS, RECONNECT_MS):
+for _ladder in (RETRY_MS, RECONNECT_MS):
     require(all(step <= longer for step, longer in pairwise(_ladder)), "a wait is not shorter than the one before")
 require(RECONNECT_MS[-1] <= RETRY_MS[0], "a connection is made again before messages are sent again")
 
@@ -56,9 +56,17 @@ TIME_END_US = 253_402_300_800_000_000  # the year 10000, which readers could not
 EARLY_MESSAGES = 1_024  # that came before those which they follow
 
 
+class _Default(int):
+    """The default of a deprecated field. Its type shows that no caller has passed it, also after `dataclasses.replace`."""
+
+
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The bounds of one process. The defaults serve production; tests shrink them."""
+    """The bounds of one process. The defaults serve production; tests shrink them.
+
+    Pass fields by name. Their positional order is fixed, so new fields go at the end. Raises `InvariantBroken` unless the
+    bounds fit each other.
+    """
 
     # messages
     body_bytes_max: int = 1 * MIB
@@ -308,8 +316,26 @@ class Limits:
     command_close_ms: int = 200  # the end of a command's client, after the time-out of its message
     second_signal_ms: int = 10_000  # after the first one, a signal ends a command at once
 
+    # deprecated
+    redis_page_bytes: int = field(default=_Default(2 * MIB), kw_only=True)
+    register_backoff_ms: int = field(default=_Default(10), kw_only=True)
+    register_backoff_longest_ms: int = field(default=_Default(300), kw_only=True)
+
     def __post_init__(self) -> None:
-        """Raise `InvariantBroken` unless the bounds fit each other."""
+        for name, advice in _DEPRECATED.items():
+            if not isinstance(getattr(self, name), _Default):
+                warn_deprecated(f"Limits.{name}", advice)
+        for name, fitted in _DEPENDENT_DEFAULTS.items():
+            if getattr(self, name) == self.__dataclass_fields__[name].default:
+                object.__setattr__(self, name, fitted(self, getattr(self, name)))
+        self._check()
+
+    def check(self) -> None:
+        """Deprecated: the constructor checks. Raises `InvariantBroken` unless the bounds fit each other."""
+        warn_deprecated("Limits.check()", "the constructor checks the bounds, so remove the call")
+        self._check()
+
+    def _check(self) -> None:
         for says, fits in FITS:
             require(fits(self), says)
 
@@ -318,6 +344,26 @@ class Limits:
         """How long a client's question is repeated before it fails with `Unavailable`."""
         return 3 * self.request_timeout_ms / 1000
 
+
+_DEPRECATED: Final = {
+    "redis_page_bytes": "a store reads its log from Redis in segments, so it has no effect",
+    "register_backoff_ms": "only the actors use it, so leave it out of a client's limits",
+    "register_backoff_longest_ms": "only the actors use it, so leave it out of a client's limits",
+}
+
+_DEPENDENT_DEFAULTS: Final[dict[str, Callable[[Limits, int], int]]] = {
+    "redis_segment_bytes": lambda x, default: max(default, x.frame_bytes_max + 64 * KIB),
+    "clock_tolerance_ms": lambda x, default: min(default, x.key_honoured_ms - 1),
+    "writer_rest_ping_ms": lambda x, default: max(x.writer_ping_ms, min(default, x.writer_silent_ms - x.writer_ping_ms)),
+    "silence_longest_ms": lambda x, default: max(default, x.supervisor_silent_ms, x.writer_silent_ms),
+    "silence_remembered_ms": lambda x, default: max(default, x.silence_longest_ms),
+    "supervisor_ping_ms": lambda x, default: min(default, (x.supervisor_silent_ms - 1) // 2),
+    "supervisor_take_ms": lambda x, default: max(default, x.supervisor_silent_ms + 1),
+    "ask_timeout_ms": lambda x, default: max(default, x.supervisor_silent_ms + 1),
+    "register_move_ms": lambda x, default: max(default, x.register_round_ms + 1),
+}
+"""Fields whose default moves to the nearest value that fits the other bounds. A program that was written before such a field
+existed cannot set it, and its limits must stay valid."""
 
 FITS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     ("every limit is positive", lambda x: all(getattr(x, name) > 0 for name in x.__slots__)),
@@ -408,7 +454,8 @@ FITS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     ("a lost store is first looked for where it was", lambda x: x.store_find_ms <= x.store_ask_ray_ms),
     # the register
     ("a store of the register is not gone because of a late look", lambda x: 2 * x.register_look_ms < x.register_gone_ms),
-    ("no back-off is longer than a silent round", lambda x: REGISTER_MS[-1] <= x.register_round_ms),
+    ("the first back-off is the shortest", lambda x: x.register_backoff_ms <= x.register_backoff_longest_ms),
+    ("no back-off is longer than a silent round", lambda x: x.register_backoff_longest_ms <= x.register_round_ms),
     ("an operation outlives a silent round", lambda x: 2 * x.register_round_ms <= x.register_wait_ms),
     ("a move outlives a silent round", lambda x: x.register_round_ms < x.register_move_ms),
     # handlers

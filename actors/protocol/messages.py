@@ -54,6 +54,8 @@ class Message(NamedTuple):
     """One message of a session. The order is `seq`; the times are only for show.
 
     `edit` is "replaced" if `body` is not the first one, "erased" if it is gone (and empty), and otherwise "".
+
+    The tuple has these nine fields in every release, so unpacking it is safe. Later additions are attributes outside the tuple.
     """
 
     session: str
@@ -78,6 +80,8 @@ class Ack(NamedTuple):
     `duplicate` is true if the program had sent the message before: then it was not stored again, and `seq` is the first one's.
     This is found by its idempotency key, or by its number if an outbox file was copied or restored. Retries that the client
     makes by itself do not count.
+
+    The tuple has these nine fields in every release, so unpacking it is safe. Later additions are attributes outside the tuple.
     """
 
     session: str

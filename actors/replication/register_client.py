@@ -28,7 +28,7 @@ from trilogue.actors.process import spawn
 from trilogue.actors.protocol.backoff import register_after_s
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, REGISTER_MS, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.register.charter import (
     CHARTER_KEY,
     Charter,
@@ -241,7 +241,7 @@ class RegisterClient:
 
     def _wait_s(self, fruitless: int) -> float:
         """How long to wait after this many failed rounds."""
-        return register_after_s(fruitless - 1, random.random())
+        return register_after_s(fruitless - 1, random.random(), self._limits)
 
     async def _until_done(self, once: Callable[[], Awaitable[Done]]) -> Done:
         """Call `once` until it does not raise `Unavailable`, and return its result. The caller bounds the time."""
@@ -268,7 +268,7 @@ class RegisterClient:
         try:
             self._charters.learn(await first_answer(asks, self._limits.hedge_ms / 1000, at_once=len(asks)))
         except (Unavailable, Refused):
-            await asyncio.sleep(REGISTER_MS[-1] / 1000)
+            await asyncio.sleep(self._limits.register_backoff_longest_ms / 1000)
 
     def _everyone(self) -> list[str]:
         newest = self._charters.newest

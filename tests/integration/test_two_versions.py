@@ -17,7 +17,7 @@ import next_version
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.handshake import VERSION
-from trilogue.actors.protocol.errors import NotAuthorized, TrilogueError
+from trilogue.actors.protocol.errors import TrilogueError, VersionMismatch
 from trilogue.cluster.asking import Known
 from trilogue.cluster.commands.status import gather
 from trilogue.cluster.files import Desired, Places
@@ -91,7 +91,7 @@ def test_without_a_common_version_the_person_is_told_what_to_upgrade(tmp_path: P
     with BareSystem(tmp_path, stores=1) as system:
         system.start("store-1", code=next_version.install(tmp_path / "next", alone=True))
         eventually(lambda: "too old" in problem_of(gather(Known(system.addresses, TOKEN, None))), "`trilogue status` says it")
-        with pytest.raises(NotAuthorized, match=r"the trilogue on 127\.0\.0\.1 is too old.*upgrade it there"):
+        with pytest.raises(VersionMismatch, match=r"the trilogue on 127\.0\.0\.1 is too old.*upgrade it there"):
             run(system.client("alice").open())
 
 

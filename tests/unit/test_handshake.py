@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from trilogue.actors.handshake import NONCE_BYTES, Handshake
-from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError
+from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, VersionMismatch
 
 STORE, CLIENT = "10.0.0.1:7000", "10.0.0.2:50123"
 
@@ -35,12 +35,15 @@ def test_both_sides_speak_the_lower_one_of_their_newest_versions(
     assert [side.version for side in meet(store, client)] == [spoken, spoken]
 
 
-@pytest.mark.parametrize(("store", "client", "old"), [((3, 4), (2, 2), "10.0.0.2"), ((2, 2), (3, 4), "10.0.0.1")])
+@pytest.mark.parametrize(
+    ("store", "client", "old", "side"), [((3, 4), (2, 2), "10.0.0.2", "client"), ((2, 2), (3, 4), "10.0.0.1", "server")]
+)
 def test_without_a_common_version_the_connecting_side_is_told_which_one_is_to_be_upgraded(
-    store: tuple[int, int], client: tuple[int, int], old: str
+    store: tuple[int, int], client: tuple[int, int], old: str, side: str
 ) -> None:
     with pytest.raises(
-        NotAuthorized, match=rf"trilogue on {old} is too old.*speaks version 2, and 3 is needed.*: upgrade it there"
+        VersionMismatch,
+        match=rf"on {old} is too old.*speaks version 2, and 3 is needed.*: upgrade it there \(the {side} [^(]*$",
     ):
         meet(store, client)
 
@@ -50,3 +53,22 @@ def test_a_stranger_learns_nothing_of_versions() -> None:
     with pytest.raises(ProtocolError, match="wrong token"):
         Handshake("token", {}, 3, 4).take([b"TRLG", 2, bytes(NONCE_BYTES), bytes(32)], said.append, CLIENT)
     assert "the token is wrong" in said[0][1]
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (
+            "the trilogue on 10.0.0.2 is too old for the one that it talks to (it speaks version 2, and 4 is needed): "
+            "upgrade it there",
+            VersionMismatch,
+        ),
+        ("the token is wrong: use the token file that `trilogue up` wrote", NotAuthorized),
+    ],
+)
+def test_the_verdicts_of_released_acceptors_are_told_apart(text: str, error: type[Exception]) -> None:
+    connector = Handshake("token", None)
+    connector.take(Handshake("token", {}).challenge(), lambda _: None, STORE)
+    with pytest.raises(NotAuthorized) as raised:
+        connector.take([1, text], lambda _: None, STORE)
+    assert type(raised.value) is error

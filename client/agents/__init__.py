@@ -1,1 +1,1 @@
-"""Memory for agents: ``openai.TrilogueSession`` and ``langgraph.TrilogueSaver``. They need ``trilogue[agents]``."""
+"""Memory for agents: ``openai.TrilogueSession`` and ``langgraph.TrilogueSaver``. They need the extra ``agents``."""

@@ -16,23 +16,28 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mappin
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
-from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.base import (
-    WRITES_IDX_MAP,
-    BaseCheckpointSaver,
-    ChannelVersions,
-    Checkpoint,
-    CheckpointMetadata,
-    CheckpointTuple,
-    DeltaChannelHistory,
-    get_checkpoint_id,
-    get_checkpoint_metadata,
-)
-from langgraph.checkpoint.serde.base import SerializerProtocol
-
 from trilogue.client import Client, SyncClient, UsageError
 from trilogue.client.agents.threads import Record, Result, Thread, View, new_id, run_on
+from trilogue.client.extras import install_advice
 from trilogue.client.sync import with_client
+
+try:
+    from langchain_core.runnables import RunnableConfig
+    from langgraph.checkpoint.base import (
+        WRITES_IDX_MAP,
+        BaseCheckpointSaver,
+        ChannelVersions,
+        Checkpoint,
+        CheckpointMetadata,
+        CheckpointTuple,
+        DeltaChannelHistory,
+        get_checkpoint_id,
+        get_checkpoint_metadata,
+    )
+    from langgraph.checkpoint.serde.base import SerializerProtocol
+except ModuleNotFoundError as error:
+    error.add_note(f"TrilogueSaver needs more packages: {install_advice('agents')}")
+    raise
 
 VIEW = "__trilogue_view"  # LangGraph keeps keys with two underscores out of metadata
 CACHED_THREADS_MAX = 4096

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from trilogue.actors.process import settle_process
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.extras import install_advice
 from trilogue.cluster.asking import Known, check_answers, wait_for
 from trilogue.cluster.files import GATEWAYS, RunFile, read_record
 from trilogue.cluster.settings import LOOPBACK, split_listen
@@ -29,7 +30,7 @@ class Wish(NamedTuple):
 def wish_of(listen: str, keys: list[Path] | None, origins: list[str] | None) -> Wish:
     """Check the options; `listen` is PORT or HOST:PORT. Raises `UsageError`."""
     if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
-        raise UsageError("the gateway needs more packages: pip install 'trilogue[http]'")
+        raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
     from trilogue.cluster.gateway.members import read_key
     from trilogue.cluster.gateway.server import check_host
 

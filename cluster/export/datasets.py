@@ -33,6 +33,7 @@ from trilogue.actors.protocol.messages import Run, part_of
 from trilogue.client import Client
 from trilogue.client.bulk import Span, Stretch
 from trilogue.client.discovery import find
+from trilogue.client.extras import install_advice
 from trilogue.client.tables import SCHEMA, Columns, tables_of
 from trilogue.cluster.export.manifest import RANGES, rows_of
 from trilogue.cluster.terminal import run
@@ -78,7 +79,7 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
         import ray
         import ray.data  # it needs pandas
     except ImportError as error:
-        raise UsageError(f"Ray Data is not installed here ({error}): pip install 'trilogue[data]'") from None
+        raise UsageError(f"Ray Data is not installed here ({error}): {install_advice('data')}") from None
     from trilogue.cluster.export.datasource import dataset
 
     parts, hosts = run(plan(wanted))

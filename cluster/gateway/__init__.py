@@ -1,4 +1,4 @@
-"""The gateway: sessions over HTTP, by the protocol Durable Streams (docs/http.md). It needs `trilogue[http]`.
+"""The gateway: sessions over HTTP, by the protocol Durable Streams (docs/http.md). It needs the extra `http`.
 
 answers   requests, answers and refusals
 streams   the protocol: from a request to a relay, from messages to bytes. Pure

@@ -25,7 +25,7 @@ spec:
         containers:
         - &ray
           name: ray
-          image: trilogue:0.1.0 # deploy/Dockerfile
+          image: trilogue:0.2.0 # deploy/Dockerfile
           env:
           - {name: RAY_worker_niceness, value: "0"} # Ray says 15 otherwise, where any busy program starves its workers
           resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}

@@ -20,6 +20,7 @@ import yaml
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
+from trilogue.actors.release import RELEASE
 from trilogue.cluster.commands.cli import app
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -52,7 +53,7 @@ def test_versions_that_these_files_name_are_those_of_the_project() -> None:
     assert needed.specifier.contains(ray)
     [(major, minor)] = set(re.findall(r"rayproject/ray:[\d.]+-py(\d)(\d+)", TEXT))
     assert SpecifierSet(PROJECT["requires-python"]).contains(f"{major}.{minor}")
-    assert set(re.findall(r"trilogue[:-](\d[\d.]*\d)", TEXT)) == {PROJECT["version"]}
+    assert set(re.findall(r"trilogue[:-](\d[\d.]*\d)", TEXT + (ROOT / "README.md").read_text())) == {RELEASE}
 
 
 def test_container_file_copies_all_that_the_package_is_built_from() -> None:

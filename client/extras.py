@@ -1,0 +1,22 @@
+"""Says how to install the packages of an extra that is missing."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from importlib import metadata
+
+
+def install_advice(extra: str) -> str:
+    """Return a command that installs the packages of this extra into the running Python.
+
+    It names these packages rather than trilogue, which is not on a package index: there, the name may be somebody else's.
+    """
+    try:
+        requirements = metadata.requires("trilogue") or []
+    except metadata.PackageNotFoundError:
+        requirements = []
+    marker = f'; extra == "{extra}"'
+    packages = [one.removesuffix(marker) for one in requirements if one.endswith(marker)]
+    command = shlex.join([sys.executable, "-m", "pip", "install", *(packages or [f".[{extra}]"])])
+    return command if packages else f"in a checkout of trilogue, run {command}"

@@ -3,7 +3,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: bench servers test check shortfaults fault soak fuzz bugs clean help
+.PHONY: bench servers test check shortfaults fault soak fuzz bugs golden clean help
 
 help:            ## what can be made here
 	@grep -hE '^[a-z]+: .*##|^[a-z]+:  *##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -33,13 +33,13 @@ REAL := $(BIN)/pytest -n 2 --dist loadgroup --durations=15
 
 test: check      ## set up, check, then every test but faults and long runs
 	$(BIN)/pytest -n auto tests/tidy tests/unit tests/model tests/simulation tests/fuzz
-	$(REAL) -m "not long" tests/integration tests/e2e
+	$(REAL) -m "not long" tests/compat tests/integration tests/e2e
 
 shortfaults: $(READY)  ## one fault of each kind, with real processes
 	$(REAL) -m "not long" tests/fault
 
 fault: $(READY)  ## the long runs with real processes, for hours: before an issue is called resolved
-	$(BIN)/pytest -m long --durations=15 tests/integration tests/e2e tests/fault
+	$(BIN)/pytest -m long --durations=15 tests/compat tests/integration tests/e2e tests/fault
 
 soak: $(READY)   ## the simulation until Ctrl-C (SOAK="--seeds 20000", SOAK="--real --minutes 30" for the real processes)
 	$(BIN)/python tests/simulation/soak.py $(SOAK)
@@ -49,6 +49,9 @@ fuzz: $(READY)   ## fuzz all that reads bytes from outside, for half an hour, an
 
 bugs: $(READY)   ## plant each known bug in the simulation, and write the table of what finds it
 	$(BIN)/python tests/simulation/bug_table.py
+
+golden: $(READY)  ## add the golden files of a release, written by its own code: make golden RELEASE=<commit>
+	PYTHONPATH=tests/support $(BIN)/python tests/compat/make_golden.py "$$RELEASE"
 
 clean:           ## remove what make made
 	rm -rf .venv .typing build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

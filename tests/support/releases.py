@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 import shutil
 import subprocess
 import tomllib
@@ -33,9 +34,10 @@ def install(commit: str, directory: Path) -> Path:
     subprocess.run(["tar", "-x", "-m", "-C", str(directory / "trilogue")], input=git("archive", commit, *folders), check=True)
 
     project = settings["project"]
-    metadata = directory / f"trilogue-{project['version']}.dist-info"
+    version = project.get("version") or runpy.run_path(str(directory / "trilogue" / "actors" / "release.py"))["RELEASE"]
+    metadata = directory / f"trilogue-{version}.dist-info"
     metadata.mkdir()
-    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: trilogue\nVersion: {project['version']}\n")
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: trilogue\nVersion: {version}\n")
     with (metadata / "entry_points.txt").open("w") as file:
         for group, entries in project.get("entry-points", {}).items():
             print(f"[{group}]", *(f"{name} = {target}" for name, target in entries.items()), sep="\n", file=file)

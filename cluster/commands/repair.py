@@ -2,17 +2,21 @@
 
 A running system backfills damaged stores from their peers. So a stopped system is started on a private Ray, verified until the
 backfill is complete, and stopped again. A start gives up frames that no store has, so it then needs `--accept-loss`.
+If the stores' indexes do not know what was in such a frame, ``accept_loss`` replaces it, and the system is started again.
 """
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import tempfile
 import time
 from pathlib import Path
 from typing import Any, Final
 
+from trilogue.actors.protocol.errors import LaunchError
 from trilogue.cluster.asking import Known, data_unless_running, locate
+from trilogue.cluster.commands.accept_loss import replace_lost_frames
 from trilogue.cluster.commands.show import Bars
 from trilogue.cluster.commands.status import gather
 from trilogue.cluster.commands.verify import verify
@@ -22,7 +26,9 @@ from trilogue.cluster.launcher import start_isolated
 from trilogue.cluster.settings import settings_of
 from trilogue.cluster.terminal import run, to_paste
 
-START_TIMEOUT_S: Final = 600
+START_TIMEOUT_S: Final = 180
+LOSSY_START_TIMEOUT_S: Final = 30
+"""For the first start with lost frames, whose partitions may never open. The time to read the stores is added to both."""
 STALL_TIMEOUT_S: Final = 60
 """The repair ends when no store has received a frame for this long."""
 VERIFY_INTERVAL_S: Final = 1.0
@@ -44,10 +50,13 @@ def repair(address: str | None, data: Path | None, bars: Bars, *, accept_loss: b
     if refusal := _refusal(directory, before, accept_loss=accept_loss):
         return before | {"notes": [*before["notes"], f"nothing was repaired: {refusal}"]}
     kept = {store: _keep_copies(directory, store, files) for store, files in before["damaged_files"].items()}
-    with start_isolated(settings_of(data=directory, allow_tmpfs=True), START_TIMEOUT_S) as cluster:
-        known = Known.of(cluster.run_file)
-        _verify_until_whole(known, bars)
-        stores = _stores(run(gather(known)))
+    if not before["mendable"]:
+        with contextlib.suppress(LaunchError):
+            _backfill(directory, LOSSY_START_TIMEOUT_S + before["seconds"], bars)
+        record = read_record(directory)
+        assert record is not None
+        replace_lost_frames(directory, record)
+    stores = _backfill(directory, START_TIMEOUT_S + before["seconds"], bars)
     after = verify_down(directory, bars)
     for store, copies in kept.items():
         if store in stores and store not in after["damaged_files"]:
@@ -56,6 +65,14 @@ def repair(address: str | None, data: Path | None, bars: Bars, *, accept_loss: b
     given_up = [problem for problem in _losses(before) if problem not in after["problems"]]
     count = after["problem_count"] + len(given_up)
     return after | {"ok": count == 0, "problem_count": count, "problems": [*after["problems"], *given_up]}
+
+
+def _backfill(data: Path, timeout_s: float, bars: Bars) -> dict[str, Any]:
+    """Run the system until its stores are whole or the backfill stalls, and return their status."""
+    with start_isolated(settings_of(data=data, allow_tmpfs=True), timeout_s) as cluster:
+        known = Known.of(cluster.run_file)
+        _verify_until_whole(known, bars)
+        return _stores(run(gather(known)))
 
 
 def _losses(report: dict[str, Any]) -> list[dict[str, str]]:
@@ -105,9 +122,13 @@ def _verify_until_whole(known: Known, bars: Bars) -> dict[str, Any]:
         previous, filled = filled, sum(store["frames_filled"] for store in _stores(status).values())
         if filled != previous:
             deadline = time.monotonic() + STALL_TIMEOUT_S
-        if (report["ok"] and not _is_backfilling(status)) or time.monotonic() > deadline:
+        if not (_is_damaged(report) or _is_backfilling(status)) or time.monotonic() > deadline:
             return report
         time.sleep(VERIFY_INTERVAL_S)
+
+
+def _is_damaged(report: dict[str, Any]) -> bool:
+    return any(problem["kind"] in ("damaged", "missing", "unreachable") for problem in report["problems"])
 
 
 def _is_backfilling(status: dict[str, Any]) -> bool:

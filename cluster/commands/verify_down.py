@@ -33,7 +33,7 @@ from trilogue.cluster.terminal import run
 ALL = "the stores"
 
 
-class _Store(NamedTuple):
+class ScannedStore(NamedTuple):
     """One store's log, and what the scan of it has found."""
 
     name: str
@@ -68,11 +68,11 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
         raise Unavailable(f"there is no data in {data}: name the directory with --data")
     findings, notes, damaged_files, lost = Findings(), list[str](), dict[str, list[str]](), 0
     with ExitStack() as opened:
-        stores: list[_Store] = []
+        stores: list[ScannedStore] = []
         for number, name in enumerate(store_names(record), 1):
             bars.advance("reading the stores", number, len(store_names(record)))
             try:
-                medium = _medium(data, record, name, opened)
+                medium = open_medium(data, record, name, opened)
                 identity = read_identity(medium, cluster=record.cluster, log_id=record.log_id) if medium is not None else None
                 if medium is None or identity is None:
                     notes.append(f"{name} has no log on this machine: it was not read")
@@ -80,7 +80,7 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
                 held = StoreContents(record.log_id, DEFAULT_LIMITS)
                 scanner = Scanner(medium, identity, held.replay)
                 scanner.run(medium.segments())
-                stores.append(_Store(name, medium, held, scanner))
+                stores.append(ScannedStore(name, medium, held, scanner))
             except (DataError, Unavailable) as error:
                 findings.add("unreachable", name, str(error))
         for store in stores:
@@ -114,7 +114,7 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
     }
 
 
-def _medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> Medium | None:
+def open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> Medium | None:
     """Lock and open the store's log; None if it is not on this machine."""
     url = record.url_of(name)
     if is_redis(url):
@@ -134,16 +134,16 @@ def _medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> 
 
 
 def _judge(
-    record: ClusterRecord, partition: int, stores: list[_Store], findings: Findings, notes: list[str], bars: Bars
+    record: ClusterRecord, partition: int, stores: list[ScannedStore], findings: Findings, notes: list[str], bars: Bars
 ) -> int:
     """Check the partition's log, with each frame from any store that has it. Returns how many frames no store has."""
     if partition >= record.partitions:
         findings.add("misplaced", f"partition {partition}", "there are frames of it, and it does not exist")
         return 0
-    chain, lost = _chain(partition, stores), 0
+    chain, lost = chain_of(partition, stores), 0
     judge = PartitionJudge(partition, record.partitions, {ALL: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
     for index, crc in enumerate(chain, 1):
-        frame = next(_copies(partition, index, crc, stores), None) if crc is not None else None
+        frame = next(copies_of(partition, index, crc, stores), None) if crc is not None else None
         if frame is None:
             judge.unreadable(ALL, "no store has it whole")
             lost += 1
@@ -159,7 +159,7 @@ def _judge(
     return lost
 
 
-def _chain(partition: int, stores: list[_Store]) -> list[int | None]:
+def chain_of(partition: int, stores: list[ScannedStore]) -> list[int | None]:
     """The CRC of each frame, from the first one on; None where no store knows it. Found from the last frame backwards."""
     states = [store.held.state.partition(partition) for store in stores]
     end = max(states, key=lambda state: (state.last_epoch, state.last_index))
@@ -171,7 +171,7 @@ def _chain(partition: int, stores: list[_Store]) -> list[int | None]:
     return chain[::-1]
 
 
-def _copies(partition: int, index: int, crc: int, stores: list[_Store]) -> Iterator[bytes]:
+def copies_of(partition: int, index: int, crc: int, stores: list[ScannedStore]) -> Iterator[bytes]:
     """The undamaged copies of a frame."""
     for store in stores:
         places = store.held.places.get(partition)

@@ -26,9 +26,10 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.messages import RUN, pack_records
+from trilogue.cluster.commands.accept_loss import replace_lost_frames
 from trilogue.cluster.commands.cli import run as cli
 from trilogue.cluster.commands.verify_down import verify_down
-from trilogue.cluster.files import ClusterRecord, write_record
+from trilogue.cluster.files import ClusterRecord, read_record, write_record
 
 LOG_ID, CLUSTER, PARTITIONS = 77, "c" * 32, 2
 STORES = ("store-1", "store-2", "store-3")
@@ -228,3 +229,15 @@ def test_repair_gives_up_no_frame_without_accept_loss(data: Data, capsys: pytest
 @pytest.mark.parametrize("flags", [["--accept-loss"], ["--repair", "--export", "somewhere"]])
 def test_repair_flags_in_a_wrong_combination_are_a_usage_error(data: Data, flags: list[str]) -> None:
     assert cli(["verify", "--data", str(data.path), *flags]) == 2
+
+
+@pytest.mark.parametrize("lost", [(3,), (1, 2), (2, 5)])
+def test_accepted_losses_leave_a_log_without_gaps_and_keep_all_other_messages(data: Data, lost: tuple[int, ...]) -> None:
+    for store in STORES:
+        for index in lost:
+            data.hit(store, index)
+    assert {"lost", "seq-gap", "n-gap"} <= kinds(data.verify())
+    replace_lost_frames(data.path, read_record(data.path))
+    report = data.verify()
+    assert kinds(report) == {"damaged", "gone"}  # a start backfills the two other stores
+    assert (report["mendable"], report["counts"]["messages"]) == (True, FRAMES - len(lost))

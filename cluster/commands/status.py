@@ -54,8 +54,17 @@ async def gather(known: Known) -> dict[str, Any]:
             break
     if not there:
         raise known.silent(answers)
-    actors = {str(answer["name"]): answer for answer in there.values()}
+    actors = {str(answer["name"]): _with_scrubber_counts(answer) for answer in there.values()}
     return _shape(known, dict(sorted(actors.items())), newest(routes) if routes else {})
+
+
+def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
+    """Repeat a store's damaged and backfilled frames under `scrubber`, where scripts of the first release read them."""
+    if not actor.get("scrubber"):
+        return actor
+    bad = [{"partition": partition, "frame": index, "problem": "it cannot be read"} for partition, index in actor["frames_bad"]]
+    counts = {"frames_mended": actor["frames_filled"], "frames_bad": len(bad), "bad": bad}
+    return actor | {"scrubber": actor["scrubber"] | counts}
 
 
 class Watcher:

@@ -18,6 +18,7 @@ import psutil
 import pytest
 
 from local_system.waiting import eventually
+from public_surface import check_json
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.cluster.asking import Known, locate
 from trilogue.cluster.commands.status import gather
@@ -244,13 +245,17 @@ def test_status_is_the_same_by_every_address_also_by_that_of_a_store_that_was_aw
 
 def test_for_scripts_each_command_prints_one_json_object_and_refusals_leave_it_empty(running: Shell, tmp_path: Path) -> None:
     data = ("--data", str(running.data))
+    export, copy = str(tmp_path / "export"), str(tmp_path / "copy")
     fine = {
-        "up": (), "status": (), "nodes": (), "send": ("scripted", "text"), "trim": ("scripted", "--before", "1"),
-        "export": ("--to", str(tmp_path / "export")), "backup": ("--to", str(tmp_path / "copy")), "verify": (),
+        "up": ("--no-spread",), "status": (), "nodes": (), "send": ("scripted", "text"), "tail": ("scripted",),
+        "trim": ("scripted", "--before", "1"), "export": ("--to", export), "verify --export": (export,),
+        "backup": ("--to", copy), "verify": (), "verify --repair": (),
+        "tokens new": ("ann", "--watch", "--to", str(tmp_path / "ann")),
     }  # fmt: skip
     for command, arguments in fine.items():
-        printed = running(command, *arguments, *data, "--json").stdout
-        assert isinstance(json.loads(printed), dict), (command, printed)
+        check_json(command, json.loads(running(*command.split(), *arguments, *data, "--json").stdout))
+    check_json("verify (stopped)", json.loads(running("verify", "--data", copy, "--json").stdout))
+    check_json("down", json.loads(running("down", "--data", copy, "--json").stdout))
     machine = running.run_file["addresses"][0].rpartition(":")[0]
     wrong = tmp_path / "token"
     wrong.write_text("wrong")

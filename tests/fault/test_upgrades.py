@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
+import loaded_code
 import next_version
+import releases
 from local_system.machines import Machines, Sender
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
@@ -15,6 +17,7 @@ from trilogue.actors.handshake import VERSION
 
 pytestmark = pytest.mark.long
 
+PREVIOUS_RELEASE = "8c22d5b"
 END_ACTORS = """import os; os.system("pkill -9 -f '^ray::(StoreActor|SessionActor|Supervisor)'")"""
 
 
@@ -29,15 +32,19 @@ def machines() -> Iterator[Machines]:
         yield machines
 
 
-def versions(machines: Machines) -> dict[str, set[Any]]:
-    """Which versions run on each machine; empty unless everything is well."""
+def versions(machines: Machines, version_of: Callable[[Any], Any] = lambda actor: actor["version"]) -> dict[str, set[Any]]:
+    """Which versions run on each machine, by default those of the wire; empty unless everything is well."""
     status = machines.status(1)
     if not status or status["missing"] or any(one["state"] != "open" for one in (*status["partitions"], *status["stores"])):
         return {}
     found: dict[str, set[Any]] = {}
     for one in status["actors"].values():
-        found.setdefault(one["address"].rpartition(":")[0], set()).add(one["version"])
+        found.setdefault(host_of(one), set()).add(version_of(one))
     return found
+
+
+def host_of(actor: dict[str, Any]) -> str:
+    return actor["address"].rpartition(":")[0]
 
 
 def until_upgraded(machines: Machines, upgraded: set[int]) -> None:
@@ -68,3 +75,55 @@ def test_a_machine_is_upgraded_in_place_when_its_processes_are_ended_g1_g2_g3_g5
         until_upgraded(machines, upgraded)
         print(f"machine {machine} upgraded: the longest wait for an ack was {sender.until_acked():.2f} s")
     assert sender.judge()["wrong"] == []
+
+
+def until_installed_code_runs(machines: Machines) -> set[str]:
+    """Wait until everything is well and each actor runs the code that is on its machine now. Return the fingerprints."""
+    code = {address: machines.code(machine) for machine, address in machines.addresses.items()}
+    wanted = {address: {loaded_code.installed(directory)} for address, directory in code.items()}
+
+    def running() -> dict[str, set[str]]:
+        return versions(machines, lambda actor: loaded_code.loaded_by(code[host_of(actor)], actor["pid"]))
+
+    eventually(lambda: running() == wanted, COMMAND_TIMEOUT_S, lambda: f"{wanted}, not {running()}")
+    return set().union(*wanted.values())
+
+
+def upgrade_drained(machines: Machines, machine: int) -> None:
+    machines.trilogue(machine, "drain", machines.addresses[machine])
+    next_version.install_today(machines.code(machine))
+    machines.trilogue(machine, "drain", "--undo", machines.addresses[machine])
+
+
+def upgrade_in_place(machines: Machines, machine: int) -> None:
+    actors = machines.status(1)["actors"].values()
+    pids = [actor["pid"] for actor in actors if host_of(actor) == machines.addresses[machine]]
+    next_version.install_today(machines.code(machine))
+    killed = machines.run(machine, "-c", f"import os\nfor pid in {pids}: os.kill(pid, 9)")
+    assert killed.returncode == 0, killed.stderr
+
+
+def test_a_cluster_of_the_previous_release_is_upgraded_machine_by_machine_under_load_g1_g2_g3_g5() -> None:
+    """It uses both ways to upgrade a machine. The sender keeps the previous release's client until the end."""
+    with Machines(3) as machines:
+        for machine in machines.addresses:
+            loaded_code.watch(releases.install(PREVIOUS_RELEASE, machines.code(machine)))
+            machines.start_ray(machine)
+        machines.up(1, "--partitions", "2")
+        sender = Sender(machines, 2)
+        running = [until_installed_code_runs(machines)]
+        for machine, upgrade in ((3, upgrade_drained), (1, upgrade_in_place), (2, upgrade_drained)):
+            upgrade(machines, machine)
+            running.append(until_installed_code_runs(machines))
+            print(f"machine {machine}, {upgrade.__name__}: the longest wait for an ack was {sender.until_acked():.2f} s")
+        old, new = running[0], running[-1]
+        assert old != new
+        assert running == [old, old | new, old | new, new]
+
+        machines.trilogue(1, "down")  # Today's `up` must also accept the files that the upgrade has left on each machine.
+        machines.up(1)
+        sender.until_acked()
+        judged = sender.judge()
+        print(f"{judged['messages']} messages were checked")
+        assert judged["wrong"] == []
+        machines.trilogue(1, "verify")

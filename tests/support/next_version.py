@@ -10,6 +10,7 @@ import os
 import shutil
 from pathlib import Path
 
+import releases
 import trilogue.actors
 from trilogue.actors.handshake import OLDEST, VERSION
 
@@ -60,8 +61,8 @@ CHANGES = (
 def install_today(directory: Path) -> None:
     """Put this version into the directory, in the place of what is there."""
     here = Path(next(iter(trilogue.actors.__path__))).parent
+    releases.uninstall(directory)
     for room in ROOMS:
-        shutil.rmtree(directory / "trilogue" / room, ignore_errors=True)
         shutil.copytree(here / room, directory / "trilogue" / room, ignore=shutil.ignore_patterns("__pycache__"))
 
 

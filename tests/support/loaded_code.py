@@ -1,0 +1,42 @@
+"""Records which trilogue each process has really imported. Two releases may report the same wire version.
+
+`watch` installs this file as `sitecustomize`, so the code under test stays unchanged.
+"""
+
+import hashlib
+import os
+import shutil
+import sys
+from importlib.machinery import PathFinder
+from pathlib import Path
+
+
+def watch(directory):
+    """From now on, processes with `directory` first in their PYTHONPATH record the code that they import."""
+    (directory / "loaded").mkdir(parents=True, exist_ok=True)
+    shutil.copy(__file__, directory / "sitecustomize.py")
+
+
+def installed(directory):
+    """The fingerprint of the trilogue that is in the directory now."""
+    return _fingerprint(directory / "trilogue")
+
+
+def loaded_by(directory, pid):
+    """The fingerprint that the trilogue had which this process imported, at the time of the import."""
+    return (directory / "loaded" / str(pid)).read_text()
+
+
+def _fingerprint(package):
+    return hashlib.sha256(b"".join(path.read_bytes() for path in sorted(package.glob("*/**/*.py")))).hexdigest()[:12]
+
+
+class _Recorder:
+    @staticmethod
+    def find_spec(name, path=None, target=None):
+        if name == "trilogue.actors" and (spec := PathFinder.find_spec(name, path)):
+            (Path(__file__).parent / "loaded" / str(os.getpid())).write_text(_fingerprint(Path(spec.origin).parents[1]))
+
+
+if __name__ == "sitecustomize":
+    sys.meta_path.insert(0, _Recorder)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 from pathlib import Path
@@ -182,3 +183,17 @@ def test_whatever_is_damaged_on_each_store_comes_back_also_after_a_second_crash_
             system.kill_everything()  # while it refills
             system.up()
         building.check()
+
+
+@pytest.mark.long
+def test_verify_repair_leaves_a_stopped_system_whole_and_stopped(building: Building) -> None:
+    system = building.system
+    building.write()
+    system.down()
+    building.damage(("flip", "zero", "cut", "flip"))
+    assert system.run("verify").returncode == 1
+    done = system.run("verify", "--repair", "--json")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert sum(repair["frames_from_others"] for repair in json.loads(done.stdout)["repairs"]) > 0
+    report = system.verify()
+    assert (report["offline"], report["counts"]["messages"]) == (True, len(ROOMS) * MESSAGES_EACH)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import operator
 import os
 import secrets
 from collections.abc import Mapping
@@ -28,6 +29,7 @@ from trilogue.actors.journal.media.redis_place import is_redis
 from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, NewerFormat, TrilogueError, Unavailable
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import STORES_MAX
+from trilogue.actors.release import RELEASE
 from trilogue.actors.trust import read_token
 from trilogue.client.discovery import SUPERVISORS, namespace_of
 from trilogue.client.discovery import run_file as user_run_file
@@ -69,7 +71,7 @@ class ClusterRecord(NamedTuple):
     Other machines have replaced those in `gone`. `later` has the fields that a later version has added: they are kept for it.
     Only nodes that have all that `on` names are used: labels (KEY=VALUE) and resources (NAME). Ray reserves `cpus` and `memory`
     (in bytes) for each store and each SessionActor. `tls` and `mutual` are those of the actors' `Trust`; `token_changes` counts
-    the changes of the token file.
+    the changes of the token file. `unmigrated` has each store's directory until the stores of an earlier release are migrated.
     """
 
     cluster: str
@@ -96,6 +98,7 @@ class ClusterRecord(NamedTuple):
     tls: str = ""
     mutual: bool = False
     token_changes: int = 0
+    unmigrated: tuple[str, ...] = ()
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -131,7 +134,7 @@ class ClusterRecord(NamedTuple):
         if self.stores > STORES_MAX or max(self.partitions, self.spare_sessions) > PARTITIONS_MAX:
             return False
         founded = 0 < self.first_stores <= self.stores >= self.copies or self.first_stores == self.stores == 0
-        texts = (*self.urls, *self.drained, *self.on, *self.gone, self.tls, self.name, self.cluster)
+        texts = (*self.urls, *self.drained, *self.on, *self.gone, *self.unmigrated, self.tls, self.name, self.cluster)
         named = all(type(text) is str for text in texts) and len(self.urls) <= self.stores
         placed = self.places is None or set(self.places.hosts) <= set(store_names(self))
         counted = min(self.log_id, self.partitions, self.min_copies) > 0 and self.min_copies <= self.copies
@@ -185,11 +188,19 @@ def actor_names(record: ClusterRecord) -> tuple[str, ...]:
 
 
 def read_record(data: Path) -> ClusterRecord | None:
-    """The record of a data directory; None when it holds no system. Raises `DirectoryUnusable` or `NewerFormat`."""
+    """The record of a data directory; None when it holds no system. Raises `DirectoryUnusable` or `NewerFormat`.
+
+    A record of an earlier format is converted in memory; the file is not changed.
+    """
     path = data / "cluster.json"
-    fields = _read_json(path, RECORD_FORMAT)
-    if fields is None:
+    found = _read_json(path, RECORD_FORMAT)
+    if found is None:
         return None
+    version, fields = found
+    if version != RECORD_FORMAT:
+        from trilogue.actors.migrations.cluster_record import convert_record
+
+        fields = convert_record(path, fields, version, RECORD_FORMAT)
     if (record := record_of(fields)) is None:
         raise DirectoryUnusable(f"{path} is damaged: restore it from a backup")
     return record
@@ -219,7 +230,7 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
 
 def write_record(data: Path, record: ClusterRecord) -> None:
     """Put the record into the data directory. Raises `DirectoryUnusable`."""
-    _write_json(data / "cluster.json", {"format": RECORD_FORMAT, **fields_of(record)})
+    _write_json(data / "cluster.json", {"format": RECORD_FORMAT, **fields_of(record), "written_by": RELEASE})
 
 
 def data_home() -> Path:
@@ -321,9 +332,9 @@ def find_run_file(data: Path | None) -> RunFile | None:
 def read_run_file(path: Path) -> RunFile | None:
     """The run file at `path`; None when there is none. Raises `NewerFormat`, or `Unavailable` when it is damaged."""
     with contextlib.suppress(DirectoryUnusable, KeyError, TypeError, ValueError, AttributeError):
-        fields = _read_json(path, RUN_FORMAT)
-        if fields is None:
+        if (found := _read_json(path, RUN_FORMAT)) is None:
             return None
+        _, fields = found
         return RunFile(
             **{name: str(fields[name]) for name in ("cluster", "data", "token_file", "started_by", "logs")},
             ray=made_of(RayRun, {**fields["ray"]}),
@@ -386,22 +397,18 @@ def _write_json(path: Path, fields: dict[str, Any], mode: int = 0o644) -> None:
     write_whole(path, (json.dumps(fields, indent=1) + "\n").encode(), mode)
 
 
-def _read_json(path: Path, version: int) -> dict[str, Any] | None:
-    """The fields of the file, without its format; None if there is none. Raises `DirectoryUnusable` or `NewerFormat`."""
+def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:
+    """The file's format and its other fields; None if there is no such file. Raises `DirectoryUnusable` or `NewerFormat`."""
     try:
         fields: dict[str, Any] = json.loads(path.read_bytes())
-        found = fields.pop("format")
+        version, writer = operator.index(fields.pop("format")), fields.pop("written_by", None)
     except FileNotFoundError:
         return None
     except OSError as error:
         raise DirectoryUnusable(f"cannot read {path}: {error.strerror}; make it readable") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise DirectoryUnusable(f"{path} is damaged: restore it from a backup") from None
-    if isinstance(found, int) and found > version:
-        raise NewerFormat(f"{path} has format {found}, this trilogue reads {version}: upgrade trilogue")
-    if found != version:
-        raise DirectoryUnusable(
-            f"{path} has format {found}, and this trilogue reads {version} alone: give another directory, or use the version "
-            "that wrote it"
-        )
-    return fields
+    if version > newest:
+        advice = f"upgrade trilogue to {writer}, which wrote it" if writer else "upgrade trilogue"
+        raise NewerFormat(f"{path} has format {version}, this trilogue reads {newest}: {advice}")
+    return version, fields

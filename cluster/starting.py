@@ -43,6 +43,7 @@ from trilogue.cluster.files import (
     actor_names,
     data_run_file,
     find_run_file,
+    read_record,
     remove_run_files,
     session_names,
     store_names,
@@ -91,6 +92,10 @@ def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | Non
     known = find_run_file(data)
     if known is None:
         return None
+    if (record := read_record(data)) is not None and record.unmigrated:
+        from trilogue.cluster.migration import check_stopped
+
+        check_stopped(record, data)  # An earlier release does not respond to this one, and must not be taken for dead.
     is_alive = _comes_back(known, progress) if known.ray.session_id else _stays(known, progress)
     if is_alive:
         return find_run_file(data) or known
@@ -157,8 +162,8 @@ def clean(known: RunFile) -> None:
 def check_free(settings: Settings) -> None:
     """Raise if a running system uses the data, or if an address, a directory or a Redis server cannot be used.
 
-    Cleans up after a system that died. It can check this machine alone: on others each store checks its own directory when it
-    starts.
+    Cleans up after a system that died, and migrates the data of an earlier release. It can check this machine alone: on
+    others each store checks its own directory when it starts.
     """
     if (known := find_alive(settings.data)) is not None:
         raise DirectoryInUse(
@@ -166,6 +171,10 @@ def check_free(settings: Settings) -> None:
             f"(`{to_paste('down', '--data', settings.data)}` if `up` started it)"
         )
     record, _ = open_data(settings)
+    if record.unmigrated:
+        from trilogue.cluster.migration import migrate_data
+
+        migrate_data(settings.data)
     if settings.listen is not None:
         host, first = split_listen(settings.listen)
         check_host(host)

@@ -128,33 +128,35 @@ def encode_identity(identity: Identity) -> bytes:
     return json.dumps({**fields, "crc32": _crc_of(fields)}).encode()
 
 
+def parse_identity(encoded: bytes) -> tuple[int, Identity | None] | None:
+    """Return the format of an encoded identity, and the identity if it has today's fields; None if it is damaged."""
+    try:
+        fields = json.loads(encoded)
+    except ValueError:
+        return None
+    if not isinstance(fields, dict) or not isinstance(fields.get("format"), int) or fields.get("crc32") != _crc_of(fields):
+        return None
+    match fields:
+        case {"store": str(store), "incarnation": int(incarnation), "cluster": str(cluster), "log_id": int(log_id)}:
+            return fields["format"], Identity(store, incarnation, cluster, log_id)
+    return fields["format"], None
+
+
 def _crc_of(fields: dict[str, Any]) -> int:
     return crc32(json.dumps({key: fields[key] for key in sorted(fields) if key != "crc32"}).encode())
 
 
 def _decode(medium: Medium, said: bytes) -> Identity | None:
     """The identity; None if it is damaged."""
-    try:
-        fields = json.loads(said)
-    except ValueError:
-        return None
-    match fields:
-        case {"format": int(version), "crc32": int(crc)} if version > FORMAT and crc == _crc_of(fields):
-            raise NewerFormat(f"{medium.name} has format {version}; this program knows format {FORMAT}: upgrade it")
-        case {"format": int(version), "crc32": int(crc)} if version < FORMAT and crc == _crc_of(fields):
-            raise DirectoryUnusable(
-                f"{medium.name} has format {version}, and this program reads {FORMAT}: use the version that wrote it"
-            )
-        case {
-            "format": int(version),
-            "store": str(store),
-            "incarnation": int(incarnation),
-            "cluster": str(cluster),
-            "log_id": int(log_id),
-            "crc32": int(crc),
-        } if version == FORMAT and crc == _crc_of(fields):
-            return Identity(store, incarnation, cluster, log_id)
-    return None
+    version, identity = parse_identity(said) or (FORMAT, None)
+    if version > FORMAT:
+        raise NewerFormat(f"{medium.name} has format {version}; this program knows format {FORMAT}: upgrade it")
+    if version < FORMAT:
+        raise DirectoryUnusable(
+            f"{medium.name} has format {version}, and the rest of the system has format {FORMAT}: if it is an old copy of one "
+            "store, move it away, and a new store is backfilled in its place"
+        )
+    return identity
 
 
 def no_space(name: str) -> DirectoryUnusable:

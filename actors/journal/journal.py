@@ -29,6 +29,7 @@ from trilogue.actors.journal.records import (
     FenceRecord,
     FillRecord,
     FrameKey,
+    Gap,
     HeadRecord,
     IncarnationRaised,
     JoinRecord,
@@ -49,6 +50,8 @@ _new = tuple.__new__
 
 Record = FenceRecord | JoinRecord | FillRecord
 """The records that are appended beside frames."""
+Copied = Buffer | Record | IncarnationRaised | Gap
+"""The entries that can be copied from another log."""
 
 
 class Journal:
@@ -106,6 +109,18 @@ class Journal:
             replay(IncarnationRaised(journal.incarnation))
         return journal
 
+    @classmethod
+    def create(cls, medium: Medium, identity: Identity) -> Journal:
+        """Begin an empty log for a store that already has an identity. The caller writes the identity when the log is complete.
+
+        Raises `JournalFull` or `JournalBroken`.
+        """
+        head = _head(identity, 1, 0, ())
+        medium.append(1, 0, [head], len(head))
+        return cls(
+            medium, identity, Scanner(medium, identity, lambda _: None, incarnation=identity.incarnation), Tail(1, len(head))
+        )
+
     @property
     def incarnation(self) -> int:
         """1 for a new store. It is raised whenever the store may have lost something that it had confirmed."""
@@ -118,9 +133,9 @@ class Journal:
 
     # ------------------------------------------------------------------ appending
 
-    def copy(self, frames: Sequence[bytes]) -> list[Position]:
-        """As `append`, for frames from another store. Some may be compacted, and must name their new place."""
-        return self._append(frames, are_copies=True)
+    def copy(self, entries: Sequence[Copied]) -> list[Position]:
+        """As `append`, for entries of another log. Its frames may be compacted, and then get their new location."""
+        return self._append(entries, are_copies=True)
 
     def append(self, entries: Sequence[Buffer | Record]) -> list[Position]:
         """Write frames, fences, joins and fills to disk, in this order. Returns the place of each (of a fill: of its frame).
@@ -132,7 +147,7 @@ class Journal:
             self._owes_incarnation = False
         return self._append(entries)
 
-    def _append(self, entries: Sequence[Buffer | Record | IncarnationRaised], *, are_copies: bool = False) -> list[Position]:
+    def _append(self, entries: Sequence[Copied], *, are_copies: bool = False) -> list[Position]:
         if self._closed:
             violated("a closed journal is not appended to")
         if self._stopped is not None:
@@ -171,7 +186,7 @@ class Journal:
         self._fences, self._joins = in_force, joins
         return positions
 
-    def _encoded(self, entries: Sequence[Buffer | Record | IncarnationRaised]) -> list[Buffer]:
+    def _encoded(self, entries: Sequence[Copied]) -> list[Buffer]:
         """The bytes of the entries, to be written at the end of the log: a control record says where it lies."""
         buffers: list[Buffer] = []
         at = self._offset
@@ -184,7 +199,7 @@ class Journal:
             at += len(entry)
         return buffers
 
-    def _with(self, controls: Sequence[Record | IncarnationRaised]) -> tuple[dict[int, FenceRecord], dict[int, int]]:
+    def _with(self, controls: Sequence[Record | IncarnationRaised | Gap]) -> tuple[dict[int, FenceRecord], dict[int, int]]:
         """The fences, and the joins under them, after these records. An older fence or join breaks an invariant."""
         in_force, joins = dict(self._fences), dict(self._joins)
         for record in controls:

@@ -48,6 +48,7 @@ from trilogue.actors.journal.records import (
     FLAG_INCARNATION,
     SEGMENT_FORMAT,
     ChainBroken,
+    ControlRecord,
     Entry,
     FenceRecord,
     FillRecord,
@@ -192,7 +193,7 @@ class Scanner:
             return _Segment(number, None, damage=Damage(number, 0, 0, str(error)))
         try:
             found = self._record(file, 0)
-            record = decode_control(found[0], _payload(*found), segment=number, offset=0) if found is not None else None
+            record = self._decode_head(found[0], _payload(*found), number) if found is not None else None
         except (_Unread, ProtocolError):
             record = None
         if not isinstance(record, HeadRecord) or found is None:
@@ -205,6 +206,10 @@ class Scanner:
         if record.store != self.identity.store:
             return _Segment(number, None, damage=Damage(number, 0, file.size, f"it is a segment of store {record.store}"))
         return _Segment(number, file, record, found[0].header_crc)
+
+    def _decode_head(self, header: Header, payload: memoryview, number: int) -> ControlRecord:
+        """Decode the first record of a segment. A migration overrides this to read an earlier format."""
+        return decode_control(header, payload, segment=number, offset=0)
 
     # ------------------------------------------------------------------ segments
 

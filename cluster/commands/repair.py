@@ -23,7 +23,9 @@ from trilogue.cluster.commands.verify import verify
 from trilogue.cluster.commands.verify_down import verify_down
 from trilogue.cluster.files import read_record
 from trilogue.cluster.launcher import start_isolated
+from trilogue.cluster.migration import migrate_data
 from trilogue.cluster.settings import settings_of
+from trilogue.cluster.starting import start_lock
 from trilogue.cluster.terminal import run, to_paste
 
 START_TIMEOUT_S: Final = 180
@@ -44,10 +46,12 @@ def repair(address: str | None, data: Path | None, bars: Bars, *, accept_loss: b
         known = locate(address, data)
         known.trust.need_all_rights("read the stores")
         return _verify_until_whole(known, bars) | {"mendable": False, "repairs": []}
+    with start_lock(directory):
+        was_migrated = migrate_data(directory)
     before = verify_down(directory, bars)
     if before["ok"]:
         return before
-    if refusal := _refusal(directory, before, accept_loss=accept_loss):
+    if refusal := _refusal(directory, before, accept_loss=accept_loss, was_migrated=was_migrated):
         return before | {"notes": [*before["notes"], f"nothing was repaired: {refusal}"]}
     kept = {store: _keep_copies(directory, store, files) for store, files in before["damaged_files"].items()}
     if not before["mendable"]:
@@ -79,12 +83,12 @@ def _losses(report: dict[str, Any]) -> list[dict[str, str]]:
     return [problem for problem in report["problems"] if problem["kind"] == "lost"]
 
 
-def _refusal(data: Path, report: dict[str, Any], *, accept_loss: bool) -> str:
+def _refusal(data: Path, report: dict[str, Any], *, accept_loss: bool, was_migrated: bool) -> str:
     """Why the system must not be started for a repair; empty if it may be."""
     record = read_record(data)
     if record is not None and record.places is not None and record.places.machines > 1:
         return "the stores are on several machines; `trilogue up --ray-address ADDRESS` backfills them over the network"
-    if not report["damaged_files"]:
+    if not report["damaged_files"] and not was_migrated:  # A migration leaves damaged records out, so they are missing instead.
         return "no store that could be read is damaged"
     if not report["mendable"] and not accept_loss:
         command = to_paste("verify", "--data", data, "--repair", "--accept-loss")

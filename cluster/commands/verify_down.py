@@ -18,7 +18,7 @@ from trilogue.actors.journal.media.files import segment_path
 from trilogue.actors.journal.media.redis_place import is_redis, parse_place
 from trilogue.actors.journal.scan import Damage, Scanner
 from trilogue.actors.protocol.compaction import header_of
-from trilogue.actors.protocol.errors import Corrupt, DataError, ProtocolError, Unavailable
+from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryUnusable, ProtocolError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store.contents import StoreContents
 from trilogue.cluster.asking import data_unless_running, locate
@@ -28,7 +28,7 @@ from trilogue.cluster.commands.verify import verify
 from trilogue.cluster.files import ClusterRecord, read_record, store_names
 from trilogue.cluster.placement import own_directory
 from trilogue.cluster.settings import redis_credentials
-from trilogue.cluster.terminal import run
+from trilogue.cluster.terminal import run, to_paste
 
 ALL = "the stores"
 
@@ -66,6 +66,8 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
     record = read_record(data)
     if record is None:
         raise Unavailable(f"there is no data in {data}: name the directory with --data")
+    if record.unmigrated:
+        raise DirectoryUnusable(f"{data} was written by an earlier release: `{to_paste('up', '--data', data)}` migrates it")
     findings, notes, damaged_files, lost = Findings(), list[str](), dict[str, list[str]](), 0
     with ExitStack() as opened:
         stores: list[ScannedStore] = []

@@ -1,0 +1,125 @@
+"""Writes the entries of an old journal into a new one, and verifies the result by reading it back."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from trilogue.actors.config import NOBODY, Credentials
+from trilogue.actors.journal.journal import Copied, Journal
+from trilogue.actors.journal.medium import Identity, Medium
+from trilogue.actors.journal.records import (
+    Entry,
+    FenceRecord,
+    FillRecord,
+    FrameFilled,
+    FrameFound,
+    Gap,
+    IncarnationRaised,
+    JoinRecord,
+    control_bytes,
+)
+from trilogue.actors.journal.scan import Scanner
+from trilogue.actors.protocol.compaction import header_of, payload_of_records
+from trilogue.actors.protocol.errors import DirectoryUnusable
+from trilogue.actors.protocol.frames import Header
+
+ANY_FRAME_BYTES: Final = 1 << 33
+"""More than any header can state: the bounds of an earlier release may have been higher than today's."""
+BATCH_BYTES: Final = 1024 * 1024
+JUMP_BITS: Final = 40
+"""If the last incarnation is unknown, the next one is higher by a random number of this size."""
+
+Progress = Callable[[str, float], None]
+"""Receives the current phase, and the fraction of it that is done."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoreLocation:
+    """A store to migrate. `url` names its Redis server, if any. `old_directory` is where it was before."""
+
+    name: str
+    directory: Path
+    old_directory: Path
+    cluster: str
+    log_id: int
+    partitions: int
+    url: str = ""
+    credentials: Credentials = field(default=NOBODY, repr=False)
+
+
+class _Fingerprint:
+    """A digest of a journal's content that does not depend on where its records are stored."""
+
+    def __init__(self) -> None:
+        self._hash = hashlib.sha256()
+        self.frames = 0
+
+    def add_frame(self, header: Header, records: memoryview, *, is_fill: bool) -> None:
+        self._hash.update(b"%d %d %d " % (is_fill, header.header_crc, len(records)))
+        self._hash.update(records)
+        self.frames += 1
+
+    def add_record(self, record: JoinRecord | IncarnationRaised) -> None:
+        self._hash.update(repr(record).encode())
+
+    def digest(self) -> bytes:
+        return self._hash.digest()
+
+
+class JournalCopy:
+    """A new journal on `medium`. Call `add` for each entry in order, then `verify`. The caller writes the identity.
+
+    Both raise `JournalFull` or `JournalBroken`.
+    """
+
+    def __init__(self, medium: Medium, identity: Identity) -> None:
+        self._medium, self._identity = medium, identity
+        self._journal = Journal.create(medium, identity)
+        self._written = _Fingerprint()
+        self._fences: dict[int, FenceRecord] = {}
+        self._batch: list[Copied] = []
+        self._batch_bytes = 0
+
+    def add(self, entry: bytes | FenceRecord | JoinRecord | FillRecord | IncarnationRaised | Gap) -> None:
+        """Append one entry. Bytes are an intact frame, whole or compacted."""
+        if isinstance(entry, bytes | FillRecord):
+            frame = entry if isinstance(entry, bytes) else entry.frame
+            self._written.add_frame(header_of(frame, ANY_FRAME_BYTES), payload_of_records(frame), is_fill=frame is not entry)
+        elif isinstance(entry, JoinRecord | IncarnationRaised):
+            self._written.add_record(entry)
+        if isinstance(entry, FenceRecord | JoinRecord):
+            self._fences[entry.partition] = FenceRecord(*entry[:4])
+        self._batch.append(entry)
+        self._batch_bytes += len(entry) if isinstance(entry, bytes) else control_bytes(entry)
+        if self._batch_bytes >= BATCH_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._batch:
+            self._journal.copy(self._batch)
+        self._batch, self._batch_bytes = [], 0
+
+    def verify(self, progress: Progress) -> None:
+        """Read the new journal as a starting store does. Raises `DirectoryUnusable` unless it holds exactly what was added."""
+        self._flush()
+        found = _Fingerprint()
+
+        def replay(entry: Entry) -> None:
+            if isinstance(entry, FrameFound | FrameFilled):
+                found.add_frame(entry.header, entry.payload, is_fill=isinstance(entry, FrameFilled))
+                progress("verifying", found.frames / max(1, self._written.frames))
+            elif isinstance(entry, JoinRecord | IncarnationRaised):
+                found.add_record(entry)
+
+        scanner = Scanner(self._medium, self._identity, replay)
+        scanner.run(self._medium.segments())
+        if scanner.damage or scanner.fences != self._fences or found.digest() != self._written.digest():
+            cause = scanner.damage[0].what if scanner.damage else f"{found.frames} of {self._written.frames} frames were read"
+            raise DirectoryUnusable(
+                f"the migrated journal in {self._medium.name} differs from the original ({cause}); the original is unchanged: "
+                "check the disk, then try again"
+            )

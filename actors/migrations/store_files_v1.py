@@ -1,0 +1,209 @@
+"""Migrates a store of format 1 whose journal is in files (journal formats 1 and 2).
+
+The frames are unchanged. The first record of each segment has another size, and control records name their own offsets, so the
+journal is written again:
+
+1. The new journal is built in `migration.tmp` and verified. After a crash, that directory is discarded.
+2. It is renamed to `migration.done`. From then on the migration only moves forward.
+3. Its files replace the old ones. Each step of that can be repeated after a crash.
+
+Damage is handled as when a store opens: unreadable records are left out, the incarnation is raised, and other stores backfill.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import msgpack
+
+from trilogue.actors.journal.media.files import IDENTITY, FilesMedium, segment_path, segments_in, sync_directory
+from trilogue.actors.journal.medium import Identity, SegmentReader
+from trilogue.actors.journal.records import (
+    FLAG_HEAD,
+    SEGMENT_FORMAT,
+    ChainBroken,
+    ControlRecord,
+    Entry,
+    FenceRecord,
+    FillRecord,
+    FrameFilled,
+    FrameFound,
+    FrameUnreadable,
+    Gap,
+    HeadRecord,
+    IncarnationRaised,
+    JoinRecord,
+    Position,
+    check_place,
+)
+from trilogue.actors.journal.scan import Scanner, _Segment
+from trilogue.actors.journal.summary import record_at
+from trilogue.actors.migrations.journal_copy import JUMP_BITS, JournalCopy, Progress, StoreLocation
+from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError
+from trilogue.actors.protocol.frames import Header, payload_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+
+BUILDING: Final = "migration.tmp"
+VERIFIED: Final = "migration.done"
+
+
+def recover(directory: Path) -> None:
+    """Complete or discard whatever a crash has interrupted: this migration, or a `verify --repair` of the earlier release."""
+    shutil.rmtree(directory / BUILDING, ignore_errors=True)
+    if (directory / VERIFIED).is_dir():
+        _install(directory)
+    for repaired in sorted(directory.glob("repair-[0-9]*")):
+        stamp = repaired.name.removeprefix("repair-")
+        damaged = directory / f"damaged-{stamp}"
+        damaged.mkdir(mode=0o700, exist_ok=True)
+        for number in segments_in(directory):
+            segment_path(directory, number).rename(segment_path(damaged, number))
+        sync_directory(damaged)
+        repaired.rename(directory / f"repaired-{stamp}")
+        sync_directory(directory)
+    for repaired in sorted(directory.glob("repaired-[0-9]*")):
+        for path in sorted(repaired.iterdir()):
+            path.rename(directory / path.name)
+        sync_directory(directory)
+        repaired.rmdir()
+
+
+def identity_in_log(store: StoreLocation) -> Identity | None:
+    """Recover a lost identity from the newest readable segment of an old format. Its incarnation is one that was never used."""
+    medium = FilesMedium(store.directory)
+    for number in reversed(medium.segments()):
+        with contextlib.suppress(Corrupt, ProtocolError):
+            if found := record_at(SegmentReader(medium, number), store.log_id, 0):
+                head = _decode_old_head(found[0], payload_of(found[1], found[0]), number)
+                return Identity(head.store, head.incarnation + 1 + secrets.randbits(JUMP_BITS), store.cluster, store.log_id)
+    return None
+
+
+def check_space(store: StoreLocation, identity: Identity) -> None:
+    """Raise `DirectoryUnusable` unless the disk has room for a second copy of the journal."""
+    directory = store.directory
+    journal_bytes = sum(segment_path(directory, number).stat().st_size for number in segments_in(directory))
+    # A new segment is closed when the next batch does not fit, so a small part of each remains unused.
+    needed = journal_bytes + journal_bytes // 16 + DEFAULT_LIMITS.journal_file_bytes
+    free = shutil.disk_usage(directory).free
+    if free < needed:
+        raise DirectoryUnusable(
+            f"migrating {directory} needs {needed >> 20:,} MiB of free disk space, and there are {free >> 20:,} MiB: "
+            "free some space, then try again"
+        )
+
+
+def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> None:
+    """Replace the store's journal and identity. The caller holds the directory's lock, and has called `recover`."""
+    building = store.directory / BUILDING
+    building.mkdir(mode=0o700)
+    medium = FilesMedium(building)
+    try:
+        if segments_in(store.directory):
+            copy = JournalCopy(medium, replace(identity, incarnation=max(1, identity.incarnation)))
+            identity = _OldScanner(FilesMedium(store.directory), identity, copy, progress).copy_all()
+            copy.verify(progress)
+        medium.write_identity(identity)
+    except BaseException:
+        shutil.rmtree(building, ignore_errors=True)
+        raise
+    finally:
+        medium.close()
+    building.rename(store.directory / VERIFIED)
+    sync_directory(store.directory)
+    _install(store.directory)
+
+
+def _install(directory: Path) -> None:
+    verified = directory / VERIFIED
+    if (verified / IDENTITY).exists():
+        # The identity goes first: with it, the earlier release refuses the directory instead of reading a mixture.
+        os.rename(verified / IDENTITY, directory / IDENTITY)
+        sync_directory(directory)
+    # Segments move in ascending order, so the last one still says how many there are after a crash.
+    if numbers := segments_in(verified):
+        for path in (*directory.glob("journal-*.sum"), *directory.glob("journal-*.tmp"), *directory.glob("index.db*")):
+            path.unlink()
+        for number in segments_in(directory):
+            if number > numbers[-1]:
+                segment_path(directory, number).unlink()
+        sync_directory(directory)
+    for number in numbers:
+        segment_path(verified, number).rename(segment_path(directory, number))
+        sync_directory(directory)
+    verified.rmdir()
+    sync_directory(directory)
+
+
+def _decode_old_head(header: Header, payload: memoryview, number: int) -> HeadRecord:
+    """Format 1 is [format, store, incarnation, previous bytes, fences]. Format 2 adds the two ends of a compacted segment."""
+    check_place(header, segment=number, offset=0)
+    items = None
+    with contextlib.suppress(ValueError, msgpack.exceptions.UnpackException):
+        items = msgpack.unpackb(payload) if header.flags == FLAG_HEAD else None
+    match items:
+        case [1 | 2, str(), int(), int(), int()] | [2, str(), int(), int(), int(), bytes(), bytes()]:
+            return HeadRecord._make(
+                [SEGMENT_FORMAT, *items[1:5], *(int.from_bytes(end, "little") for end in items[5:] or (b"", b""))]
+            )
+    raise ProtocolError("the first record of a segment has an unknown shape")
+
+
+class _OldScanner(Scanner):
+    """Reads segments of formats 1 and 2 with today's rules for damage, and passes each entry to a `JournalCopy`."""
+
+    def __init__(self, medium: FilesMedium, identity: Identity, copy: JournalCopy, progress: Progress) -> None:
+        super().__init__(medium, identity, self._copy_entry)
+        self._copy, self._progress = copy, progress
+        self._numbers = medium.segments()
+        self._file: SegmentReader | None = None
+        self._copied_incarnation = 0
+
+    def copy_all(self) -> Identity:
+        """Copy the whole journal, and return the store's identity: its incarnation is higher if something was unreadable."""
+        self.run(self._numbers)
+        incarnation = max(self.identity.incarnation, self._copied_incarnation)
+        if self.damage or self._copied_incarnation > max(1, self.identity.incarnation):
+            incarnation += 1
+        self._raise_to(incarnation)
+        return replace(self.identity, incarnation=incarnation)
+
+    def _decode_head(self, header: Header, payload: memoryview, number: int) -> ControlRecord:
+        return _decode_old_head(header, payload, number)
+
+    def _walk(self, segment: _Segment, end: int, *, last: bool) -> tuple[int, str]:
+        self._progress("copying", (segment.number - 1) / self._numbers[-1])
+        self._file = segment.file
+        # In the old formats, the head of a segment may be the only record of a raised incarnation.
+        incarnation = segment.head.incarnation if segment.head is not None else 1
+        self._copied_incarnation = self._copied_incarnation or incarnation
+        self._raise_to(incarnation)
+        return super()._walk(segment, end, last=last)
+
+    def _raise_to(self, incarnation: int) -> None:
+        if incarnation > self._copied_incarnation:
+            self._copied_incarnation = incarnation
+            self._copy.add(IncarnationRaised(incarnation))
+
+    def _copy_entry(self, entry: Entry) -> None:
+        match entry:
+            case FrameFound():
+                self._copy.add(self._frame_at(entry.position))
+            case FrameFilled():
+                self._copy.add(FillRecord(entry.header.partition, self._frame_at(entry.position)))
+            case FenceRecord() | JoinRecord():
+                self._copy.add(entry)
+            case IncarnationRaised():
+                self._raise_to(entry.incarnation)
+            case FrameUnreadable() | ChainBroken():
+                self._copy.add(Gap())
+
+    def _frame_at(self, position: Position) -> bytes:
+        assert self._file is not None
+        return bytes(self._file.view(position.offset, position.size))

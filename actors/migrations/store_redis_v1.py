@@ -1,0 +1,272 @@
+"""Migrates a store of format 1 whose journal is on a Redis server.
+
+Format 1 has one log for each partition P, beside the store's hash with its identity:
+
+    trilogue:{CLUSTER/NAME/STORE/P}:head    hash: `end`, the sum of the entries' sizes; `chain`, a CRC over their headers
+    trilogue:{CLUSTER/NAME/STORE/P}:log     hash: offset -> a frame or a control record
+
+A compacted entry counts with the size and the header of the entry that it has replaced. `witness.json` has an `[end, chain]`
+that each log has reached; a log without that point was restored from a backup, and the incarnation is then raised.
+
+The segments are written beside the old keys and verified. Replacing the identity commits the migration. After a crash before
+that, the segments are written again. The old keys are deleted last, unless some entry was unreadable.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import json
+import secrets
+import uuid
+from collections.abc import Iterator
+from dataclasses import replace
+from operator import itemgetter
+from typing import Any, Final
+from zlib import crc32
+
+from trilogue.actors.journal.media.redis import ID_CHARACTERS, RedisMedium, store_key
+from trilogue.actors.journal.media.redis_place import WITNESS, parse_place
+from trilogue.actors.journal.media.redis_server import Link, LinkLost, Refusal, Server, Word
+from trilogue.actors.journal.medium import Identity
+from trilogue.actors.journal.records import (
+    FLAG_FILL,
+    FenceRecord,
+    FillRecord,
+    Gap,
+    IncarnationRaised,
+    JoinRecord,
+    decode_control,
+)
+from trilogue.actors.migrations.journal_copy import ANY_FRAME_BYTES, JUMP_BITS, JournalCopy, Progress, StoreLocation
+from trilogue.actors.protocol.compaction import FLAG_COMPACTED, header_of
+from trilogue.actors.protocol.errors import ProtocolError, ServerUnusable
+from trilogue.actors.protocol.frames import HEADER_BYTES, decode_frame, padded, payload_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+
+PAGE_BYTES: Final = 128 * 1024
+_FLAGS_AT: Final = 6
+_KEEP_OLD_KEYS: Final = "keep_format_1"
+
+_READ_PAGE: Final = """#!lua flags=no-writes
+local offset, page, size = tonumber(ARGV[1]), {}, 0
+while size < tonumber(ARGV[2]) do
+    local entry = redis.call('HGET', KEYS[1], string.format('%.0f', offset))
+    if not entry or #entry < 64 then break end
+    local header = (string.byte(entry, 7) == 32 and #entry >= 128) and 64 or 0
+    page[#page + 1] = entry
+    size = size + #entry
+    offset = offset + 64 + math.ceil(struct.unpack('<I4', entry, header + 45) / 8) * 8
+end
+return page
+"""
+
+_Entry = bytes | FenceRecord | JoinRecord | FillRecord | IncarnationRaised | Gap
+
+
+class _Connections:
+    """Sends commands to the node that has their key, over one connection for each node. Raises `ServerUnusable`."""
+
+    def __init__(self, store: StoreLocation) -> None:
+        self._store, self._place = store, parse_place(store.url)
+        self.key = store_key(store.cluster, store.name)
+        self.server = self._reach(self.key)
+        self._by_node = {self.server.link.place: self.server.link}
+        self._by_slot_tag: dict[str, Link] = {}
+
+    def _reach(self, key: str) -> Server:
+        return Server.reach(self._place, self._store.credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms)
+
+    def _link(self, key: str) -> Link:
+        if not self.server.nodes:
+            return self.server.link
+        tag = key.partition("}")[0]
+        if tag not in self._by_slot_tag:
+            link = self._reach(key).link
+            self._by_slot_tag[tag] = self._by_node.setdefault(link.place, link)
+            if self._by_slot_tag[tag] is not link:
+                link.close()
+        return self._by_slot_tag[tag]
+
+    def request(self, key: str, *command: Word) -> Any:
+        try:
+            response = self._link(key).ask(*command)
+        except LinkLost as lost:
+            raise ServerUnusable(str(lost)) from None
+        if isinstance(response, Refusal):
+            advice = "give the user the rights that docs/operations.md lists" if response.code == "NOPERM" else "try again"
+            raise ServerUnusable(f"{self._place.shown} refuses {command[0]!s} ({response.text}): {advice}")
+        return response
+
+    def close(self) -> None:
+        for link in self._by_node.values():
+            link.close()
+
+
+def _keys_of(store: StoreLocation, identity: Identity, partition: int) -> tuple[str, str]:
+    tag = f"trilogue:{{{store.cluster[:ID_CHARACTERS]}/{store.name}/{identity.store[:ID_CHARACTERS]}/{partition}}}"
+    return f"{tag}:head", f"{tag}:log"
+
+
+class _OldLog:
+    """One partition's log. After `entries`, `is_damaged` and `has_witnessed_point` describe what was read."""
+
+    def __init__(
+        self, connections: _Connections, store: StoreLocation, identity: Identity, partition: int, witnessed: tuple[int, ...]
+    ) -> None:
+        self._connections, self._log_id, self._partition, self._witnessed = connections, store.log_id, partition, witnessed
+        head, self._key = _keys_of(store, identity, partition)
+        end, chain = connections.request(head, "HMGET", head, "end", "chain")
+        self.end, self._last_chain = int(end or 0), int(chain or 0)
+        self.offset = self._chain = 0
+        self.is_damaged = end is None
+        self.has_witnessed_point = witnessed == (0, 0)
+
+    def stored_entries(self) -> Iterator[bytes]:
+        """Yield each entry's bytes while `offset` is its own."""
+        while self.offset < self.end:
+            page = self._connections.request(self._key, "EVAL", _READ_PAGE, 1, self._key, self.offset, PAGE_BYTES)
+            if not page:
+                break
+            for entry in page:
+                yield entry
+                is_compacted = entry[_FLAGS_AT] == FLAG_COMPACTED and len(entry) >= 2 * HEADER_BYTES
+                header = entry[HEADER_BYTES : 2 * HEADER_BYTES] if is_compacted else entry[:HEADER_BYTES]
+                self.offset += HEADER_BYTES + padded(int.from_bytes(header[44:48], "little"))
+                self._chain = crc32(header, self._chain)
+                self.has_witnessed_point |= (self.offset, self._chain) == self._witnessed
+        self.is_damaged |= (self.offset, self._chain) != (self.end, self._last_chain)
+
+    def entries(self) -> Iterator[tuple[int, _Entry]]:
+        """Yield each entry with the incarnation under which it was written."""
+        incarnation, follows_gap = 1, False
+        for stored in self.stored_entries():
+            try:
+                entry = self._decode(stored)
+            except ProtocolError:
+                self.is_damaged = follows_gap = True
+                continue
+            if isinstance(entry, IncarnationRaised):
+                incarnation = max(incarnation, entry.incarnation)
+            elif follows_gap and isinstance(entry, bytes):
+                follows_gap = False
+                yield incarnation, Gap()
+            yield incarnation, entry
+
+    def _decode(self, stored: bytes) -> _Entry:
+        header = decode_frame(stored, ANY_FRAME_BYTES)
+        if header.log_id != self._log_id:
+            raise ProtocolError(f"a record of log {header.log_id}")
+        payload = payload_of(stored, header)
+        if header.flags == FLAG_COMPACTED and payload[_FLAGS_AT] == FLAG_FILL:
+            # A backfilled frame whose size has changed is stored behind the header of its original FILL.
+            entry: _Entry = FillRecord(self._partition, bytes(payload[HEADER_BYTES:]))
+        elif header.flags in (0, FLAG_COMPACTED):
+            entry = stored
+        else:
+            record = decode_control(header, payload, segment=self._partition, offset=self.offset)
+            if not isinstance(record, FenceRecord | JoinRecord | FillRecord | IncarnationRaised):
+                raise ProtocolError("a control record that does not belong into a partition's log")
+            entry = record
+        if isinstance(entry, bytes | FillRecord):
+            header_of(entry if isinstance(entry, bytes) else entry.frame, ANY_FRAME_BYTES)
+        return entry
+
+
+def _read_witness(store: StoreLocation, identity: Identity) -> tuple[int, list[tuple[int, ...]]] | None:
+    """Return the witnessed incarnation and each log's (end, chain); None without an intact witness of this store."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        line, _, crc = (store.directory / WITNESS).read_bytes().rpartition(b"\n")
+        fields = json.loads(line)
+        if int(crc, 16) == crc32(line) and fields["store"] == identity.store and len(fields["logs"]) == store.partitions:
+            return int(fields["incarnation"]), [tuple(point) for point in fields["logs"]]
+    return None
+
+
+def read_identity(store: StoreLocation) -> bytes | None:
+    """Return the encoded identity on the server, if there is one. Raises `ServerUnusable`."""
+    with contextlib.closing(_Connections(store)) as connections:
+        encoded: bytes | None = connections.request(connections.key, "HGET", connections.key, "identity")
+        return encoded
+
+
+def check_space(store: StoreLocation, identity: Identity) -> None:
+    """Raise `ServerUnusable` unless the server's `maxmemory` leaves room for a second copy of the journal."""
+    with contextlib.closing(_Connections(store)) as connections:
+        _discard_segments(connections, identity)
+        connections.server.look()
+        free = connections.server.promise.bytes_free
+        if free is None:
+            return
+        logs = (_OldLog(connections, store, identity, partition, ()) for partition in range(store.partitions))
+        journal_bytes = sum(len(entry) for log in logs for entry in log.stored_entries())
+    needed = journal_bytes + journal_bytes // 4  # Redis allocates more than it needs for a string that grows.
+    if free < needed:
+        raise ServerUnusable(
+            f"migrating {store.name} needs {needed >> 10:,} KiB of free memory on {parse_place(store.url).shown}, "
+            f"and there are {free >> 10:,} KiB: raise its maxmemory, then try again"
+        )
+
+
+def _discard_segments(connections: _Connections, identity: Identity) -> None:
+    """Empty the segments that an interrupted migration has left."""
+    key = connections.key
+    if count := int(connections.request(key, "HGET", key, "segments") or 0):
+        for number in range(1, count + 1):
+            _delete(connections, f"{key}:{identity.store[:ID_CHARACTERS]}:{number}")
+        connections.request(key, "HSET", key, "segments", 0)
+
+
+def _delete(connections: _Connections, key: str) -> None:
+    try:
+        connections.request(key, "UNLINK", key)
+    except ServerUnusable:
+        connections.request(key, "SET", key, "")  # The documented rights include SET, but no command that deletes.
+
+
+def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> None:
+    """Write the store's segments, and replace its identity. The caller holds the directory's lock."""
+    witnessed_incarnation, points = _read_witness(store, identity) or (0, [()] * store.partitions)
+    place, owner = parse_place(store.url), uuid.uuid4().hex
+    with (
+        contextlib.closing(_Connections(store)) as connections,
+        contextlib.closing(
+            RedisMedium(place, store.credentials, store.directory, store.cluster, store.name, owner=owner)
+        ) as medium,
+    ):
+        _discard_segments(connections, identity)
+        medium.read_identity()
+        medium.lock(None)
+        logs = [_OldLog(connections, store, identity, partition, point) for partition, point in enumerate(points)]
+        copy, copied_incarnation = JournalCopy(medium, identity), 1
+        total_bytes = max(1, sum(log.end for log in logs))
+        # Today one record raises the incarnation for all partitions, so the logs are merged in the order of incarnations.
+        for count, (incarnation, entry) in enumerate(heapq.merge(*(log.entries() for log in logs), key=itemgetter(0))):
+            if incarnation > copied_incarnation:
+                copied_incarnation = incarnation
+                copy.add(IncarnationRaised(incarnation))
+            if not isinstance(entry, IncarnationRaised):
+                copy.add(entry)
+            if count % 64 == 0:
+                progress("copying", sum(log.offset for log in logs) / total_bytes)
+        is_damaged = any(log.is_damaged for log in logs)
+        incarnation = max(identity.incarnation, witnessed_incarnation, copied_incarnation)
+        if is_damaged or witnessed_incarnation != identity.incarnation or not all(log.has_witnessed_point for log in logs):
+            incarnation += 1 + (0 if witnessed_incarnation else secrets.randbits(JUMP_BITS))
+        if incarnation > copied_incarnation:
+            copy.add(IncarnationRaised(incarnation))
+        copy.verify(progress)
+        if is_damaged:
+            connections.request(connections.key, "HSET", connections.key, _KEEP_OLD_KEYS, 1)
+        medium.write_identity(replace(identity, incarnation=incarnation))
+
+
+def clean_up(store: StoreLocation, identity: Identity) -> None:
+    """Delete the keys of format 1 and the index of a migrated store. Keys of a damaged log are kept: they may hold more."""
+    for path in store.directory.glob("index.db*"):
+        path.unlink()
+    with contextlib.closing(_Connections(store)) as connections:
+        if not connections.request(connections.key, "HGET", connections.key, _KEEP_OLD_KEYS):
+            for partition in range(store.partitions):
+                for key in _keys_of(store, identity, partition):
+                    _delete(connections, key)

@@ -505,7 +505,7 @@ def _repair(address: str | None, data: Path | None, accept_loss: bool, json: boo
     from trilogue.cluster.commands import show
     from trilogue.cluster.commands.repair import repair
 
-    _deprecated("--repair --accept-loss" if accept_loss else "--repair", "`trilogue up` repairs damaged stores by itself")
+    _deprecated("--repair --accept-loss" if accept_loss else "--repair", "`trilogue up` repairs damaged stores automatically")
     with says("repairing the stores", "the same command continues the repair"), show.bars() as bars:
         report = repair(address, data, bars, accept_loss=accept_loss)
     end_with(report, json, show.verified, report["ok"])

@@ -19,7 +19,6 @@ def test_stores_on_three_machines_are_migrated_and_keep_their_messages():
         machines.up(1, "--partitions", "2", "--stores", "3", "--spread", "--listen", "0.0.0.0:0")
         for k in range(4):
             machines.trilogue(1, "send", f"room-{k}", f"written by the first release {k}")
-        machines.trilogue(1, "down")
         for machine in machines.addresses:
             machines.off(machine)
         for machine in machines.addresses:

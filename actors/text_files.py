@@ -1,0 +1,77 @@
+"""Reads text files that a person may have edited or saved: tokens, passwords, keys, certificates and settings.
+
+Editors and shells add byte order marks, write UTF-16 (`>` in Windows PowerShell does) and end lines with CRLF. None of that
+changes the text, so every such file is read through this module.
+"""
+
+import codecs
+import errno
+import os
+
+__all__ = ["MAX_TEXT_FILE_BYTES", "TextFileError", "decode_text", "detect_encoding", "read_text"]
+
+MAX_TEXT_FILE_BYTES = 16 << 20
+
+# UTF-32 comes first, because its little-endian mark starts with that of UTF-16.
+_MARKS = (
+    (codecs.BOM_UTF32_LE, "utf-32-le"),
+    (codecs.BOM_UTF32_BE, "utf-32-be"),
+    (codecs.BOM_UTF16_LE, "utf-16-le"),
+    (codecs.BOM_UTF16_BE, "utf-16-be"),
+)
+# Without a mark, the positions of the zero bytes in the first ASCII characters identify the encoding (RFC 4627, section 3).
+_ZERO_PATTERNS = {
+    (False, True, True, True): "utf-32-le",
+    (True, True, True, False): "utf-32-be",
+    (False, True, False, True): "utf-16-le",
+    (True, False, True, False): "utf-16-be",
+}
+
+
+class TextFileError(OSError, ValueError):
+    """A file is too large or is not text. The message names the file and the fix.
+
+    It is an `OSError`, so code that handles an unreadable file handles this case too.
+    """
+
+    def __str__(self) -> str:
+        return f"{self.filename} {self.strerror}"
+
+
+def detect_encoding(start: bytes) -> str:
+    """Return the codec of a text that starts with these (at least four) bytes. The codec does not remove the byte order mark."""
+    for mark, encoding in _MARKS:
+        if start.startswith(mark):
+            return encoding
+    zeros = tuple(byte == 0 for byte in start[:4])
+    return next((encoding for pattern, encoding in _ZERO_PATTERNS.items() if pattern == zeros), "utf-8")
+
+
+def decode_text(data: bytes, name: str) -> str:
+    """Decode UTF-8, UTF-16 or UTF-32, remove byte order marks at the start, and end every line with `\\n`.
+
+    Raises `TextFileError`, which calls the data `name`, if it is anything else. The error never quotes the data.
+    """
+    encoding = detect_encoding(data)
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = data[: error.start].decode(encoding, "replace").count("\n") + 1
+        raise TextFileError(errno.EILSEQ, f"is not valid {encoding.upper()} (line {line}): save it as UTF-8", name) from None
+    if "\0" in text:
+        raise TextFileError(errno.EILSEQ, "contains zero bytes, so it is not a text file: save it as UTF-8", name)
+    return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+
+
+def read_text(path: str | os.PathLike[str], *, max_bytes: int = MAX_TEXT_FILE_BYTES) -> str:
+    """Return the text of a file, as `decode_text` does. Blank lines and surrounding spaces are kept.
+
+    Raises `TextFileError` if the file is not text or is larger than `max_bytes`, and another `OSError` if it cannot be read.
+    """
+    with open(path, "rb") as file:
+        data = file.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        raise TextFileError(
+            errno.EFBIG, f"is larger than {max_bytes:,} bytes: check that it is the right file", os.fspath(path)
+        )
+    return decode_text(data, os.fspath(path))

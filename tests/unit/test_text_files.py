@@ -1,0 +1,29 @@
+"""Text files are read the same however an editor saved them."""
+
+import pytest
+
+from trilogue.actors.text_files import TextFileError, read_text
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_encoding_mark_and_line_ends_do_not_change_the_text(tmp_path, encoding, mark, newline):
+    (tmp_path / "file").write_bytes(f"{mark}first{newline}{newline}zwölf 🙂{newline}".encode(encoding))
+    assert read_text(tmp_path / "file") == "first\n\nzwölf 🙂\n"
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (b"ok\nsecret\xe9", r"not valid UTF-8 \(line 2\)"),
+        (b"secret\0", "zero bytes"),
+        (b"secret" * 20, "larger than 100 bytes"),
+    ],
+)
+def test_other_files_are_refused_by_name_without_quoting_them(tmp_path, data, cause):
+    (tmp_path / "token").write_bytes(data)
+    with pytest.raises(TextFileError, match=cause) as caught:
+        read_text(tmp_path / "token", max_bytes=100)
+    assert str(caught.value).startswith(str(tmp_path / "token"))
+    assert "secret" not in str(caught.value)

@@ -19,6 +19,10 @@ import typer
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
+from trilogue.cluster.commands import gateway_command
+from trilogue.cluster.commands.options import Address, Data, Json, Session, named_path
+from trilogue.cluster.commands.options import flag as _flag
+from trilogue.cluster.commands.options import option as _option
 from trilogue.cluster.terminal import (
     INTERRUPTED,
     Interrupted,
@@ -34,6 +38,8 @@ from trilogue.cluster.terminal import run as finish
 if TYPE_CHECKING:
     from trilogue.cluster.commands.rescue import Facts
 
+__all__ = ["Address", "Data", "Json", "app", "end_with", "main", "named_by", "named_path", "run"]
+
 PLUGINS: Final = "trilogue.commands"
 FINE, NO, WRONG_USAGE = 0, 1, 2
 
@@ -44,34 +50,6 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
 )
-
-
-def named_path(text: str) -> Path:
-    """Parse an option that names a file or a directory. An empty one is refused: it would mean the working directory."""
-    if not text:
-        raise typer.BadParameter("it is empty: name a file or a directory")
-    return Path(text)
-
-
-def _option(metavar: str, help: str, *names: str, **more: Any) -> Any:
-    return typer.Option(*names, metavar=metavar, help=help, **more)
-
-
-def _flag(help: str, *names: str) -> Any:
-    return typer.Option(*names, help=help)
-
-
-Session = Annotated[str, typer.Argument(metavar="SESSION", help="The session's id.")]
-Address = Annotated[
-    str | None, _option("HOST:PORT", "Any actor of the system; the token comes from TRILOGUE_TOKEN_FILE.", "--address")
-]
-Data = Annotated[Path | None, _option("DIR", "The system's data directory.", "--data", parser=named_path)]
-Keys = Annotated[
-    list[Path] | None,
-    _option("FILE", "The key of members' tokens (JWT); may be given again. Without one: loopback only.", parser=named_path),
-]
-Origins = Annotated[list[str] | None, _option("URL", "Web pages of this origin may use the gateway; may be given again.")]
-Json = Annotated[bool, _flag("One JSON object, whose keys stay what they are.", "--json")]
 
 
 @app.callback(invoke_without_command=True)
@@ -149,8 +127,11 @@ def up(
     http: Annotated[
         str | None, _option("[HOST:]PORT", "Serve HTTP and the chat page on this machine, until `down` or `--http off`.")
     ] = None,
-    http_key: Keys = None,
-    http_origin: Origins = None,
+    http_key: gateway_command.Keys = None,
+    http_origin: gateway_command.Origins = None,
+    http_audience: gateway_command.Audiences = None,
+    http_issuer: gateway_command.Issuers = None,
+    http_leeway: gateway_command.Leeway = None,
     allow_tmpfs: Annotated[bool, _flag("Take a data directory that a power cut empties.", "--allow-tmpfs")] = False,
     timeout: Annotated[float, _option("S", "How long that may take.", min=1)] = 90.0,
     json: Json = False,
@@ -164,9 +145,7 @@ def up(
         _deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), 'place')} with --store: leave --stores out")
-    if not http and (http_key or http_origin):
-        raise UsageError("--http-key and --http-origin are for a gateway: give --http PORT, too")
-    wish = gateway.wish_of(http, http_key, http_origin) if http and http != "off" else None
+    wish = gateway.wish_of_up(http, http_key, http_origin, http_audience, http_issuer, http_leeway)
     settings = settings_of(
         partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
@@ -185,24 +164,7 @@ def up(
     end_with(outcome.report, json, lambda _: show.started(outcome), True)
 
 
-@app.command(help="Serve sessions over HTTP (Durable Streams), and the chat page, until Ctrl-C. Start as many as you like.")
-def gateway(
-    port: Annotated[int, _option("N", "Its port; 0: any free one.", min=0, max=65_535)] = 4437,
-    listen: Annotated[str, _option("HOST", "Where it listens; 0.0.0.0 opens it to the network.")] = "127.0.0.1",
-    key: Keys = None,
-    origin: Origins = None,
-    address: Address = None,
-    data: Data = None,
-) -> None:
-    import uvloop
-
-    from trilogue.cluster.asking import locate
-    from trilogue.cluster.commands.gateway import serve, wish_of
-
-    wish, known = wish_of(f"{listen}:{port}", key, origin), locate(address, data)
-    logging.basicConfig(format="%(asctime)s %(message)s")
-    with contextlib.suppress(KeyboardInterrupt):
-        finish(serve(known, wish, lambda url: typer.echo(f"the gateway and its chat are at {url}")), uvloop.run)
+app.command(help=gateway_command.HELP)(gateway_command.gateway)
 
 
 @app.command(help="End what `up` started. The data stays. Exit code 0: nothing runs any more.")

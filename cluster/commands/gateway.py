@@ -39,6 +39,22 @@ def wish_of(listen: str, keys: list[Path] | None, origins: list[str] | None) -> 
     return Wish(host, port, [str(key.absolute()) for key in keys or ()], origins or [])
 
 
+def wish_of_up(
+    http: str | None,
+    keys: list[Path] | None,
+    origins: list[str] | None,
+    audiences: list[str] | None,
+    issuers: list[str] | None,
+    leeway_s: float | None,
+) -> Wish | None:
+    """Check the `--http` options of `trilogue up`. Return None if they ask for no gateway. Raises `UsageError`."""
+    if not http and (keys or origins):
+        raise UsageError("--http-key and --http-origin are for a gateway: give --http PORT, too")
+    if audiences or issuers or leeway_s is not None:
+        raise UsageError("--http-audience, --http-issuer and --http-leeway are not supported yet")
+    return wish_of(http, keys, origins) if http and http != "off" else None
+
+
 async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> None:
     """Serve until this is cancelled."""
     from trilogue.cluster.gateway import Gateway, server

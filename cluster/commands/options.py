@@ -1,0 +1,31 @@
+"""Options and arguments that several commands share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+
+def named_path(text: str) -> Path:
+    """Parse an option that names a file or a directory. An empty one is refused: it would mean the working directory."""
+    if not text:
+        raise typer.BadParameter("it is empty: name a file or a directory")
+    return Path(text)
+
+
+def option(metavar: str, help: str, *names: str, **more: Any) -> Any:
+    return typer.Option(*names, metavar=metavar, help=help, **more)
+
+
+def flag(help: str, *names: str) -> Any:
+    return typer.Option(*names, help=help)
+
+
+Session = Annotated[str, typer.Argument(metavar="SESSION", help="The session's id.")]
+Address = Annotated[
+    str | None, option("HOST:PORT", "Any actor of the system; the token comes from TRILOGUE_TOKEN_FILE.", "--address")
+]
+Data = Annotated[Path | None, option("DIR", "The system's data directory.", "--data", parser=named_path)]
+Json = Annotated[bool, flag("One JSON object, whose keys stay what they are.", "--json")]

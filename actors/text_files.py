@@ -39,7 +39,7 @@ class TextFileError(OSError, ValueError):
 
 
 def detect_encoding(start: bytes) -> str:
-    """Return the codec of a text that starts with these (at least four) bytes. The codec does not remove the byte order mark."""
+    """Return the codec of a text that starts with these four or more bytes. The codec keeps the byte order mark."""
     for mark, encoding in _MARKS:
         if start.startswith(mark):
             return encoding

@@ -13,33 +13,28 @@ its `Host`. Rules:
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import math
 import traceback
-from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
-from functools import cache, partial
 from typing import Any, Final, NamedTuple, Protocol
-
-import msgpack
 
 from trilogue.actors.protocol.errors import InvalidRange, MessageTooLarge, UsageError
 from trilogue.actors.protocol.ids import check_writable, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.handlers.commits import Parked, Timers, check_group, pack, unpack
+from trilogue.client.handlers.commits import Parked, Timers, check_group, pack
 from trilogue.client.handlers.dispatcher import Cell, Handle, Result
+from trilogue.client.handlers.states import StateCodec, check_state_class
+from trilogue.client.handlers.steps import StepLog, in_step
 from trilogue.client.history import LIMIT_MAX, check_count
 from trilogue.client.outbox import as_bytes
 
 SEND_OVERHEAD_BYTES: Final = 32
 LATER_S_MAX: Final = 100 * 365 * 86_400
 _new = tuple.__new__
-_in_step = ContextVar("in_step", default=False)
 
 
 class Event(NamedTuple):
@@ -80,12 +75,7 @@ class Group:
         """Add a handler, in place of one with the same pattern. Raises `UsageError` for a state that cannot be kept."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(f"the handler of {pattern!r} has a `yield`, and so would never run: use ctx.send")
-        try:
-            save, load = codec_of(state)
-            load(save(state()))
-        except Exception as error:
-            text = "take dict, a dataclass or a pydantic model, with a default for each field"
-            raise UsageError(f"state={state!r} cannot be kept ({str(error).splitlines()[0]}): {text}") from None
+        check_state_class(state)
         is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
         by_pattern = {one.pattern: one for one in (*self.handlers, Handler(pattern, state, function, is_async))}
         self.handlers = [*by_pattern.values()]
@@ -100,32 +90,9 @@ class Group:
         return next((one for one in self.handlers if fnmatchcase(session, one.pattern)), None)
 
 
-@cache
-def codec_of(kind: type) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    """How a state of this class is packed, and unpacked. Fields that a packed state lacks get their defaults."""
-    if kind is dict:
-        return pack, unpack
-    from pydantic import TypeAdapter
-    from pydantic_core import to_jsonable_python
-
-    adapter: TypeAdapter[Any] = TypeAdapter(kind)
-
-    def plain(value: Any) -> Any:
-        if hasattr(value, "get_secret_value"):  # pydantic would keep its stars
-            return value.get_secret_value()
-        return [*value] if isinstance(value, set | frozenset | deque) else to_jsonable_python(value)
-
-    def save(state: Any) -> bytes:
-        fields = adapter.dump_python(state, by_alias=False, round_trip=True, warnings="error")
-        packed: bytes = msgpack.packb(fields, default=plain, buf_size=256)
-        return packed
-
-    return save, lambda packed: adapter.validate_python(unpack(packed), strict=False, by_alias=False, by_name=True)
-
-
 def state_of(handler: Handler, packed: bytes) -> Any:
     """The state in a commit; a new one if it has none."""
-    return codec_of(handler.state)[1](packed) if packed else handler.state()
+    return StateCodec(handler.state).load(packed)
 
 
 class Superseded(BaseException):
@@ -210,7 +177,7 @@ class Context:
         made of None, bool, int, float, str, bytes, list and dict. (Restate's `ctx.run`, without a replay of earlier events.)
         """
         self._check_async("once")
-        return self._call.step(_check_name("step", name), partial(work, *arguments, **options))
+        return self._call.step_log().run(_check_name("step", name), work, arguments, options)
 
     def history(self, last: int = 100) -> Awaitable[list[Message]]:
         """``await ctx.history(last=40)``: the session's messages up to this one, the oldest first, as far as they are there."""
@@ -220,7 +187,7 @@ class Context:
         return call.host.history(call.cell.session, max(0, upto - check_count("last", last, 1, LIMIT_MAX)), upto)
 
     def _check_counts(self, what: str) -> None:
-        if _in_step.get():
+        if in_step.get():
             raise UsageError(f"ctx.{what} in a step would be lost when that is not done again: call it after `await ctx.once`")
         if self._call.is_over:
             raise UsageError(f"ctx.{what} comes after its handler has ended: await all tasks that use ctx")
@@ -244,9 +211,9 @@ class Call:
         "_done_sends",
         "_done_state",
         "_done_timers",
+        "_log",
         "_order",
         "_steps",
-        "_stored",
         "cell",
         "cursor",
         "event",
@@ -265,16 +232,16 @@ class Call:
         self.sends: list[tuple[str, bytes]] = []
         self.sends_bytes = self._done_sends = 0
         self._steps: Mapping[str, bytes] = commit.steps
-        self._stored: Collection[str] = commit.steps
+        self._log: StepLog | None = None
         self.is_over = False
 
     async def run(self) -> Result:
         """Handle the events; whatever the handler raises is in the result. It awaits nothing unless the handler is async."""
         handler, limits, now_us = self.cell.handler, self.host.limits, self.host.now_us
-        function, context, (save, load) = handler.function, Context(self), codec_of(handler.state)
+        function, context, codec = handler.function, Context(self), StateCodec(handler.state)
         end_us, failure = now_us() + 1000 * limits.call_ms, None
         try:
-            context.state = state_of(handler, self._done_state)
+            context.state = codec.load(self._done_state)
             if self._order.timer:
                 context.cancel(self._order.timer)
             for event in self._events():
@@ -284,15 +251,16 @@ class Call:
                     await returned
                 elif returned is not None and inspect.isawaitable(returned):
                     raise UsageError("the handler has returned something to await: write it as `async def`")
-                state = save(context.state)
-                context.state = load(state)
+                if self._log is not None:
+                    self._log.finish()
+                state, context.state = codec.save(context.state)
                 size = len(state) + self.sends_bytes + (len(pack(self.timers)) if self.timers else 0)
                 is_full = 2 * size > limits.commit_bytes_max or 2 * len(self.sends) > limits.commit_sends_max
                 if is_full:
                     self._check_room(size)
                 self.cursor = event.seq or self.cursor
                 self._done_state, self._done_timers, self._done_sends = state, self.timers, len(self.sends)
-                if is_full or self._steps or now_us() > end_us:
+                if is_full or self._steps or self._log is not None or now_us() > end_us:
                     break
             self._steps = {}
         except (GeneratorExit, InvariantBroken):
@@ -303,35 +271,34 @@ class Call:
         self.is_over = True
         return self._result(failure)
 
-    async def step(self, name: str, work: Callable[[], Any]) -> Any:
-        """As `Context.once`."""
-        event = self.event
-        if name not in self._steps:
-            if not await self.host.is_newest(self.cell):
-                await self._keep(event)  # this fails, and so tells the dispatcher
-            outside = _in_step.set(True)
-            try:
-                packed = pack(await self.host.work(work))
-            finally:
-                with contextlib.suppress(ValueError):  # the call was dropped, and is collected elsewhere
-                    _in_step.reset(outside)
-            unpack(packed)
-            self._check_current(event)
-            steps = {name: packed, **self._steps}
-            self._check_room(len(self._done_state) + self.sends_bytes + len(pack((self._done_timers, steps))))
-            self._steps = steps
-        if name not in self._stored:  # also if a former wait for that was cancelled
-            await self._keep(event)
-            self._stored = {*self._stored, name}
-        return unpack(self._steps[name])
+    def step_log(self) -> StepLog:
+        """Return the steps of this event. A call has only one such log, because it takes no further event after a step."""
+        if self._log is None:
+            self._log = StepLog(self, self.event, self._steps)
+        return self._log
 
-    async def _keep(self, event: Event) -> None:
-        self._check_current(event)
+    async def check_newest(self, event: Event) -> None:
+        """See `StepHost`."""
+        if not await self.host.is_newest(self.cell):
+            await self.keep(event)  # this fails, and so tells the dispatcher
+
+    async def work(self, function: Callable[[], Any]) -> Any:
+        """See `StepHost`."""
+        return await self.host.work(function)
+
+    def record_steps(self, records: Mapping[str, bytes]) -> None:
+        """See `StepHost`."""
+        self._check_room(len(self._done_state) + self.sends_bytes + len(pack((self._done_timers, records))))
+        self._steps = records
+
+    async def keep(self, event: Event) -> None:
+        """See `StepHost`."""
+        self.check_current(event)
         if not await self.host.keep(self.cell, self._result()):
             self.is_over = True
-        self._check_current(event)
+        self.check_current(event)
 
-    def _check_current(self, event: Event) -> None:
+    def check_current(self, event: Event) -> None:
         """A task that the handler has left behind must not keep steps for another event."""
         if self.is_over or event is not self.event:
             raise Superseded

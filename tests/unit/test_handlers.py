@@ -18,8 +18,8 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.client import InvalidRange, SessionParked, Unavailable, UsageError
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.access import Access
-from trilogue.client.handlers.calls import codec_of
 from trilogue.client.handlers.commits import Names
+from trilogue.client.handlers.states import StateCodec
 from trilogue.client.tables import tables_of
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.asking import stop_workers
@@ -422,6 +422,5 @@ def test_secrets_and_fields_with_aliases_are_kept() -> None:
         token: pydantic.SecretStr
         count: int = pydantic.Field(0, serialization_alias="n", validation_alias="number")
 
-    save, load = codec_of(Account)
-    kept = load(save(Account(token="abc", number=5)))
+    _, kept = StateCodec(Account).save(Account(token="abc", number=5))
     assert (kept.token.get_secret_value(), kept.count) == ("abc", 5)

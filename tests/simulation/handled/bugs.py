@@ -66,7 +66,7 @@ BUGS = {
     ),
     "a timer stays when it has rung": Bug(2, Call, "run", "context.cancel(self._order.timer)", "pass"),
     "a timer comes before a message with steps": Bug(1589, Dispatcher, "_begin_next", "if commit.steps:", "if False:"),
-    "a step is not stored": Bug(37, Call, "_keep", "not await self.host.keep(self.cell, self._result())", "False"),
+    "a step is not stored": Bug(37, Call, "keep", "not await self.host.keep(self.cell, self._result())", "False"),
     "sends of a failed event leave": Bug(0, Call, "_result", "self.sends[: self._done_sends]", "self.sends"),
     "the feed forgets what it has dropped": Bug(40, Feeds, "_above", "max(one.came_at, self._dropped)", "one.came_at"),
     "a silent worker keeps its turn": Bug(65, Feeds, "_first", "one.since_ms <= silent_ms", "False"),

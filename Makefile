@@ -3,7 +3,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: bench servers test check shortfaults fault soak fuzz bugs golden clean help
+.PHONY: bench servers test check shortfaults fault soak fuzz bugs golden versions clean help
 
 help:            ## what can be made here
 	@grep -hE '^[a-z]+: .*##|^[a-z]+:  *##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -52,6 +52,9 @@ bugs: $(READY)   ## plant each known bug in the simulation, and write the table 
 
 golden: $(READY)  ## add the golden files of a release, written by its own code: make golden RELEASE=<commit>
 	PYTHONPATH=tests/support $(BIN)/python tests/compat/make_golden.py "$$RELEASE"
+
+versions: $(READY)  ## run the documents' programs with the lowest declared dependency versions, and on Python 3.13
+	tests/support/check_versions.sh $(VERSIONS)
 
 clean:           ## remove what make made
 	rm -rf .venv .typing build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -69,6 +70,21 @@ def test_the_quick_start_does_what_it_says(newcomer: Newcomer) -> None:
     assert "bob  me, please" in said["tail"]
     assert "stored as number 3, on 3 disks" in program
     assert "1 alice who wants tea?" in program
+
+
+@pytest.mark.long
+def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) -> None:
+    block = next(text for language, text in BLOCKS if language == "sh" and "--http 4437" in text)
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    *lines, follow, down = block.replace("4437", str(port)).splitlines()
+    # A reader presses Ctrl-C when the message has arrived. Here, closing the stream ends the reading instead.
+    close = "curl -X POST $S -H 'stream-closed: true'"
+    try:
+        said = newcomer.run("sh", "-ec", "\n".join([*lines, close, follow]))
+    finally:
+        newcomer.run("sh", "-c", down)
+    assert '{"text":"the roses are out"}' in said
 
 
 def _named(program: str) -> Any:

@@ -35,7 +35,7 @@ class TextFileError(OSError, ValueError):
     """
 
     def __str__(self) -> str:
-        return f"{self.filename} {self.strerror}"
+        return f"{self.filename}: {self.strerror}"
 
 
 def detect_encoding(start: bytes) -> str:
@@ -57,9 +57,9 @@ def decode_text(data: bytes, name: str) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data[: error.start].decode(encoding, "replace").count("\n") + 1
-        raise TextFileError(errno.EILSEQ, f"is not valid {encoding.upper()} (line {line}): save it as UTF-8", name) from None
+        raise TextFileError(errno.EILSEQ, f"it is not valid {encoding.upper()} (line {line}): save it as UTF-8", name) from None
     if "\0" in text:
-        raise TextFileError(errno.EILSEQ, "contains zero bytes, so it is not a text file: save it as UTF-8", name)
+        raise TextFileError(errno.EILSEQ, "it contains zero bytes, so it is not text: save it as UTF-8", name)
     return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -71,7 +71,5 @@ def read_text(path: str | os.PathLike[str], *, max_bytes: int = MAX_TEXT_FILE_BY
     with open(path, "rb") as file:
         data = file.read(max_bytes + 1)
     if len(data) > max_bytes:
-        raise TextFileError(
-            errno.EFBIG, f"is larger than {max_bytes:,} bytes: check that it is the right file", os.fspath(path)
-        )
+        raise TextFileError(errno.EFBIG, f"it is larger than {max_bytes:,} bytes: name the right file", os.fspath(path))
     return decode_text(data, os.fspath(path))

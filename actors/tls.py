@@ -11,14 +11,18 @@ and `tls.key`, which a client needs only for mutual TLS. Rules:
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import logging
 import os
 import ssl
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError
+from trilogue.actors.text_files import TextFileError, read_text
 
 logger = logging.getLogger(__name__)
 
@@ -155,13 +159,40 @@ def _load(directory: Path, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext,
         context.num_tickets = 0
         context.verify_mode = ssl.CERT_REQUIRED if mutual else ssl.CERT_NONE
     try:
-        context.load_verify_locations(directory / AUTHORITY)
+        with _for_openssl(directory / AUTHORITY) as authority:
+            context.load_verify_locations(authority)
         if accepts or (directory / CERTIFICATE).exists():
-            context.load_cert_chain(directory / CERTIFICATE, directory / KEY, password="")  # never ask at the terminal
-        name = (directory / NAME_FILE).read_text().strip() if (directory / NAME_FILE).exists() else NAME
+            with _for_openssl(directory / CERTIFICATE) as certificate, _for_openssl(directory / KEY) as key:
+                context.load_cert_chain(certificate, key, password="")  # never ask at the terminal
+        name = read_text(directory / NAME_FILE).strip() if (directory / NAME_FILE).exists() else NAME
         context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), accepts, None if accepts else name)  # checks the name
     except (OSError, ValueError) as error:
         needs = f"{AUTHORITY}, {CERTIFICATE} and {KEY}" if accepts else AUTHORITY
         what = f"the certificates in {directory} cannot be used ({getattr(error, 'strerror', error)})"
         raise NotAuthorized(f"{what}: it needs {needs}, as `trilogue certs` makes them") from None
     return context, name
+
+
+def read_pem(path: str | os.PathLike[str]) -> bytes:
+    """Return a PEM file as UTF-8, without byte order marks, indentation or blank lines. Raises `OSError`."""
+    try:
+        lines = map(str.strip, read_text(path).replace("\ufeff", "").split("\n"))
+    except TextFileError as error:
+        if error.errno != errno.EILSEQ:
+            raise
+        return Path(path).read_bytes()  # PEM allows any bytes between its blocks, so the PEM parser decides.
+    return "".join(f"{line}\n" for line in lines if line).encode()
+
+
+@contextlib.contextmanager
+def _for_openssl(path: Path) -> Iterator[Path]:
+    """Yield a path with the contents that `read_pem` returns, because the `ssl` module loads keys only from files."""
+    if (pem := read_pem(path)) == path.read_bytes():
+        yield path
+        return
+    # The copy has no name, and on Linux it stays in memory.
+    with open(os.memfd_create("pem"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as copy:
+        copy.write(pem)
+        copy.flush()
+        copy.seek(0)
+        yield Path(f"/dev/fd/{copy.fileno()}")

@@ -21,6 +21,7 @@ from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, UsageError
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import GRANT_BYTES_MAX, TOKENS_MAX
 from trilogue.actors.protocol.rights import NEEDS_ALL, Rights
+from trilogue.actors.text_files import read_text
 
 PREFIX: Final = "trl1."
 PATTERNS: Final = ("read", "write", "trim", "senders")
@@ -49,7 +50,8 @@ class Trust:
         if self.token_file:
             with contextlib.suppress(NotAuthorized):
                 self.token = read_token(self.token_file)
-        return [*filter(None, map(str.strip, self.token.splitlines()))][:TOKENS_MAX]
+        # A byte order mark remains where a program has read the file itself, or where two files were concatenated.
+        return [*filter(None, map(str.strip, self.token.replace("\ufeff", "").splitlines()))][:TOKENS_MAX]
 
     @property
     def rights(self) -> Rights | None:
@@ -65,7 +67,7 @@ class Trust:
 def read_token(path: str | Path) -> str:
     """The text of a token file. Raises `NotAuthorized`."""
     try:
-        text, why = Path(path).read_text().strip(), "it is empty"
+        text, why = read_text(path).strip(), "it is empty"
     except (OSError, ValueError) as error:
         text, why = "", getattr(error, "strerror", "it is no text")
     if not text:

@@ -18,6 +18,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.bench import limits
 from trilogue.cluster.commands.cli import named_path
+from trilogue.cluster.commands.quantity_options import bytes_option, seconds_option
 from trilogue.cluster.terminal import says
 
 PICTURES = (".png", ".svg")
@@ -33,13 +34,17 @@ def _count(what: str, highest: int | None = None, lowest: int = 1) -> Any:
     return typer.Option(metavar="N", min=lowest, max=highest, help=what)
 
 
+def _seconds(what: str, lowest: int = 1) -> Any:
+    return seconds_option(what, least=lowest, whole=True)
+
+
 def _file(what: str, metavar: str = "FILE") -> Any:
     return typer.Option(metavar=metavar, parser=named_path, help=what)
 
 
 Messages = Annotated[int, _count("How many messages are measured.", limits.MESSAGES_MAX)]
 Sessions = Annotated[int, _count("How many sessions they go to.", limits.SESSIONS_MAX)]
-BodyBytes = Annotated[int, _count("Bytes of each body.", limits.BODY_BYTES_MAX, limits.BODY_BYTES_MIN)]
+BodyBytes = Annotated[int, bytes_option("Size of each body.", least=limits.BODY_BYTES_MIN, most=limits.BODY_BYTES_MAX)]
 Partitions = Annotated[int | None, _count("Partitions of the system (1).", PARTITIONS_MAX)]
 STORE = "One of the measured system's three copies is there: redis://HOST:PORT/DB."
 Stores = Annotated[list[str] | None, typer.Option(metavar="URL", help=STORE)]
@@ -208,7 +213,7 @@ def handlers(
     sessions: Sessions = 64,
     probes: Annotated[int, _count("How many messages are timed in a row, in each of three ways.", 100_000, 2)] = 2_000,
     kills: Annotated[int, _count("How many workers are killed, one after another.", limits.KILLS_MAX)] = 5,
-    seconds: Annotated[int, _count("For how long the idle group is measured.")] = 10,
+    seconds: Annotated[int, _seconds("For how long the idle group is measured.")] = 10,
     seed: Seed = 1,
     data: Data = None,
     json: Json = None,
@@ -223,7 +228,7 @@ def gateway(
     idle: Annotated[int, _count("How many readers wait, each on a session of its own.", 15_000)] = 2_000,
     readers: Annotated[int, _count("How many follow one session.", 15_000)] = 1_000,
     sessions: Annotated[int, _count("Of how many sessions a member asks what is unread.", 10_000)] = 10_000,
-    seconds: Annotated[int, _count("For how long the idle readers are measured.")] = 30,
+    seconds: Annotated[int, _seconds("For how long the idle readers are measured.")] = 30,
     data: Data = None,
     json: Json = None,
     plot: Plot = None,
@@ -233,8 +238,8 @@ def gateway(
 
 @app.command(help="What a system costs that nobody uses: its actors' processor time, beside that of as many empty Ray actors.")
 def idle(
-    seconds: Annotated[int, _count("For how long it is measured.")] = 60,
-    after: Annotated[int, _count("Seconds between the traffic and that.", lowest=0)] = 10,
+    seconds: Annotated[int, _seconds("For how long it is measured.")] = 60,
+    after: Annotated[int, _seconds("The pause between the traffic and that.", lowest=0)] = 10,
     partitions: Annotated[int, _count("Partitions of the system.", PARTITIONS_MAX)] = 4,
     seed: Seed = 1,
     data: Data = None,

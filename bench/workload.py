@@ -7,6 +7,7 @@ shows when they are read back. A real conversation is a file with one `{"session
 from __future__ import annotations
 
 import gzip
+import io
 import random
 import struct
 import zlib
@@ -21,6 +22,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationError
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import check_sender, check_session, partition_of
+from trilogue.actors.text_files import detect_encoding
 from trilogue.bench import limits
 
 SENDER = "bench"
@@ -148,25 +150,33 @@ class Line(BaseModel):
 
 def read_conversation(path: Path) -> list[Line]:
     """All messages of a .jsonl or .jsonl.gz file, in its order. Raises `UsageError` that names the line that is wrong."""
-    opened = gzip.open if path.suffix == ".gz" else open
     lines = []
     try:
-        with opened(path, "rb") as file:
-            for number, line in enumerate(file, start=1):
-                if line.strip():
-                    lines.append(_parsed(line, f"{path.name} line {number}"))
+        for number, line in enumerate(_text_lines(path), start=1):
+            if line := line.lstrip("\ufeff").strip():  # Concatenated files have byte order marks on later lines too.
+                lines.append(_parsed(line, f"{path.name} line {number}"))
     except FileNotFoundError:
         raise UsageError(f"{path} does not exist: give a .jsonl or .jsonl.gz file") from None
-    except (OSError, EOFError, zlib.error) as error:
+    except (OSError, EOFError, UnicodeError, zlib.error) as error:
         raise UsageError(f"{path} cannot be read: {error}") from None
     if not lines:
         raise UsageError(f"{path} holds no message")
     return lines
 
 
-def _parsed(line: bytes, where: str) -> Line:
+def _text_lines(path: Path) -> Iterator[str]:
+    """Yield the lines of a file in UTF-8, UTF-16 or UTF-32, which may be gzipped. Invalid bytes become surrogates."""
+    with open(path, "rb") as raw:
+        file = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw
+        with io.TextIOWrapper(file, detect_encoding(file.peek(4)), "surrogateescape") as text:
+            yield from text
+
+
+def _parsed(line: str, where: str) -> Line:
     try:
-        return Line.model_validate_json(line)
+        return Line.model_validate_json(line.encode())
+    except UnicodeEncodeError:
+        raise UsageError(f"{where}: it is not valid UTF-8: save the file as UTF-8") from None
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         named = "".join(f"{name!r}: " for name in first["loc"])

@@ -13,6 +13,7 @@ import logging
 import os
 import secrets
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from functools import partial
 from threading import get_ident
 from time import time_ns
@@ -80,8 +81,8 @@ class Client:
         connect_timeout_s: float = 10.0,
     ) -> None:
         for name, seconds in (("close_timeout_s", close_timeout_s), ("connect_timeout_s", connect_timeout_s)):
-            if not seconds >= 0:
-                raise UsageError(f"{name}={seconds!r}: give 0 or more seconds")
+            if isinstance(seconds, str | timedelta | None) or not seconds >= 0:
+                raise UsageError(f"{name}={seconds!r}: give 0 or more seconds, as a number")
         self._sender = check_sender(sender) if sender is not None else None
         self._path = str(whole_path(outbox)) if outbox is not None else None
         self._find = partial(find, address, token, os.path.abspath(tls) if tls else None)

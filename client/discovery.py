@@ -14,10 +14,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from trilogue.actors.asking import first_answer
-from trilogue.actors.protocol.errors import NotAuthorized, Unavailable, UsageError
+from trilogue.actors.protocol.errors import NotAuthorized, Unavailable
 from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
+from trilogue.actors.text_files import read_text
 from trilogue.actors.trust import Trust, read_token
 from trilogue.client import process
+from trilogue.client.addresses import split_addresses
 from trilogue.client.paths import users_directory
 
 RAY_NAMESPACE = "trilogue"
@@ -91,18 +93,6 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
     )
 
 
-def split_addresses(named: str, source: str) -> list[str]:
-    """The addresses in "host:port,host:port". Raises `UsageError`, which names the `source`, for an empty or malformed text."""
-    addresses = [part.strip() for part in named.split(",") if part.strip()]
-    for address in addresses:
-        host, _, port = address.rpartition(":")
-        if not host or not port.isdecimal() or len(port) > 5 or not 0 < int(port) <= 65_535:
-            raise UsageError(f"{source} names {address!r}, which is no address: write HOST:PORT")
-    if not addresses:
-        raise UsageError(f"{source} is empty: write HOST:PORT")
-    return addresses
-
-
 def _required(token: str | None, source: str) -> str:
     if not token:
         raise NotAuthorized(f"{source} says where the system is, but there is no token: give token= or set TRILOGUE_TOKEN_FILE")
@@ -114,7 +104,7 @@ def _read_run_file() -> dict[str, Any] | None:
     if (path := run_file()) is None:
         return None
     try:
-        run = json.loads(path.read_text())
+        run = json.loads(read_text(path))
     except (OSError, ValueError):
         return None
     match run:

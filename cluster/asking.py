@@ -20,7 +20,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.trust import Trust, read_token
 from trilogue.actors.wire import Connection, Refused, connect
-from trilogue.client.discovery import split_addresses
+from trilogue.client.addresses import split_addresses
 from trilogue.client.paths import whole_path
 from trilogue.cluster.files import RunFile, data_home, find_run_file
 from trilogue.cluster.terminal import to_paste

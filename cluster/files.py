@@ -30,6 +30,7 @@ from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, 
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import STORES_MAX
 from trilogue.actors.release import RELEASE
+from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.actors.trust import read_token
 from trilogue.client.discovery import SUPERVISORS, namespace_of
 from trilogue.client.discovery import run_file as user_run_file
@@ -400,10 +401,15 @@ def _write_json(path: Path, fields: dict[str, Any], mode: int = 0o644) -> None:
 def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:
     """The file's format and its other fields; None if there is no such file. Raises `DirectoryUnusable` or `NewerFormat`."""
     try:
-        fields: dict[str, Any] = json.loads(path.read_bytes())
+        fields: dict[str, Any] = json.loads(read_text(path))
         version, writer = operator.index(fields.pop("format")), fields.pop("written_by", None)
     except FileNotFoundError:
         return None
+    except TextFileError as error:
+        raise DirectoryUnusable(f"{path} is damaged ({error.strerror}): restore it from a backup") from None
+    except json.JSONDecodeError as error:
+        where = f"invalid JSON at line {error.lineno}, column {error.colno}"
+        raise DirectoryUnusable(f"{path} is damaged: restore it from a backup, or correct the {where}") from None
     except OSError as error:
         raise DirectoryUnusable(f"cannot read {path}: {error.strerror}; make it readable") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):

@@ -12,6 +12,7 @@ copies are spare ones. `min_copies`: with how many copies a partition goes on wh
 
 from __future__ import annotations
 
+import ipaddress
 import math
 import os
 import re
@@ -19,7 +20,6 @@ import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +28,8 @@ from trilogue.actors.journal.media.redis_place import is_redis, parse_place, sho
 from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, SettingsDiffer, UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
+from trilogue.actors.text_files import read_text
+from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import whole_path
 from trilogue.cluster.files import (
     ClusterRecord,
@@ -38,6 +40,13 @@ from trilogue.cluster.files import (
     write_record,
     write_whole,
 )
+from trilogue.cluster.quantities import FOREVER as FOREVER
+from trilogue.cluster.quantities import PLAUSIBLE_CAPACITY_BYTES_MIN, bytes_of, time_text
+from trilogue.cluster.quantities import KeepBytes as KeepBytes
+from trilogue.cluster.quantities import KeepFor as KeepFor
+from trilogue.cluster.quantities import bytes_text as bytes_text
+from trilogue.cluster.quantities import seconds_of as seconds_of
+from trilogue.cluster.quantities import size_of as size_of
 from trilogue.cluster.spread import apply_spread
 
 PARTITIONS_DEFAULT: Final = 4
@@ -128,7 +137,8 @@ def settings_of(
         spare_sessions=spare_sessions, keep_s=seconds_of(keep_for) if keep_for is not None else None,
         keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
         urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_what_nodes_need(on) if on else None,
-        cpus=cpus, memory=size_of("--memory", memory) if memory is not None else None,
+        cpus=cpus,
+        memory=None if memory is None else size_of("--memory", memory, warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN),
         tls=None if tls is None else "" if tls == OFF else str(whole_path(tls)), mutual=bool(mutual) if tls == OFF else mutual,
         spread=spread,
     )  # fmt: skip
@@ -155,15 +165,36 @@ def _what_nodes_need(on: str | Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(asked - {ANY}))
 
 
-def split_listen(listen: str) -> tuple[str, int]:
-    """(host, port) of HOST:PORT or HOST, where port 0 means any. Raises `InvalidSettings`."""
-    host, colon, port = listen.rpartition(":") if not listen.endswith("]") else (listen, "", "")
-    if not colon:
-        host, port = listen, "0"
+def split_listen(listen: str, option: str = "--listen") -> tuple[str, int]:
+    """Return the host and port of HOST:PORT, HOST (port 0: any free one) or PORT (on loopback). Raises `InvalidSettings`."""
+    text = str(listen).strip()
+    host, colon, port = text.rpartition(":")
+    if _is_port(text) and int(text):
+        host = LOOPBACK[0]
+    elif not colon or text.endswith("]") or (_is_ipv6(text) and not _is_ipv6(host)):
+        host, port = text, "0"
     host = host.strip("[]")
-    if not host or not port.isdecimal() or int(port) > 65_535:
-        raise InvalidSettings(f"--listen {listen!r} is no address: write HOST:PORT, with port 0 for any free one")
+    problem = host_problem(host, text)
+    if not problem and _is_port(host) and int(host):
+        problem = f"{host} is a port, not a host"
+    if not problem and not _is_port(port):
+        problem = "its port is not a number up to 65535"
+    if problem:
+        advice = "write HOST:PORT, with port 0 for any free one"
+        raise InvalidSettings(f"{option} {shown_address(text)} is no address ({problem}): {advice}")
     return host, int(port)
+
+
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and len(text) < 10 and int(text) <= 65_535
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        ipaddress.IPv6Address(text)
+    except ValueError:
+        return False
+    return True
 
 
 # ---------------------------------------------------------------------- into the ClusterRecord
@@ -223,12 +254,12 @@ def _token(data: Path) -> str:
     """The token of the system, made at its first start."""
     path = data / "token"
     try:
-        token = path.read_text().strip()
+        token = read_text(path).strip()
     except FileNotFoundError:
         token = secrets.token_hex(32)
         write_whole(path, token.encode() + b"\n", mode=0o600)
-    except (OSError, UnicodeDecodeError) as error:
-        raise DirectoryUnusable(f"cannot read {path}: {error}") from None
+    except OSError as error:
+        raise DirectoryUnusable(f"cannot read {path}: {error.strerror}") from None
     if not token:
         raise DirectoryUnusable(f"{path} is empty: remove it, and the next start makes a new one")
     return token
@@ -399,11 +430,10 @@ def redis_credentials() -> Credentials:
         raise InvalidSettings(f"{names[1]} and {names[2]} are both set: leave one of them out")
     if file:
         try:
-            password = Path(file).read_text().strip()
-        except (OSError, UnicodeDecodeError) as error:
-            why = error.strerror if isinstance(error, OSError) else "it is not text"
+            password = read_text(file).strip()
+        except OSError as error:
             raise InvalidSettings(
-                f"{names[2]} names {file}, which cannot be read ({why}): name the file with the password"
+                f"{names[2]} names {file}, which cannot be read ({error.strerror}): name the file with the password"
             ) from None
         if not password:
             raise InvalidSettings(f"{names[2]} names {file}, which is empty: write the password into it")
@@ -413,68 +443,6 @@ def redis_credentials() -> Credentials:
 
 
 # ---------------------------------------------------------------------- how much is kept
-
-# 0 means "everything" in the record. As an option it is refused: "keep for 0" could as well mean "keep nothing", and what is
-# deleted cannot be had back.
-FOREVER, ALL = "forever", "all"
-KEEP_S_MAX: Final = 36_500 * 86_400
-KEEP_BYTES_MAX: Final = 1 << 60
-SECONDS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1}
-BYTES: Final = {
-    "TiB": 1 << 40, "TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6, "KiB": 1 << 10, "KB": 10**3, "B": 1,
-}  # fmt: skip
-KeepFor = str | float | timedelta
-KeepBytes = str | int
-
-
-def seconds_of(asked: KeepFor, option: str = "--keep-for") -> int:
-    """`30d`, `12h`, `90m`, `45s`, a `timedelta`, or a number of seconds, rounded up; `forever`: 0. Raises `InvalidSettings`."""
-    seconds = math.nan
-    if asked == FOREVER:
-        return 0
-    if isinstance(asked, str):
-        found = re.fullmatch(r"(\d{1,12})([dhms])", asked.strip())
-        seconds = int(found[1]) * SECONDS[found[2]] if found is not None else math.nan
-    elif isinstance(asked, timedelta):
-        seconds = asked.total_seconds()
-    elif isinstance(asked, int | float) and not isinstance(asked, bool):
-        seconds = asked
-    if not 1 <= seconds <= KEEP_S_MAX:
-        raise InvalidSettings(
-            f"{option} {asked}: write how long, as in 30d, 12h, 90m or 45s (1s to {KEEP_S_MAX // 86_400}d), or {FOREVER}"
-        )
-    return math.ceil(seconds)
-
-
-def bytes_of(asked: KeepBytes) -> int:
-    """`50GiB`, `500MB`, or a number of bytes; `all`: 0. Raises `InvalidSettings`."""
-    return 0 if asked == ALL else size_of("--keep-bytes", asked, f", or {ALL}")
-
-
-def size_of(option: str, asked: str | int, or_else: str = "") -> int:
-    """The bytes that an option names. Raises `InvalidSettings`."""
-    size: float = 0
-    if isinstance(asked, str):
-        found = re.fullmatch(r"(\d{1,18}(?:\.\d{1,6})?)\s?([a-z]{0,3})", asked.strip().lower())
-        unit = {name.lower(): unit for name, unit in BYTES.items()}.get(found[2] or "b", 0) if found is not None else 0
-        size = float(found[1]) * unit if found is not None else 0
-    elif isinstance(asked, int) and not isinstance(asked, bool):
-        size = asked
-    if not 1 <= size <= KEEP_BYTES_MAX:
-        raise InvalidSettings(f"{option} {asked}: write how much, as in 50GiB, 500MB or 1000000{or_else}")
-    return int(size)
-
-
-def time_text(seconds: int) -> str:
-    """The value as `--keep-for` takes it."""
-    unit = next((unit for unit, size in SECONDS.items() if seconds % size == 0), "s")
-    return f"{seconds // SECONDS[unit]}{unit}" if seconds else FOREVER
-
-
-def bytes_text(size: int) -> str:
-    """The value as `--keep-bytes` takes it."""
-    unit = next((unit for unit, of in BYTES.items() if size % of == 0), "B")
-    return f"{size // BYTES[unit]}{unit}" if size else ALL
 
 
 def kept_in_words(seconds: int, size: int) -> str:

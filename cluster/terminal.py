@@ -14,6 +14,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import shlex
 import signal
 import sys
@@ -22,6 +23,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO, Any, Final, TypeVar
 
+from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 INTERRUPTED: Final = 130
@@ -53,7 +55,9 @@ def silence(stream: IO[str]) -> None:
 def json_text(value: Any, indent: int | None = None) -> str:
     """`value` as JSON for standard output: with escapes where that does not take UTF-8."""
     speaks_utf8 = (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
-    return json.dumps(value, indent=indent, ensure_ascii=not speaks_utf8)
+    text = json.dumps(value, indent=indent, ensure_ascii=not speaks_utf8)
+    # JSON allows these characters in strings, but they control terminals or end lines.
+    return re.sub("[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def one_line(error: BaseException) -> str:
@@ -68,10 +72,18 @@ def to_paste(*words: object) -> str:
 
 def _shell_word(word: object) -> str:
     text = str(word)
-    if text.isprintable():
+    if printable_text(text) == text:
         return shlex.quote(text)
-    escaped = text.encode("unicode_escape").decode("ascii").replace("'", r"\'")
+    escaped = printable_text(text.replace("\\", r"\\").replace("'", r"\'"), _shell_escape)
     return f"$'{escaped}'"
+
+
+def _shell_escape(character: str) -> str:
+    """Escape a character for `$'…'`, where `\\xNN` is a byte."""
+    if character in "\t\n\r":
+        return character.encode("unicode_escape").decode()
+    errors = "surrogateescape" if "\udc80" <= character <= "\udcff" else "surrogatepass"
+    return "".join(f"\\x{byte:02x}" for byte in character.encode("utf-8", errors))
 
 
 # ---------------------------------------------------------------------- signals

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
-from trilogue.actors.tls import AUTHORITY, CERTIFICATE, KEY, NAME
+from trilogue.actors.tls import AUTHORITY, CERTIFICATE, KEY, NAME, read_pem
 from trilogue.cluster.files import make_directory, write_whole
 
 AUTHORITY_DAYS: Final = 3_650
@@ -50,7 +50,7 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
     )
     if client is None:
         draft = draft.add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), False)
-    believed = (own / AUTHORITY).read_bytes() if (own / AUTHORITY).exists() else b""
+    believed = read_pem(own / AUTHORITY) if (own / AUTHORITY).exists() else b""
     if (pem := authority.public_bytes(Encoding.PEM)) not in believed:
         write_whole(own / AUTHORITY, pem + believed)
     write_whole(own / CERTIFICATE, draft.sign(signer, SHA256()).public_bytes(Encoding.PEM))
@@ -66,7 +66,7 @@ def _authority(directory: Path) -> tuple[x509.Certificate, Key]:
         write_whole(
             directory / AUTHORITY, _draft(name, key, name, key, AUTHORITY_DAYS).sign(key, SHA256()).public_bytes(Encoding.PEM)
         )
-    return x509.load_pem_x509_certificate((directory / AUTHORITY).read_bytes()), key
+    return x509.load_pem_x509_certificate(read_pem(directory / AUTHORITY)), key
 
 
 def _key(path: Path) -> Key:
@@ -74,7 +74,7 @@ def _key(path: Path) -> Key:
         make_directory(path.parent)
         new = ec.generate_private_key(ec.SECP256R1())
         write_whole(path, new.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), mode=0o600)
-    key = load_pem_private_key(path.read_bytes(), None)
+    key = load_pem_private_key(read_pem(path), None)
     if not isinstance(key, Key):
         raise ValueError(f"{path} was not made by this command")
     return key

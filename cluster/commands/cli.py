@@ -11,18 +11,22 @@ import contextlib
 import logging
 import sys
 import threading
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
 import typer
 
+from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
 from trilogue.cluster.commands import gateway_command
 from trilogue.cluster.commands.options import Address, Data, Json, Session, named_path
 from trilogue.cluster.commands.options import flag as _flag
 from trilogue.cluster.commands.options import option as _option
+from trilogue.cluster.commands.quantity_options import days_option, seconds_option
+from trilogue.cluster.quantities import UnitWarning
 from trilogue.cluster.terminal import (
     INTERRUPTED,
     Interrupted,
@@ -88,7 +92,7 @@ def up(
         str | None,
         _option(
             "TIME",
-            "Let messages go that are older: 30d, 12h, 90m or 45s; `forever` keeps them again. Stays in force until it is "
+            "Let messages go that are older: 30d, 2w, 1.5h or 90m; `forever` keeps them again. Stays in force until it is "
             "said otherwise.",
         ),
     ] = None,
@@ -96,7 +100,7 @@ def up(
         str | None,
         _option(
             "SIZE",
-            "Let a partition's oldest messages go when it has more: 50GiB or 500MB; `all` keeps them again. With both "
+            "Let a partition's oldest messages go when it has more: 50GiB, 50G or 500MB; `all` keeps them again. With both "
             "options, whichever lets go first.",
         ),
     ] = None,
@@ -133,7 +137,7 @@ def up(
     http_issuer: gateway_command.Issuers = None,
     http_leeway: gateway_command.Leeway = None,
     allow_tmpfs: Annotated[bool, _flag("Take a data directory that a power cut empties.", "--allow-tmpfs")] = False,
-    timeout: Annotated[float, _option("S", "How long that may take.", min=1)] = 90.0,
+    timeout: Annotated[float, seconds_option("How long that may take: seconds, or 5m.", least=1)] = 90.0,
     json: Json = False,
 ) -> None:
     from trilogue.cluster.commands import gateway, show, up_down
@@ -191,7 +195,7 @@ def status(address: Address = None, data: Data = None, json: Json = False) -> No
 
 @app.command(help="Watch the system: what is wrong, rates and waits of partitions and stores, machines. Ctrl-C ends it.")
 def top(
-    seconds: Annotated[int | None, _option("N", "Watch for so long, then print one picture.", min=1)] = None,
+    seconds: Annotated[int | None, seconds_option("Watch for so long, then print one picture.", least=1, whole=True)] = None,
     address: Address = None,
     data: Data = None,
 ) -> None:
@@ -273,7 +277,7 @@ def metrics(
 def certs(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Where they are kept.", parser=named_path)],
     client: Annotated[str | None, _option("NAME", "Make this client's certificate, for `up --mutual`.")] = None,
-    days: Annotated[int, _option("N", "How long it is valid.", min=1, max=3_650)] = 365,
+    days: Annotated[int, days_option("How long it is valid: days, or 2w, 1y.", least=1, most=3_650)] = 365,
     json: Json = False,
 ) -> None:
     from trilogue.cluster.commands.certs import issue
@@ -301,7 +305,7 @@ def nodes(address: Address = None, data: Data = None, json: Json = False) -> Non
 def drain(
     machine: Annotated[str, typer.Argument(metavar="MACHINE", help="Its address, as `trilogue nodes` shows it.")],
     undo: Annotated[bool, _flag("Let it be used again.", "--undo")] = False,
-    timeout: Annotated[float, _option("S", "How long to wait until it is empty.", min=1)] = 3600.0,
+    timeout: Annotated[float, seconds_option("How long to wait until it is empty: seconds, or 2h.", least=1)] = 3600.0,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -318,13 +322,13 @@ def drain(
 @app.command(help="Send one message, and wait until it is on every store. Exit code 1: it may have been stored.")
 def send(
     session: Session,
-    text: Annotated[str, typer.Argument(metavar="TEXT", help="What to say.")],
+    text: Annotated[str, typer.Argument(metavar="TEXT", help="The message; - reads it from standard input.")],
     sender: Annotated[str | None, _option("NAME", "Who says it (you).")] = None,
     outbox: Annotated[
         Path | None,
         _option("FILE", "Keep it here until it is acked: the next send with this file sends it.", parser=named_path),
     ] = None,
-    timeout: Annotated[float, _option("S", "How long to wait for the ack.")] = 10.0,
+    timeout: Annotated[float, seconds_option("How long to wait for the ack: seconds, or 500ms, 2m.")] = 10.0,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -333,8 +337,10 @@ def send(
     from trilogue.cluster.commands import talk
 
     known = locate(address, data)
+    with says("reading standard input", "nothing was sent"):
+        body = talk.read_standard_input() if text == "-" else text
     with says("waiting for the ack", f"the message may have been stored; {talk.without_ack(known, session, outbox)}"):
-        ack = finish(talk.send(known, session, text, sender, outbox, timeout))
+        ack = finish(talk.send(known, session, body, sender, outbox, timeout))
     where = f" on {ack.machines} machines" if ack.machines > 1 else ""
     said = f"{ack.session} {ack.seq}: stored on {counted(ack.copies, 'store')}{where}"
     end_with(ack._asdict(), json, lambda _: typer.echo(said), True)
@@ -566,7 +572,8 @@ def run(arguments: list[str]) -> int:
     logging.getLogger("trilogue").addHandler(logging.NullHandler())  # else Python prints log lines beside the error
     _add_plugins(arguments)
     try:
-        code = app(arguments, prog_name="trilogue", standalone_mode=False)
+        with _unit_warnings_as_lines():
+            code = app(arguments, prog_name="trilogue", standalone_mode=False)
         sys.stdout.flush()
         # The option parser turns Ctrl-C into this code, and prints nothing.
         return _say("interrupted", INTERRUPTED) if code == INTERRUPTED else int(code or FINE)
@@ -588,6 +595,23 @@ def run(arguments: list[str]) -> int:
         return _say_usage(error)
 
 
+@contextlib.contextmanager
+def _unit_warnings_as_lines() -> Iterator[None]:
+    """Print each `UnitWarning` at once as one line on standard error, whatever PYTHONWARNINGS says."""
+    show_other = warnings.showwarning
+
+    def show(message: Warning | str, category: type[Warning], *details: Any, **named: Any) -> None:
+        if category is UnitWarning:
+            print(f"warning: {message}", file=sys.stderr)
+        else:
+            show_other(message, category, *details, **named)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("always", UnitWarning)
+        warnings.showwarning = show
+        yield
+
+
 def _add_plugins(arguments: list[str]) -> None:
     """Add the group of commands that is named, or all of them if no command is: they are slow to import."""
     first = next((word for word in arguments if not word.startswith("-")), None)
@@ -607,7 +631,7 @@ def _add_plugins(arguments: list[str]) -> None:
 
 def _say(what: object, code: int) -> int:
     line = " ".join(filter(None, map(str.strip, str(what).splitlines()))) or type(what).__name__
-    print(f"trilogue: {line}", file=sys.stderr)
+    print(f"trilogue: {printable_text(line)}", file=sys.stderr)
     return code
 
 
@@ -624,4 +648,6 @@ def _say_usage(error: Exception) -> int:
         return WRONG_USAGE
     context: Any = getattr(error, "ctx", None)
     hint = f"; see `{context.command_path} --help`" if context is not None else ""
+    if type(error).__name__ == "NoSuchOption" and context is not None and context.command.name == "send":
+        hint = f"; put -- before a text that starts with a dash{hint}"
     return _say(f"{message().rstrip('.')}{hint}", int(getattr(error, "exit_code", WRONG_USAGE)))

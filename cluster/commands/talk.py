@@ -12,10 +12,10 @@ import contextlib
 import getpass
 import sys
 import time
-import unicodedata
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, Unsent, UsageError
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -31,7 +31,20 @@ PAGE_MESSAGES: Final = 1_000
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.001, 86_400
 
 
-async def send(known: Known, session: str, text: str, sender: str | None, outbox: Path | None, timeout_s: float) -> Ack:
+def read_standard_input() -> bytes:
+    """Return all of standard input, unchanged. Raises `UsageError` if it is empty or too large for one message."""
+    most = DEFAULT_LIMITS.body_bytes_max
+    if sys.stdin is not None and sys.stdin.isatty():
+        print("trilogue: type the message, then press Ctrl-D", file=sys.stderr)
+    body = sys.stdin.buffer.read(most + 1) if sys.stdin is not None else b""
+    if not body:  # The command before the pipe has probably failed.
+        raise UsageError("- reads the message from standard input, which is empty: nothing was sent")
+    if len(body) > most:
+        raise UsageError(f"standard input has more than {most:,} bytes, the limit of one message: nothing was sent")
+    return body
+
+
+async def send(known: Known, session: str, text: str | bytes, sender: str | None, outbox: Path | None, timeout_s: float) -> Ack:
     """Send `text` and wait for the ack. Raises `Unavailable` after `timeout_s`: it may have been stored."""
     check_session(session)
     if not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
@@ -45,12 +58,13 @@ async def send(known: Known, session: str, text: str, sender: str | None, outbox
         connect_timeout_s=timeout_s,
         close_timeout_s=DEFAULT_LIMITS.command_close_ms / 1000,
     )
+    body = text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text
     ack, late = None, ""
     with contextlib.suppress(Unsent):  # the error below says it
         async with client:
             try:
                 async with asyncio.timeout(timeout_s):
-                    ack = await client.send(session, text.encode("utf-8", "surrogateescape"))
+                    ack = await client.send(session, body)
             except TimeoutError:
                 why = await _why(known, session)
                 late = f"no ack within {timeout_s:g} s, the message may have been stored ({why})"
@@ -188,9 +202,4 @@ def print_json(message: Message) -> None:
 
 def printable(body: bytes) -> str:
     """The body on one line: bytes that are no UTF-8, and characters that control a terminal, are escaped."""
-    text = body.decode("utf-8", "backslashreplace")
-    return "".join(c if unicodedata.category(c) not in ("Cc", "Cf", "Zl", "Zp") else _escaped(c) for c in text)
-
-
-def _escaped(character: str) -> str:
-    return character.encode("unicode_escape").decode()
+    return printable_text(body.decode("utf-8", "backslashreplace"))

@@ -102,6 +102,12 @@ def test_what_is_sent_is_read_back_by_every_way_to_the_system(running: Shell) ->
     assert lines[2].endswith(r"a\nb \x1b[31m")
 
 
+def test_send_stores_standard_input_unchanged(running: Shell) -> None:
+    command = [sys.executable, "-m", "trilogue.cluster", "send", "piped", "-", "--timeout", "5m"]
+    subprocess.run(command, env=running.environment, input=b"\xff\x00two\r\nlines\n", check=True, timeout=DEADLINE_S)
+    assert running("tail", "piped").stdout.endswith(r"  \xff\x00two\r\nlines\n" + "\n")
+
+
 def test_export_is_read_by_others_grows_by_what_is_new_and_is_compared(running: Shell, tmp_path: Path) -> None:
     import duckdb
 

@@ -60,7 +60,7 @@ def test_a_conversation_is_sent_as_it_stands_in_the_file(tmp_path: Path) -> None
     ("bad", "why"),
     [
         (b"{", "Invalid JSON"),
-        (b"\xff\xfe", "Invalid JSON"),
+        (b"\xff\xfe", "not valid UTF-8"),
         (b"[1, 2]", "object"),
         (json.dumps({k: v for k, v in GOOD.items() if k != "text"}).encode(), "'text': Field required"),
         (json.dumps(GOOD | {"text": 5}).encode(), "'text': .* string"),

@@ -27,12 +27,9 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.cluster.files import ClusterRecord, Places, actor_names, read_record, session_names, store_names, write_record
 from trilogue.cluster.placement import Node, own_directory, plan, protection
+from trilogue.cluster.quantities import KEEP_BYTES_MAX, KEEP_S_MAX, bytes_of, bytes_text, seconds_of, time_text
 from trilogue.cluster.settings import (
-    KEEP_BYTES_MAX,
-    KEEP_S_MAX,
     Settings,
-    bytes_of,
-    bytes_text,
     changed,
     changes,
     check_running,
@@ -40,10 +37,8 @@ from trilogue.cluster.settings import (
     open_data,
     option_text,
     redis_credentials,
-    seconds_of,
     settings_of,
     split_listen,
-    time_text,
 )
 from trilogue.cluster.starting import check_free
 
@@ -520,6 +515,7 @@ def test_a_new_stores_server_is_looked_at_first_and_one_that_has_data_is_waited_
         (60, 60), (1.5, 2), (timedelta(days=1), 86_400), (timedelta(milliseconds=1_001), 2), ("36500d", KEEP_S_MAX),
     ],
 )  # fmt: skip
+@pytest.mark.filterwarnings("ignore:.*has no unit")
 def test_a_time_is_a_text_with_a_unit_a_timedelta_or_seconds_rounded_up(asked: Any, seconds: int) -> None:
     assert seconds_of(asked) == seconds
 
@@ -527,7 +523,7 @@ def test_a_time_is_a_text_with_a_unit_a_timedelta_or_seconds_rounded_up(asked: A
 @pytest.mark.parametrize(
     "asked",
     [
-        "0", "0d", "", "30", "d", "-1d", "1.5d", "30 days", "30D", "36501d", "all", "9" * 99 + "d", 0, -1, 0.5, True,
+        "0", "0d", "", "30", "d", "-1d", "36501d", "all", "9" * 99 + "d", 0, -1, 0.5, True,
         float("nan"), float("inf"), timedelta(0), [30],
     ],
 )  # fmt: skip
@@ -545,11 +541,12 @@ def test_a_time_that_cannot_be_meant_is_refused_in_one_line_that_shows_what_can(
         ("1TiB", 1 << 40), ("1000000", 1_000_000), ("7B", 7), (4096, 4096), ("all", 0),
     ],
 )  # fmt: skip
+@pytest.mark.filterwarnings("ignore:.*has no unit")
 def test_a_size_is_a_number_with_a_unit_or_of_bytes(asked: Any, size: int) -> None:
     assert bytes_of(asked) == size
 
 
-@pytest.mark.parametrize("asked", ["0", "", "GiB", "-5MB", "50G", "5 gigs", "0.1B", "forever", "9" * 30, 0, -1, True, 1.5])
+@pytest.mark.parametrize("asked", ["0", "", "GiB", "-5MB", "5 gigs", "0.1B", "forever", "9" * 30, 0, -1, True, 1.5])
 def test_a_size_that_cannot_be_meant_is_refused_in_one_line_that_shows_what_can(asked: Any) -> None:
     with pytest.raises(InvalidSettings, match=r"as in 50GiB, 500MB or 1000000, or all"):
         bytes_of(asked)

@@ -1,0 +1,38 @@
+"""Makes users' text safe to print on one line of a terminal, and leaves emoji sequences and all scripts intact."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Callable
+from typing import Final
+
+_UNSAFE_CATEGORIES: Final = ("Cc", "Cf", "Cs", "Zl", "Zp")
+# Emoji sequences, Persian, Indic scripts, Thai, Mongolian and right-to-left text need these joiners, spaces and marks. They are
+# kept only after a visible character outside ASCII, so that one Latin name cannot pass for another.
+_JOINERS: Final = "\u200b\u200c\u200d\u200e\u200f\u061c\u180e"
+# Unicode classes these Arabic, Syriac and Kaithi signs as format characters, although they are visible.
+_VISIBLE_SIGNS: Final = "\u0600\u0601\u0602\u0603\u0604\u0605\u06dd\u070f\u0890\u0891\u08e2\U000110bd\U000110cd"
+# The flag of a region, such as Scotland, is a black flag and a code in tag characters. Other tag characters can hide text.
+_REGION_FLAG: Final = "\U0001f3f4[\U000e0030-\U000e0039\U000e0061-\U000e007a]{3,7}\U000e007f"
+_CANDIDATE: Final = re.compile(f"{_REGION_FLAG}|[^ -~]")
+
+
+def _python_escape(character: str) -> str:
+    return character.encode("unicode_escape").decode()
+
+
+def printable_text(text: str, escape: Callable[[str], str] = _python_escape) -> str:
+    """Return the text with `escape` applied to each character that controls a terminal, ends a line or hides text."""
+
+    def shown(match: re.Match[str]) -> str:
+        found, start = match[0], match.start()
+        if len(found) > 1 or found in _VISIBLE_SIGNS or unicodedata.category(found) not in _UNSAFE_CATEGORIES:
+            return found
+        return found if found in _JOINERS and start and _takes_joiner(text[start - 1]) else escape(found)
+
+    return text if text.isprintable() else _CANDIDATE.sub(shown, text)
+
+
+def _takes_joiner(character: str) -> bool:
+    return not character.isascii() and unicodedata.category(character) not in (*_UNSAFE_CATEGORIES, "Zs")

@@ -1,0 +1,197 @@
+"""Parses durations and sizes as people type them, and formats them so that they can be typed again.
+
+Retention deletes data for good, so an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with its cause, and a small number
+without a unit gets a `UnitWarning`.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import sys
+import warnings
+from datetime import timedelta
+from fractions import Fraction
+from types import FrameType
+from typing import Final
+
+from trilogue.actors.protocol.errors import InvalidSettings
+
+# A record stores 0 for "keep everything". As an option, 0 is refused, because it could also mean "keep nothing".
+FOREVER, ALL = "forever", "all"
+KEEP_S_MAX: Final = 36_500 * 86_400
+KEEP_BYTES_MAX: Final = 1 << 60
+TEXT_CHARACTERS_MAX: Final = 80
+# Below these values, a number without a unit was probably meant in a larger one.
+PLAUSIBLE_KEEP_S_MIN: Final = 3_600
+PLAUSIBLE_CAPACITY_BYTES_MIN: Final = 1_000_000
+PLAUSIBLE_SIZE_BYTES_MIN: Final = 1_000
+
+SECONDS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1}
+BYTES: Final = {
+    "TiB": 1 << 40, "TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6, "KiB": 1 << 10, "KB": 10**3, "B": 1,
+}  # fmt: skip
+KeepFor = str | float | timedelta
+KeepBytes = str | int
+
+_TIME_UNITS: Final = {
+    name: Fraction(seconds)
+    for names, seconds in (
+        ("ms msec msecs millisecond milliseconds", Fraction(1, 1_000)),
+        ("s sec secs second seconds", 1),
+        ("m min mins minute minutes", 60),
+        ("h hr hrs hour hours", 3_600),
+        ("d day days", 86_400),
+        ("w wk wks week weeks", 7 * 86_400),
+        ("y yr yrs year years", 365 * 86_400),
+    )
+    for name in names.split()
+}
+_PREFIXES: Final = (("kilo", "kibi"), ("mega", "mebi"), ("giga", "gibi"), ("tera", "tebi"), ("peta", "pebi"))
+_SIZE_UNITS: Final = dict.fromkeys(("", "b", "byte", "bytes"), 1) | {
+    name: base**power
+    for power, (decimal, binary) in enumerate(_PREFIXES, 1)
+    for base, short, long in ((1_000, decimal[0], decimal), (1_024, f"{binary[0]}i", binary))
+    for name in (short, f"{short}b", f"{long}byte", f"{long}bytes")
+}
+_NUMBER: Final = r"\d+(?:_\d{3})*(?:\.\d+)?|\.\d+"
+_TERM: Final = re.compile(rf"({_NUMBER})\s*([A-Za-z]*)(?:,?\s+(?:and\s+)?)?")
+_ISO_8601: Final = re.compile(r"P((?:[\d.]+[YMWD])*)(?:T((?:[\d.]+[HMS])+))?")
+
+
+class UnitWarning(UserWarning):
+    """A number without a unit is so small that a larger unit was probably meant."""
+
+
+# ---------------------------------------------------------------------- parsing
+
+
+def parse_duration(text: str) -> Fraction:
+    """Return the seconds in `30d`, `30 days`, `1.5h`, `1h30m` or `PT90M`. Raises `ValueError` with the cause."""
+    if iso := _ISO_8601.fullmatch(text.strip()):
+        text = iso[1] + (iso[2] or "").lower()
+    seconds, previous = Fraction(0), math.inf
+    for number, name in _terms(text):
+        if name == "M":
+            raise ValueError("M could mean minutes or months")
+        if name.lower() in ("mo", "mos", "mon", "month", "months"):
+            raise ValueError("months differ in length, so give days")
+        if (unit := _TIME_UNITS.get(name.lower())) is None:
+            raise ValueError(f"{name!r} is not a unit of time" if name else "the unit is missing")
+        if unit >= previous:
+            raise ValueError("give each unit once, the largest first")
+        seconds, previous = seconds + number * unit, float(unit)
+    return seconds
+
+
+def parse_size(text: str) -> Fraction:
+    """Return the bytes in `50G` or `50GB` (decimal), `50Gi` or `50GiB` (binary), or `50`. Raises `ValueError`."""
+    (number, name), *others = _terms(text)
+    if others:
+        raise ValueError("it has more than one number")
+    if (unit := _SIZE_UNITS.get(name.lower())) is None:
+        raise ValueError(f"{name!r} is not a unit of size")
+    return number * unit
+
+
+def _terms(text: str) -> list[tuple[Fraction, str]]:
+    """Split the text into one or more numbers, each with the unit after it."""
+    text = text.strip()
+    if len(text) > TEXT_CHARACTERS_MAX:
+        raise ValueError("it is too long")
+    if re.search(r"\d,\d", text):
+        raise ValueError("a comma could separate decimals or thousands")
+    terms, position = list[tuple[Fraction, str]](), 0
+    while position < len(text) or not terms:
+        if (term := _TERM.match(text, position)) is None:
+            raise ValueError("it is negative" if text.startswith("-") else "it is not a number with a unit")
+        terms.append((Fraction(term[1].replace("_", "")), term[2]))
+        position = term.end()
+    return terms
+
+
+# ---------------------------------------------------------------------- settings
+
+
+def seconds_of(asked: KeepFor, option: str = "--keep-for") -> int:
+    """Return the seconds, rounded up, of a text, a `timedelta` or a number; 0 for `forever`. Raises `InvalidSettings`."""
+    seconds: Fraction | float = math.nan
+    cause, is_number = "", isinstance(asked, int | float) and not isinstance(asked, bool)
+    if isinstance(asked, str):
+        if asked.strip().lower() == FOREVER:
+            return 0
+        try:
+            seconds = parse_duration(asked)
+        except ValueError as error:
+            cause = f" ({error})"
+    elif isinstance(asked, timedelta):
+        seconds = asked.total_seconds()
+    elif is_number:
+        seconds = asked
+    if not 1 <= seconds <= KEEP_S_MAX:
+        advice = f"write how long, as in 30d, 12h, 90m or 45s (1s to {KEEP_S_MAX // 86_400}d), or {FOREVER}"
+        raise InvalidSettings(f"{option} {_shown(asked)}: {advice}{cause}")
+    if is_number and seconds < PLAUSIBLE_KEEP_S_MIN:
+        _warn(f"{option} {asked} has no unit, so it means {asked} seconds: write {asked}d for days, or {asked}s to confirm")
+    return math.ceil(seconds)
+
+
+def bytes_of(asked: KeepBytes) -> int:
+    """Return the bytes that `--keep-bytes` names; 0 for `all`. Raises `InvalidSettings`."""
+    if isinstance(asked, str) and asked.strip().lower() == ALL:
+        return 0
+    effect = ", and nearly all messages will be deleted"
+    return size_of("--keep-bytes", asked, f", or {ALL}", warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN, effect=effect)
+
+
+def size_of(
+    option: str, asked: str | int, or_else: str = "", *, warn_below_bytes: int = PLAUSIBLE_SIZE_BYTES_MIN, effect: str = ""
+) -> int:
+    """Return the bytes, rounded down, of a text or a whole number. Raises `InvalidSettings`.
+
+    A value without a unit below `warn_below_bytes` gets a `UnitWarning`, which includes `effect`.
+    """
+    size: Fraction | float = 0
+    cause = ""
+    if isinstance(asked, str):
+        try:
+            size = parse_size(asked)
+        except ValueError as error:
+            cause = f" ({error})"
+    elif isinstance(asked, int | float) and not isinstance(asked, bool) and asked % 1 == 0:
+        size = asked
+    if not 1 <= size <= KEEP_BYTES_MAX:
+        raise InvalidSettings(f"{option} {_shown(asked)}: write how much, as in 50GiB, 500MB or 1000000{or_else}{cause}")
+    if size < warn_below_bytes and (number := str(asked).strip())[-1].isdecimal():
+        advice = f"write {number}MB or {number}GB for more, or {number}B to confirm"
+        _warn(f"{option} {number} has no unit, so it means {int(size)} bytes{effect}: {advice}")
+    return int(size)
+
+
+def _shown(asked: object) -> str:
+    text = str(asked)
+    return text if text.isprintable() and text else repr(text)
+
+
+def _warn(message: str) -> None:
+    """Warn at the first caller outside this package."""
+    frame: FrameType | None = sys._getframe()
+    level = 1
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith("trilogue."):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, UnitWarning, stacklevel=level)
+
+
+# ---------------------------------------------------------------------- formatting
+
+
+def time_text(seconds: int) -> str:
+    """The value as `--keep-for` takes it."""
+    unit = next((unit for unit, size in SECONDS.items() if seconds % size == 0), "s")
+    return f"{seconds // SECONDS[unit]}{unit}" if seconds else FOREVER
+
+
+def bytes_text(size: int) -> str:
+    """The value as `--keep-bytes` takes it."""
+    unit = next((unit for unit, of in BYTES.items() if size % of == 0), "B")
+    return f"{size // BYTES[unit]}{unit}" if size else ALL

@@ -87,6 +87,18 @@ def test_the_command_line_prints_the_warning_as_one_line(capsys):
     assert warning.startswith("warning: --keep-bytes 50 has no unit, so it means 50 bytes, and nearly all messages will be")
 
 
+def test_every_command_shows_its_help_and_names_a_missing_argument(capsys):
+    """`make versions` relies on this: some releases of Typer fail here with newer releases of Click."""
+    assert cli.run(["--help"]) == 0
+    for name, command in typer.main.get_command(cli.app).commands.items():
+        for words in [[name], *([name, inner] for inner in getattr(command, "commands", ()))]:
+            assert cli.run([*words, "--help"]) == 0
+            assert f"Usage: trilogue {' '.join(words)}" in capsys.readouterr().out
+    for words, missing in ((["send", "room"], "TEXT"), (["trim", "room"], "--before")):
+        assert cli.run(words) == 2
+        assert missing in capsys.readouterr().err
+
+
 def parsed(app, line):
     name, *words = line.split()
     return typer.main.get_command(app).commands[name].make_context(name, words).params

@@ -61,6 +61,8 @@ def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str
         for store in stores:
             with _disk_errors(store):
                 locks.enter_context(lock_out_old_release(store.old_directory))
+                if store.url:
+                    _identity_of(store)  # An unusable server is refused before the store's directory is renamed.
                 if store.old_directory != store.directory and store.old_directory.is_dir():
                     if check_only:
                         store = replace(store, directory=store.old_directory)

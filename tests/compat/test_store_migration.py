@@ -224,6 +224,17 @@ def test_a_redis_user_with_the_documented_rights_can_migrate(old, monkeypatch):
     assert {old.database(2).strlen(key) for key in old.database(2).keys("*:log")} == {0}
 
 
+def test_a_server_that_syncs_every_second_stops_the_migration_until_it_is_fixed(old):
+    before, keys = old.files(), sorted(old.old_keys())
+    old.database(0).config_set("appendfsync", "everysec")
+    with pytest.raises(ServerUnusable, match="set `appendfsync always`"):
+        migrate_data(old.data)
+    assert (old.files(), sorted(old.old_keys())) == (before, keys)
+    old.database(0).config_set("appendfsync", "always")
+    migrate_data(old.data)
+    assert old.verified_counts()["sessions"] == len(old.sent)
+
+
 def flip_a_byte(path, offset):
     content = bytearray(path.read_bytes())
     content[offset] ^= 0xFF

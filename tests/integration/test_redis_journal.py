@@ -169,6 +169,7 @@ def test_all_that_a_store_has_on_a_server_can_be_taken_away_and_nothing_else(sto
     ("settings", "line"),
     [
         ({"appendonly": "no"}, "it has `appendonly no`, and forgets what it has when it ends: set `appendonly yes`"),
+        ({"appendfsync": "everysec"}, "it has `appendfsync everysec`, and responds before it syncs: set `appendfsync always`"),
         ({"appendfsync": "no"}, "it has `appendfsync no`, and never syncs by itself: set `appendfsync always`"),
         (
             {"maxmemory_policy": "allkeys-lru"},
@@ -191,19 +192,24 @@ def test_a_server_that_cannot_promise_it_is_refused_with_its_own_line(
     assert client_of(server).dbsize() == 0, "nothing was changed there"
 
 
-def test_a_server_that_syncs_every_second_is_taken_only_if_it_can_say_how_far(new_server: NewServer, tmp_path: Path) -> None:
-    server = new_server(**{**DURABLE, "appendfsync": "everysec"})
-    store = RedisStore(server, tmp_path / "store-1")
-    if can_wait(server):
+@pytest.mark.parametrize(
+    ("name", "wrong", "right"), [("appendfsync", "everysec", "always"), ("no-appendfsync-on-rewrite", "yes", "no")]
+)
+def test_no_append_succeeds_once_the_server_stops_syncing_and_nothing_is_lost_G1(store, name, wrong, right):
+    acked = list(store.book)
+    client_of(store.server).config_set(name, wrong)
+    with pytest.raises(JournalBroken, match=f"`{name} {wrong}`"):
+        store.append(store.frame(0, b"not synced"))
+    with pytest.raises(ServerUnusable, match=f"`{name} {wrong}`"):
         store.open()
-        store.append(store.frame(0, b"on its disk"))
-        server.restart()
-        assert store.open() == store.book
-    else:
-        with pytest.raises(
-            ServerUnusable, match="answers before it syncs: set `appendfsync always`, or take a server with WAITAOF"
-        ):
-            store.open()
+    client_of(store.server).config_set(name, right)
+    assert store.open()[: len(acked)] == acked
+
+
+def test_a_server_that_hides_its_sync_settings_is_refused_G1(server, tmp_path):
+    client_of(server).execute_command("ACL", "SETUSER", "default", "-config|get")
+    with pytest.raises(ServerUnusable, match="allow this user `CONFIG GET`"):
+        RedisStore(server, tmp_path / "store-1").open()
 
 
 def test_a_replica_is_refused_and_so_is_a_master_that_becomes_one_G9(
@@ -232,6 +238,10 @@ def test_replicas_that_are_asked_for_have_it_on_disk_or_it_is_not_stored(new_ser
     replica = new_server(**DURABLE, replicaof=f"{HOST} {server.port}")
     eventually(lambda: client_of(replica).info("replication")["master_link_status"] == "up", 200.0, "the replica follows")
     eventually(lambda: client_of(server).info("replication")["connected_slaves"] == 1, 200.0, "its master knows it")
+    client_of(replica).config_set("appendfsync", "everysec")
+    with pytest.raises(ServerUnusable, match=f"on its replica {HOST}:{replica.port}, it has `appendfsync everysec`"):
+        store.open()
+    client_of(replica).config_set("appendfsync", "always")
     store.open()
     store.append(store.frame(0, b"on two disks"))
     os.kill(replica.pid, signal.SIGSTOP)

@@ -8,8 +8,8 @@ A store has these keys, all in one hash slot:
 
 1. Each change is one script, which does all or nothing. It writes only for the owner, and only if the log ends where the owner
    left it. A process that opens a log becomes its owner; the former owner cannot write any more.
-2. A change returns when it is on the server's disk: the server syncs before it answers, or WAITAOF waits for that, and for the
-   disks of as many replicas as the URL names.
+2. A change returns when it is on the server's disk: the server syncs before it responds. Its sync settings are read with each
+   change, because they can be changed at any time. WAITAOF waits for the disks of as many replicas as the URL names.
 3. If the script did nothing because the server is out of memory, the store still answers reads (`JournalFull`). After any other
    failure, nothing is written any more (`JournalBroken`).
 4. The server is checked every second. If it was emptied, restored, taken by another process, or set to promise less, the
@@ -36,7 +36,16 @@ from trilogue.actors.journal.identity import encode_identity, unusable
 from trilogue.actors.journal.media.files import sync_directory
 from trilogue.actors.journal.media.memory import MemoryDraft
 from trilogue.actors.journal.media.redis_place import WITNESS, Node, RedisPlace
-from trilogue.actors.journal.media.redis_server import Command, LinkLost, Refusal, Server, Word
+from trilogue.actors.journal.media.redis_server import (
+    GET_SYNC_SETTINGS,
+    Command,
+    LinkLost,
+    Refusal,
+    Server,
+    Word,
+    cannot_promise,
+    sync_problem,
+)
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -306,29 +315,35 @@ class RedisMedium:
         if self._stopped is not None:
             raise JournalBroken(*self._stopped.args)
         try:
-            answer, *waited = self._ask_all(script, segment_key, *arguments)
+            answer, *proofs = self._ask_all(script, segment_key, *arguments)
         except LinkLost as lost:
             raise self._stop(str(lost)) from None
         if isinstance(answer, Refusal) and answer.code == "OOM":
             raise self._full()
         if answer != 1:
             raise self._stop(f"{self.name}: {_text(answer)}")
-        if problem := self._unconfirmed(waited):
+        if problem := self._unconfirmed(proofs):
             raise self._stop(problem)
 
     def _ask_all(self, script: str, segment_key: str, *arguments: Word) -> list[Any]:
         return self._server.link.ask_all(self._commands(script, segment_key, *arguments))
 
     def _commands(self, script: str, segment_key: str, *arguments: Word) -> list[Command]:
-        """The script's command, and WAITAOF if the server has it. Its time-out is shorter than that of the connection."""
+        """Return the script's command, the query of the sync settings, and WAITAOF if the server has it.
+
+        WAITAOF's time-out is shorter than that of the connection.
+        """
         keys = (self._key, segment_key) if segment_key else (self._key,)
-        commands: list[Command] = [("EVAL", script, len(keys), *keys, self._owner, *arguments)]
+        commands: list[Command] = [("EVAL", script, len(keys), *keys, self._owner, *arguments), GET_SYNC_SETTINGS]
         if self._server.promise.waits:
             commands.append(("WAITAOF", 1, self._place.replicas, self._timeout_ms * 3 // 4))
         return commands
 
-    def _unconfirmed(self, waited: Sequence[Any]) -> str:
-        """Why WAITAOF has failed; empty if it has not."""
+    def _unconfirmed(self, responses: Sequence[Any]) -> str:
+        """Return why a change may not be on disk, given the responses that follow its script's; empty if it is."""
+        settings, *waited = responses
+        if problem := sync_problem(settings):
+            return cannot_promise(self._place, problem)
         for answer in waited:
             if isinstance(answer, Refusal):
                 return f"{self.name}: {answer.text}"
@@ -359,12 +374,12 @@ class RedisMedium:
     def _replace(self, segment: int, data: bytearray) -> None:
         commands = self._commands(REPLACE, self._segment_key(segment), segment, bytes(data))
         try:
-            answer, *waited = self._reads.ask_all(commands)
+            answer, *proofs = self._reads.ask_all(commands)
         except LinkLost as lost:
             raise self._stop(str(lost)) from None
         if answer != 1:
             raise Unavailable(f"{self.name}: {_text(answer)}: it is tried again")
-        if problem := self._unconfirmed(waited):
+        if problem := self._unconfirmed(proofs):
             raise self._stop(problem)
 
     # ------------------------------------------------------------------ watching the server

@@ -4,8 +4,9 @@
 2. If the server refuses a command, that is an answer, too (`Refusal`).
 3. No error text has a user name or a password.
 4. A server is used only if it can promise what a store must (`look_at`): what it has confirmed is on its disk, and stays. It
-   must write an append-only file, and sync it before it answers, or have WAITAOF. It must not skip syncs, evict keys or be a
-   replica, and must have as many replicas as the URL names. A setting that it does not show counts as wrong.
+   must write an append-only file, and sync it before it responds. It must not skip syncs, evict keys or be a replica, and must
+   have as many replicas as the URL names. A setting that it does not show counts as wrong. WAITAOF is no substitute for
+   `appendfsync always`: with `everysec`, Valkey 8.0 responds to it before the sync.
 5. All keys of a store lie in one hash slot. The node with that slot is found when the connection is made. If the slot moves
    later, the answer is MOVED, a `Refusal`. If the node in the URL is gone or has become a replica, other nodes of the cluster
    are asked, as far as they are known.
@@ -184,7 +185,10 @@ class Server:
                 if (host, port) != link.place[:2]:
                     link.close()
                     link = Link(place._replace(host=host, port=port), credentials, timeout_ms)
-                return cls(link, look_at(link, opening=opening), nodes)
+                promise = look_at(link, opening=opening)
+                if opening and place.replicas:
+                    _check_replicas(link, credentials, timeout_ms)
+                return cls(link, promise, nodes)
             except (LinkLost, ServerUnusable) as error:
                 link.close()
                 problem = problem or ServerUnusable(str(error))
@@ -267,15 +271,13 @@ def look_at(link: Link, *, opening: bool = False) -> Promise:
     """
     place = link.place
     try:
-        said, known, *settings = link.ask_all(
-            [("INFO",), ("COMMAND", "INFO", "WAITAOF"), *(("CONFIG", "GET", name) for name in _SETTINGS)]
-        )
+        said, known, settings = link.ask_all([("INFO",), ("COMMAND", "INFO", "WAITAOF"), GET_SYNC_SETTINGS])
     except LinkLost as lost:
         raise ServerUnusable(str(lost)) from None
     info = _info(place, said)
     waits = isinstance(known, list) and any(isinstance(one, list) and one for one in known)
-    for problem in _problems(info, place.replicas, waits, dict(zip(_SETTINGS, map(_setting, settings), strict=True))):
-        raise ServerUnusable(f"{place.shown} cannot promise what a store must: {problem}")
+    for problem in _problems(info, place.replicas, waits, settings):
+        raise ServerUnusable(cannot_promise(place, problem))
     rewriting = any(info.get(name) == "1" for name in ("aof_rewrite_in_progress", "aof_rewrite_scheduled"))
     if opening and rewriting and not waits:
         raise ServerUnusable(f"{place.shown} is writing its append-only file anew: wait until it has")
@@ -299,10 +301,47 @@ def _info(place: RedisPlace, said: object) -> dict[str, str]:
     return info
 
 
-_SETTINGS: Final = ("appendfsync", "no-appendfsync-on-rewrite")
+GET_SYNC_SETTINGS: Final = ("CONFIG", "GET", "appendfsync", "no-appendfsync-on-rewrite")
 
 
-def _problems(info: dict[str, str], replicas: int, waits: bool, settings: dict[str, str | None]) -> list[str]:
+def cannot_promise(place: RedisPlace, problem: str) -> str:
+    """Return the message that refuses a server because of `problem`."""
+    return f"{place.shown} cannot promise what a store must: {problem}"
+
+
+def sync_problem(response: object) -> str:
+    """Return the setting to change, given the response to `GET_SYNC_SETTINGS`; empty if the server syncs before it responds."""
+    words = [word.decode(errors="replace") for word in response] if isinstance(response, list) else []
+    settings = dict(zip(words[::2], words[1::2], strict=False))
+    fsync, skips = settings.get("appendfsync"), settings.get("no-appendfsync-on-rewrite")
+    if fsync is None or skips is None:
+        return "it does not show how it syncs: allow this user `CONFIG GET`"
+    if fsync == "everysec":
+        return "it has `appendfsync everysec`, and responds before it syncs: set `appendfsync always`"
+    if fsync != "always":
+        return f"it has `appendfsync {fsync}`, and never syncs by itself: set `appendfsync always`"
+    if skips != "no":
+        return "it has `no-appendfsync-on-rewrite yes`, and answers without syncing at times: set it to `no`"
+    return ""
+
+
+def _check_replicas(link: Link, credentials: Credentials, timeout_ms: int) -> None:
+    """Raise `ServerUnusable` if WAITAOF could count a replica that has not synced.
+
+    A replica that is unreachable from here is skipped: the store's durability rests on the primary's disk.
+    """
+    for name, value in _info(link.place, link.ask("INFO")).items():
+        if not name.removeprefix("slave").isdecimal():
+            continue
+        fields = dict(field.split("=", 1) for field in value.split(","))
+        place = link.place._replace(host=fields["ip"], port=int(fields["port"]))
+        with contextlib.closing(Link(place, credentials, timeout_ms)) as replica, contextlib.suppress(LinkLost):
+            info, settings = replica.ask_all([("INFO",), GET_SYNC_SETTINGS])
+            if _fields(info).get("aof_enabled") == "1" and (problem := sync_problem(settings)):
+                raise ServerUnusable(cannot_promise(link.place, f"on its replica {place.host}:{place.port}, {problem}"))
+
+
+def _problems(info: dict[str, str], replicas: int, waits: bool, settings: object) -> list[str]:
     """What is wrong with the server's settings, the most important first."""
     problems = []
     if tuple(int(part) for part in info.get("redis_version", "0.0").split(".")[:2]) < OLDEST:
@@ -314,18 +353,8 @@ def _problems(info: dict[str, str], replicas: int, waits: bool, settings: dict[s
     policy = info.get("maxmemory_policy", "unknown")
     if policy != "noeviction":
         problems.append(f"it has `maxmemory-policy {policy}`, and throws away what it has: set `maxmemory-policy noeviction`")
-    fsync = settings["appendfsync"]
-    if fsync is None and not waits:
-        problems.append("it does not show how it syncs: allow this user `CONFIG GET appendfsync`")
-    elif fsync == "everysec" and not waits:
-        problems.append(
-            "it has `appendfsync everysec`, and answers before it syncs: set `appendfsync always`, or take a server with "
-            "WAITAOF (Redis 7.2, Valkey)"
-        )
-    elif fsync not in ("always", "everysec", None):
-        problems.append(f"it has `appendfsync {fsync}`, and never syncs by itself: set `appendfsync always`")
-    if settings["no-appendfsync-on-rewrite"] == "yes":
-        problems.append("it has `no-appendfsync-on-rewrite yes`, and answers without syncing at times: set it to `no`")
+    if problem := sync_problem(settings):
+        problems.append(problem)
     if replicas and not waits:
         problems.append("it cannot wait for replicas' disks: take a server with WAITAOF (Redis 7.2, Valkey)")
     there = int(info.get("connected_slaves", 0))
@@ -336,13 +365,6 @@ def _problems(info: dict[str, str], replicas: int, waits: bool, settings: dict[s
 
 def _version(info: dict[str, str]) -> str:
     return f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info.get('redis_version', '?')}"
-
-
-def _setting(answer: object) -> str | None:
-    """The value in an answer to CONFIG GET; None if it may not be asked, or there is no such setting."""
-    if isinstance(answer, list) and len(answer) == 2 and isinstance(answer[1], bytes):
-        return answer[1].decode(errors="replace")
-    return None
 
 
 def _fields(said: object) -> dict[str, str]:

@@ -83,18 +83,14 @@ def _unnamed(target: Target, findings: Findings, notes: list[str]) -> None:
     left = there - manifest.names if manifest is not None else there
     for name in sorted(filter(is_read, left)):
         if is_ours(name):
-            text = f"an export that was cut short has left it (or one runs now): {_how_to_remove(target)}"
+            text = "an export that was cut short has left it (or one runs now): the next export removes it"
         else:
             text = "no export has written it: move it elsewhere"
         findings.add(
             "unnamed", name, f"who reads the whole directory reads its rows, too, but the manifest does not name it; {text}"
         )
     if rests := [name for name in left if not is_read(name)]:
-        notes.append(f"{counted(len(rests), 'file')} of an export that was cut short: {_how_to_remove(target)}")
-
-
-def _how_to_remove(target: Target) -> str:
-    return "the next export removes it" if target.is_local else "remove it when no export runs"
+        notes.append(f"{counted(len(rests), 'file')} of an export that was cut short: the next export removes them")
 
 
 class _Comparison:

@@ -1,10 +1,11 @@
 """`trilogue export`: writes the new messages of the chosen sessions as Parquet files to a directory or an object store.
 
 1. A file belongs to the export as soon as the manifest names it. The manifest is written after each file, so the next export
-   goes on where an interrupted one ended. First it removes the files that the manifest does not name, if it has the lock.
+   goes on where an interrupted one ended. First it removes the files that the manifest does not name.
 2. One export at a time writes to a place. If the place has locks, a second one is refused. If not, each run writes a random id
-   into the manifest and its files' names, and ends as soon as it finds another id in the manifest. It removes no file then: one
-   that the manifest does not name may be another run's, and named soon.
+   into the manifest and its files' names, and ends as soon as it finds another id in the manifest. A file that the manifest
+   does not name may then be about to be named by the previous run. So a run takes the manifest over, waits, and removes such
+   files only if the manifest is still its own. A run that finds its new file removed takes it out of the manifest again.
 3. Trimmed messages are left out: a range begins with the first message that the session still has.
 4. Rows are sorted by session, then by seq. Each row group has the least and greatest session, seq, n, sender and times, and a
    page index, so that a reader can skip rows that it does not need.
@@ -51,6 +52,9 @@ from trilogue.cluster.export.manifest import (
 from trilogue.cluster.export.target import Target
 from trilogue.cluster.terminal import Progress
 
+TAKEOVER_WAIT_S: Final = 2.0
+"""How long a run without a lock waits for a manifest that the previous run may be writing."""
+
 
 class Chosen(NamedTuple):
     """What to export: these sessions, or this partition, or everything; of each session the messages after `after`."""
@@ -78,6 +82,8 @@ async def export(known: Known, where: str, chosen: Chosen, say: Progress, limits
             await asyncio.to_thread(migrate, target, _parquet, say)
             manifest = await asyncio.to_thread(begin, target, tables.cluster, partitions, is_alone=is_alone)
             work = _Work(target, manifest, tables, chosen, say, limits)
+            if not is_alone:
+                await work.remove_leftovers()
             wanted = range(partitions) if chosen.partition is None else [chosen.partition]
             if chosen.sessions:
                 wanted = sorted({partition_of(session, partitions) for session in chosen.sessions})
@@ -114,6 +120,13 @@ def begin(target: Target, cluster: str, partitions: int, *, is_alone: bool) -> M
     return manifest
 
 
+class _Superseded(TrilogueError):
+    """Another run has taken the manifest over."""
+
+    def __init__(self, target: Target) -> None:
+        super().__init__(f"another export writes to {target.name} now: this one ends; nothing of it was lost")
+
+
 class _Work:
     """One run of an export, and what it has written so far."""
 
@@ -123,6 +136,15 @@ class _Work:
         self._target, self._tables, self._chosen, self._say, self._limits = target, tables, chosen, say, limits
         self.manifest = manifest
         self.messages = self.sessions = self.files = self.body_bytes = self.edited = 0
+
+    async def remove_leftovers(self) -> None:
+        """Remove the files of interrupted runs from a place without locks: readers would get their rows twice."""
+        leftovers = set(filter(is_ours, await asyncio.to_thread(self._target.files))) - self.manifest.names
+        if leftovers:
+            await asyncio.sleep(TAKEOVER_WAIT_S)
+        for path in sorted(leftovers):
+            await asyncio.to_thread(self._check_ownership)
+            await asyncio.to_thread(self._target.remove, path)
 
     async def partition(self, partition: int) -> None:
         """Export the new messages of a partition."""
@@ -176,12 +198,28 @@ class _Work:
         if bodies and self._tables.may_read_all:
             await asyncio.to_thread(self._write_manifest, self.manifest.edited(partition, upto))
 
-    def _write_manifest(self, manifest: Manifest) -> None:
+    def _check_ownership(self) -> None:
         found = read_manifest(self._target)
         if found is None or (found.run_id, len(found.files)) != (self.manifest.run_id, len(self.manifest.files)):
-            raise TrilogueError(f"another export writes to {self._target.name} now: this one ends; nothing of it was lost")
+            raise _Superseded(self._target)
+
+    def _write_manifest(self, manifest: Manifest) -> None:
+        self._check_ownership()
         self.manifest = manifest
         self._target.write(MANIFEST, manifest.as_json())
+
+    def _add_to_manifest(self, file: DataFile) -> None:
+        before, paths = self.manifest, (file.path, file.ranges)
+        try:
+            self._write_manifest(before.with_file(file, self._chosen.after))
+            if not all(map(self._target.has_file, paths)):  # This run was paused, and another one removed them.
+                self._write_manifest(before)
+                raise _Superseded(self._target)
+        except _Superseded:
+            found = read_manifest(self._target)
+            for path in set(paths) - (found.names if found is not None else set()):
+                self._target.remove(path)
+            raise
 
     def _file(self, partition: int, number: int) -> _File:
         return _File(self._target, partition, *self.manifest.paths(partition, number), self._limits)
@@ -213,7 +251,7 @@ class _Work:
 
     async def _publish(self, file: DataFile) -> None:
         """Name the file in the manifest: from now on it belongs to the export."""
-        await asyncio.to_thread(self._write_manifest, self.manifest.with_file(file, self._chosen.after))
+        await asyncio.to_thread(self._add_to_manifest, file)
         self.messages += file.rows
         self.files += 1
         self.body_bytes += file.body_bytes

@@ -96,7 +96,13 @@ class Target:
 
     def open_input(self, path: str) -> Any:
         """Open a file for reading at any position. Raises `FileNotFoundError`."""
-        return self.system.open_input_file(self._at(path))
+        try:
+            return self.system.open_input_file(self._at(path))
+        except OSError:
+            # S3 reports a missing object as "access denied" to credentials that may not list the whole bucket.
+            if not self.is_local and not self.has_file(path):
+                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self._at(path)) from None
+            raise
 
     def write(self, path: str, data: bytes) -> None:
         """Write a note; one of the same name is replaced."""
@@ -117,7 +123,7 @@ class Target:
 
         folder, _, name = path.rpartition("/")
         meanwhile = f"{folder}/{UNFINISHED}{name}"
-        self.system.create_dir(self._at(folder), recursive=True)
+        self._create_folder(folder)
         descriptor = _nameless_file(self._at(folder)) if self.is_local else None
         if descriptor is not None:
             try:
@@ -145,7 +151,22 @@ class Target:
 
     def has_folder(self, name: str) -> bool:
         """Whether the export has a folder of this name."""
+        if not self.is_local:
+            return (name, True) in self._list("")
         return bool(self.system.get_file_info(self._at(name)).type == fs.FileType.Directory)
+
+    def has_file(self, path: str) -> bool:
+        """Return whether the file exists. Needs only the right to list the export."""
+        return (path, False) in self._list(path.rpartition("/")[0])
+
+    def _create_folder(self, folder: str) -> None:
+        try:
+            self.system.create_dir(self._at(folder), recursive=True)
+        except OSError:
+            # An object store needs no folders. Creating one accesses the bucket and every parent, which credentials for one
+            # prefix may not do. Any real problem fails the write that follows.
+            if self.is_local:
+                raise
 
     def files(self) -> set[str]:
         """The names of all files that exports have written here, whole or not, and of others that readers would read, too."""
@@ -163,7 +184,8 @@ class Target:
     def remove(self, path: str) -> None:
         """Remove the file if an export has written it."""
         if is_ours(path):
-            self.system.delete_file(self._at(path))
+            with contextlib.suppress(FileNotFoundError):
+                self.system.delete_file(self._at(path))
 
     def _at(self, path: str) -> str:
         return f"{self.root}/{path}"
@@ -171,6 +193,8 @@ class Target:
 
 def _nameless_file(folder: str) -> int | None:
     """A new file without a name, which is gone when it is closed so; None if the file system has no such files."""
+    if not hasattr(os, "O_TMPFILE"):
+        return None
     try:
         return os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o666)
     except OSError as error:

@@ -575,7 +575,26 @@ async def test_two_exports_where_no_lock_can_be_had_remove_nothing_of_each_other
         left = tmp_path / "partition=00000/part-000001-0123abcd-00000.parquet"
         left.write_bytes(next(tmp_path.glob("partition=00000/part-*.parquet")).read_bytes())
         await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
-        assert left.exists()
+        assert not left.exists()
+
+
+@in_loop
+async def test_export_whose_file_a_later_one_removes_does_not_keep_it_in_the_manifest(tmp_path, monkeypatch):
+    write = Target.write
+
+    def write_late(target, path, data):
+        if path == MANIFEST and b"part-" in data:
+            for leftover in tmp_path.glob("*/part-*"):
+                leftover.unlink()
+        write(target, path, data)
+
+    async with system({"s": 90}) as (known, actor):
+        with monkeypatch.context() as paused:
+            paused.setattr(Target, "write", write_late)
+            with pytest.raises(TrilogueError, match="another export writes to"):
+                await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
+        await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
+        assert rows(tmp_path) == expected(actor)
 
 
 @in_loop

@@ -39,7 +39,7 @@ from trilogue.cluster.files import (
     write_record,
     write_whole,
 )
-from trilogue.cluster.placement import Node, own_directory
+from trilogue.cluster.placement import Node, machine_name, own_directory
 from trilogue.cluster.terminal import one_line
 
 Answer = TypeVar("Answer")
@@ -67,7 +67,7 @@ def living_nodes() -> list[Node]:
     return [
         Node(
             str(node["NodeID"]),
-            str(node["NodeManagerAddress"]),
+            machine_name(node["NodeManagerAddress"]),
             frozenset([*(f"{key}={value}" for key, value in node["Labels"].items()), *node["Resources"]]),
         )
         for node in listed()
@@ -98,7 +98,7 @@ def others(record: ClusterRecord, nodes: Iterable[Node]) -> list[Node]:
 
     hosts = set(record.places.hosts.values()) if record.places is not None else set()
     here: Any = ray.util.get_node_ip_address
-    return [node for node in nodes if node.host in hosts - {str(here())}]
+    return [node for node in nodes if node.host in hosts - {machine_name(here())}]
 
 
 def on_each(

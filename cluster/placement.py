@@ -6,6 +6,7 @@ start fails. Any other port stays the same from start to start if it can, so tha
 
 from __future__ import annotations
 
+import ipaddress
 import random
 import socket
 from collections import Counter
@@ -151,6 +152,7 @@ def drained(record: ClusterRecord, machine: str, stores: Mapping[str, str], leav
 
     Raises `UsageError` if too few disks would be left, or nothing of the system is on `machine`.
     """
+    machine, stores = machine_name(machine), {name: machine_name(host) for name, host in stores.items()}
     left = [host for host in stores.values() if host not in (machine, *record.drained, *leaving)]
     homes = record.places.hosts if record.places is not None else {}  # also those that are away
     if machine not in (*stores.values(), *homes.values(), *record.drained):
@@ -166,9 +168,10 @@ def drained(record: ClusterRecord, machine: str, stores: Mapping[str, str], leav
 
 def undrained(record: ClusterRecord, machine: str) -> ClusterRecord:
     """The record with `machine` in use again. Raises `UsageError` if it was not drained."""
-    if machine not in record.drained:
+    machine = machine_name(machine)
+    if machine not in map(machine_name, record.drained):
         raise UsageError(f"{machine} is not drained; these are: {', '.join(record.drained) or 'none'}")
-    return record._replace(drained=tuple(host for host in record.drained if host != machine))
+    return record._replace(drained=tuple(host for host in record.drained if machine_name(host) != machine))
 
 
 def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
@@ -196,6 +199,19 @@ def _protection(hosts: Mapping[str, str], copies: int) -> str:
 
 
 # ---------------------------------------------------------------------- addresses and ports
+
+
+def machine_name(host: str) -> str:
+    """Return the one spelling by which machines are compared: an IPv6 address is compressed, and has no brackets."""
+    try:
+        return str(ipaddress.ip_address(host.removeprefix("[").removesuffix("]")))
+    except ValueError:
+        return host
+
+
+def machine_of(address: str) -> str:
+    """Return the `machine_name` of an actor's "host:port"."""
+    return machine_name(address.rpartition(":")[0])
 
 
 def listening(asked: str | None, machines: int) -> tuple[str, int]:

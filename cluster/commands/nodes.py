@@ -13,6 +13,7 @@ from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.wire import Refused
 from trilogue.cluster.asking import Known, check_answers, connection_to
 from trilogue.cluster.commands.status import gather, leading
+from trilogue.cluster.placement import machine_name, machine_of
 from trilogue.cluster.terminal import Progress
 
 
@@ -24,7 +25,7 @@ async def nodes(known: Known) -> dict[str, Any]:
 def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
     """What is on each machine, from the system's status. `copies`: how many partitions need a store there."""
     actors, supervisor = status["actors"], leading(status["actors"])
-    at = {name: str(one["address"]).rpartition(":")[0] for name, one in actors.items()}
+    at = {name: machine_of(one["address"]) for name, one in actors.items()}
     needed = defaultdict[int, set[str]](set)
     for one in actors.values():
         if one.get("role") == "session" and one["partition"] is not None:
@@ -76,6 +77,7 @@ async def drain(known: Known, machine: str, *, undo: bool, timeout_s: float, pro
 
     Raises `Unavailable`, also if it must not be drained, or is not empty in time: then the system goes on emptying it.
     """
+    machine = machine_name(machine)
     await ask_supervisor(known, Say.DRAIN, machine, not undo)
     try:
         async with asyncio.timeout(timeout_s):

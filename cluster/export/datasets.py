@@ -36,6 +36,7 @@ from trilogue.client.discovery import find
 from trilogue.client.extras import install_advice
 from trilogue.client.tables import SCHEMA, Columns, tables_of
 from trilogue.cluster.export.manifest import RANGES, rows_of
+from trilogue.cluster.placement import machine_name, machine_of
 from trilogue.cluster.terminal import run
 
 if TYPE_CHECKING:
@@ -106,7 +107,7 @@ async def plan(
             table = pa.Table.from_arrays(
                 [pa.array(column) for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES
             )
-            hosts = [one.rpartition(":")[0] for one in await stores.addresses()]
+            hosts = [machine_of(one) for one in await stores.addresses()]
             return Part(address, found.token, partition, table, tls=found.tls), hosts
 
         named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
@@ -145,7 +146,7 @@ def assign(parts: list[Part], hosts: Mapping[int, list[str]], nodes: Mapping[str
 
 def nodes_of(nodes: list[dict[str, Any]]) -> dict[str, str]:
     """{host: its node's id}. Hosts with several nodes (a simulated cluster) are left out: a store's address names no node."""
-    alive = [(node["NodeManagerAddress"], node["NodeID"]) for node in nodes if node["Alive"]]
+    alive = [(machine_name(node["NodeManagerAddress"]), node["NodeID"]) for node in nodes if node["Alive"]]
     count = Counter(host for host, _ in alive)
     return {host: node for host, node in alive if count[host] == 1}
 

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
+import pytest
+
 from trilogue.cluster.commands.nodes import machines_of
+from trilogue.cluster.files import ClusterRecord
+from trilogue.cluster.placement import drained, undrained
 
 ONE, TWO, GONE = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 
@@ -33,3 +38,17 @@ def test_a_drained_machine_is_empty_when_nothing_is_there_any_more() -> None:
     one, _, gone = machines_of(status([ONE, GONE], ["store-2"]))
     assert one["state"] == "being emptied"
     assert (gone["state"], gone["missing"], gone["copies"]) == ("empty", [], 0)
+
+
+def test_a_drained_ipv6_machine_is_not_empty_while_it_has_actors():
+    text = json.dumps(status([ONE], ["store-2"])).replace(f"{ONE}:", "[fd00::1]:").replace(ONE, "fd00::1")
+    states = {one["machine"]: one["state"] for one in machines_of(json.loads(text))}
+    assert states == {"fd00::1": "being emptied", TWO: "in use", GONE: "away"}
+
+
+@pytest.mark.parametrize("typed", ["fd00::1", "[fd00::1]", "FD00:0:0:0:0:0:0:0001"])
+def test_an_ipv6_machine_is_drained_in_any_spelling(typed):
+    record = ClusterRecord(**dict.fromkeys(ClusterRecord._fields))._replace(drained=(), min_copies=1)
+    record = drained(record, typed, {"store-1": "[fd00::1]", "store-2": "[fd00::2]"})
+    assert record.drained == ("fd00::1",)
+    assert undrained(record, typed).drained == ()

@@ -46,7 +46,8 @@ def open_sqlite(
         path or ":memory:", timeout=timeout_s, isolation_level=None, check_same_thread=False, cached_statements=64
     )
     try:
-        for setting in kind.settings:
+        # On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this pragma.
+        for setting in ("fullfsync = ON", *kind.settings):
             database.execute(f"PRAGMA {setting}").fetchall()
         is_new = _is_new(database, kind, path)
         if not kind.keeps_journal_mode:

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from trilogue.actors.platforms import check_platform
 from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -172,8 +173,8 @@ def launch(
     `spread` is deprecated. True refuses to start on fewer Ray nodes than copies; False keeps the stores on one machine.
 
     Raises `InvalidSettings`; `SettingsDiffer` when the data, or the system that runs, has other settings; another
-    `DataError` for an unusable directory or server; `LaunchError` when Ray or a partition does not come up within
-    `timeout_s`.
+    `DataError` for an unusable directory or server; `LaunchError` on an unsupported platform, or when Ray or a partition does
+    not come up within `timeout_s`.
     """
     settings = settings_of(
         partitions=partitions, copies=copies, stores=stores, spare_sessions=spare_sessions, min_copies=min_copies,
@@ -182,6 +183,7 @@ def launch(
     )  # fmt: skip
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
+    check_platform()
     given = data is not None
     connected = _is_connected()
     if connected:

@@ -33,6 +33,7 @@ from trilogue.client.discovery import RAY_NAMESPACE
 from trilogue.cluster.asking import wait_for
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
 from trilogue.cluster.placement import free_port
+from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_token
 from trilogue.cluster.terminal import one_line
 
 HEAD_PORTS: Final = range(6400, 8200)
@@ -54,6 +55,10 @@ OURS: Final = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     # Ray runs its workers at niceness 15. Any busy program would starve them, and each message waits for three stores.
     "RAY_worker_niceness": "0",
+    # When any program fills the machine, Ray's memory monitor kills Ray's workers, however small they are. Ray also marks them
+    # as the kernel's first victims. Without both, the kernel kills the process that uses the most memory.
+    "RAY_memory_monitor_refresh_ms": "0",
+    "RAY_worker_oom_score_adjustment": "0",
 }
 AUTO: Final = "auto"
 NOT_FOR_RAY: Final = ("RAY_ADDRESS", "PYTHONOPTIMIZE")
@@ -134,6 +139,7 @@ def start_head(data: Path, begun: Callable[[RayRun], object], timeout_s: float) 
     """Start a Ray head that outlives this process. Before it runs, `begun` gets its `RayRun`, to write it down: if this process
     is killed, the head can still be found. Raises `LaunchError` with the last line of Ray's output if it fails.
     """
+    check_ray_version()
     token_file, temp_dir = ensure_ray_token(data), _temp_dir_name()
     port = free_port(random.sample(HEAD_PORTS, 64))
     output = data / "logs" / "ray-start.log"
@@ -179,10 +185,9 @@ def start_head(data: Path, begun: Callable[[RayRun], object], timeout_s: float) 
 
 def start_private() -> RayRun:
     """Start a Ray that ends with this process, and connect to it. Raises `LaunchError`."""
+    check_ray_version()
     temp_dir = short_temp_dir()
-    if "ray" not in sys.modules:
-        # Ray reads this once, on import. If it was imported before, it asks for a token anyway (from 2.60 on).
-        os.environ.setdefault("RAY_AUTH_MODE", "token")
+    needs_token = enable_token()
     if not _home_takes_token():
         os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
     options: dict[str, Any] = {"_node_ip_address": "127.0.0.1", "_temp_dir": str(temp_dir)}
@@ -199,6 +204,8 @@ def start_private() -> RayRun:
                 object_store_memory=OBJECT_STORE_BYTES,
                 **options,
             )
+            if needs_token:
+                check_token()
         except BaseException as error:
             ray.shutdown()
             shutil.rmtree(temp_dir, ignore_errors=True)
@@ -244,6 +251,8 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
             )
     except Exception as error:
         raise LaunchError(f"cannot join Ray at {address}: {one_line(error)}") from None
+    if environment:
+        check_token()
 
 
 def check_reachable(address: str) -> None:

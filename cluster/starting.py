@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -20,6 +21,7 @@ from trilogue.actors.config import NOBODY
 from trilogue.actors.journal import try_lock
 from trilogue.actors.journal.media.redis_place import WITNESS, parse_place
 from trilogue.actors.locks import DirectoryLock
+from trilogue.actors.platforms import check_platform
 from trilogue.actors.protocol.errors import (
     DirectoryInUse,
     DirectoryUnusable,
@@ -67,8 +69,10 @@ class NeedsRescue(LaunchError):
 def start_lock(data: Path) -> Iterator[None]:
     """Lets one start at a time use a data directory: a second one waits, and then finds the system that runs.
 
-    Raises `DirectoryInUse` if that takes too long, `DirectoryUnusable` for a directory that takes no files.
+    Raises `DirectoryInUse` if that takes too long, `DirectoryUnusable` for a directory that takes no files, and `LaunchError`
+    on an unsupported platform.
     """
+    check_platform()
     lock = _lock_when_free(data, True, DEFAULT_LIMITS.start_lock_wait_ms)
     try:
         yield
@@ -284,7 +288,9 @@ def start_system(
         running: Desired = ray.get(supervisor.desired.remote())
         if running.data != desired.data:  # two starts at the same time share the actors' names
             raise SettingsDiffer(f"somebody has just started the system of {running.data} on this Ray: use another Ray")
-        _wait_for_partitions(desired, supervisor, deadline, progress)
+        on_servers = {name: handles[name] for name in store_names(desired.record) if desired.record.server_of(name)}
+        unopened = _report_unopened(on_servers)
+        _wait_for_partitions(desired, supervisor, deadline, progress, unopened)
     except BaseException as error:
         if isinstance(error, NeedsRescue) and started_by == "up":
             for path in paths:
@@ -352,8 +358,24 @@ def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progres
     return {name: places[name] for name in handles}
 
 
-def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, progress: Progress) -> None:
-    """Wait until every partition accepts messages. Raises `LaunchError`, which says what one of them waits for."""
+def _report_unopened(stores: dict[str, Any]) -> list[str]:
+    """Print and return one line for each of these stores that waits for its Redis server, with the remedy.
+
+    The start continues: a spare may replace the store, and the store opens as soon as its server is fixed.
+    """
+    lines = []
+    for name, handle in stores.items():
+        if handle is not None and (found := answers_of(handle, "status")) and found[0]["journal"] is None:
+            lines.append(f"{name}: {found[0]['state']}")
+            print(f"trilogue: {lines[-1]}", file=sys.stderr, flush=True)
+    return lines
+
+
+def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, progress: Progress, unopened: list[str]) -> None:
+    """Wait until every partition accepts messages.
+
+    Raises `LaunchError`, which says what one of them waits for, and repeats the first line of `unopened`.
+    """
     waiting = {0: "the Supervisor does not answer; the logs say why"}
 
     def look() -> bool:
@@ -370,7 +392,7 @@ def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, pro
 
     if not wait_for(look, int(1000 * (deadline - time.monotonic()))):
         number, state = next(iter(waiting.items()))
-        raise LaunchError(f"partition {number} does not open: {state}")
+        raise LaunchError("; ".join([f"partition {number} does not open: {state}", *unopened[:1]]))
 
 
 def _needs_rescue(data: str, register: dict[str, Any]) -> NeedsRescue:

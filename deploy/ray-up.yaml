@@ -17,10 +17,11 @@ setup_commands:
   - ~/trilogue/bin/pip install ~/trilogue-0.2.0-py3-none-any.whl "ray[default]==2.61.0"
   - sudo install -d -o $USER -m 700 /var/lib/trilogue
 
-# Ray runs its workers at niceness 15 otherwise, where any busy program starves them.
+# Ray runs its workers at niceness 15 otherwise, where any busy program starves them. It also has them killed
+# first when any program fills the machine's memory.
 head_start_ray_commands:
   - ~/trilogue/bin/ray stop
-  - ulimit -n 65536; RAY_worker_niceness=0 ~/trilogue/bin/ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
+  - ulimit -n 65536; RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0 RAY_worker_oom_score_adjustment=0 ~/trilogue/bin/ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
 worker_start_ray_commands:
   - ~/trilogue/bin/ray stop
-  - ulimit -n 65536; RAY_worker_niceness=0 ~/trilogue/bin/ray start --address=$RAY_HEAD_IP:6379
+  - ulimit -n 65536; RAY_worker_niceness=0 RAY_memory_monitor_refresh_ms=0 RAY_worker_oom_score_adjustment=0 ~/trilogue/bin/ray start --address=$RAY_HEAD_IP:6379

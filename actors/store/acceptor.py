@@ -26,6 +26,7 @@ from zlib import crc32
 import msgpack
 
 from trilogue.actors.journal.media.files import sync_directory
+from trilogue.actors.platforms import platform_problem
 from trilogue.actors.process import spawn
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError, WrongCluster
 from trilogue.actors.protocol.limits import Limits
@@ -88,6 +89,8 @@ class Acceptor:
         Raises `Corrupt`, `NewerFormat`, `WrongCluster` or `DirectoryUnusable`.
         """
         path = directory / FILE
+        if problem := platform_problem():
+            raise DirectoryUnusable(problem)
         try:
             if path.exists() and path.stat().st_size and path.read_bytes()[: len(_HEAD)] != _HEAD:
                 raise _corrupt(path, "it is not an SQLite file")

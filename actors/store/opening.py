@@ -24,9 +24,11 @@ from trilogue.actors.journal import FilesMedium, Identity, Journal, open_identit
 from trilogue.actors.journal.media.redis import RedisMedium, RefusedStore
 from trilogue.actors.journal.media.redis_place import parse_place
 from trilogue.actors.locks import DirectoryLock
+from trilogue.actors.platforms import platform_problem
 from trilogue.actors.protocol.errors import (
     DataError,
     DirectoryInUse,
+    DirectoryUnusable,
     ServerUnusable,
     Unavailable,
 )
@@ -49,6 +51,8 @@ class Watched(Protocol):
 
 async def lock_when_free(config: StoreConfig) -> DirectoryLock:
     """Lock the store's directory. Raises `DirectoryInUse` after a while, or `DirectoryUnusable`."""
+    if problem := platform_problem():
+        raise DirectoryUnusable(problem)
     loop = asyncio.get_running_loop()
     deadline = loop.time() + config.limits.directory_lock_wait_ms / 1000
     while True:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from trilogue.actors.platforms import check_platform
 from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.cluster.asking import Known, locate, run_file_behind, wait_for
@@ -29,6 +30,7 @@ from trilogue.cluster.files import (
 )
 from trilogue.cluster.launcher import find_running
 from trilogue.cluster.machines import adopt, living_nodes, note, on_each
+from trilogue.cluster.placement import machine_of
 from trilogue.cluster.ray_head import AUTO, check_reachable, end_head, head_environment, join, start_head
 from trilogue.cluster.settings import Settings, changes, check_running, settings_of
 from trilogue.cluster.starting import (
@@ -72,6 +74,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
 
     Raises `DataError`, `LaunchError` or `UsageError`.
     """
+    check_platform()
     make_directory(settings.data)
     with start_lock(settings.data):
         known = find_alive(settings.data, progress)
@@ -122,7 +125,7 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
 def _tell_machines(known: RunFile) -> RunFile:
     """Write down on each machine of the system where its actors and Ray's head are now."""
     actors = {name: str(one["address"]) for name, one in run(gather(Known.of(known)))["actors"].items()}
-    known, hosts = replace(known, actors=actors), {address.rpartition(":")[0] for address in actors.values()}
+    known, hosts = replace(known, actors=actors), set(map(machine_of, actors.values()))
     note(known)
     on_each([node for node in living_nodes() if node.host in hosts], note, known)
     return known

@@ -18,6 +18,7 @@ from cryptography import x509
 
 from trilogue.actors.checkup import checkup
 from trilogue.actors.clocks import wall_us
+from trilogue.actors.platforms import platform_problem
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.vocabulary import Say
@@ -70,6 +71,9 @@ async def examine_system(known: Known) -> list[Finding]:
 
 async def examine_machine(data: Path) -> list[Finding]:
     """Whether a system could run here, on this data directory."""
+    if problem := platform_problem():
+        found, _, advice = problem.partition(": ")
+        return [Finding("platform", "here", found, advice)]
     record = read_record(data)
     nearest = next(path for path in (data, *data.parents) if path.exists())
     facts = await asyncio.to_thread(checkup, str(nearest), record.tls if record is not None else "")
@@ -121,10 +125,22 @@ def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
         advice = f"each connection takes one: `ulimit -n {OPEN_FILES_MIN}` before Ray starts, or LimitNOFILE= for systemd"
         most = facts["open_files_max"]
         yield Finding("open files", where, f"{most:,} at most", advice * (0 <= most < OPEN_FILES_MIN))
+        if "ray_memory_monitor" in facts:
+            yield from _of_memory(where, facts)
         if "certificate" in facts:
             yield _of_certificate(where, facts["certificate"])
     for found, places in versions.items():
         yield Finding("versions", ", ".join(places), found, "install the same on all machines" * (len(versions) > 1))
+
+
+def _of_memory(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
+    """Check whether the actors are killed first when another program fills the machine's memory."""
+    if facts["ray_memory_monitor"]:
+        found = "Ray's memory monitor kills actors when any program fills the machine"
+        yield Finding("memory", where, found, "start Ray with RAY_memory_monitor_refresh_ms=0 on each node")
+    if facts.get("oom_score_raised_by", 0) > 0:
+        found = "the kernel kills the actors first when memory runs out"
+        yield Finding("memory", where, found, "start Ray with RAY_worker_oom_score_adjustment=0 on each node")
 
 
 def _of_certificate(where: str, pem: bytes) -> Finding:
@@ -145,8 +161,8 @@ def of_actors(actors: Mapping[str, dict[str, Any]]) -> Iterator[Finding]:
     places = {name: split_address(one["address"]) for name, one in actors.items()}
     is_open, leader = any(host not in LOOPBACK for host, _ in places.values()), leading(actors)
     if leader.get("ray_has_token") is False:
-        advice = "whoever reaches Ray can read trilogue's token: start Ray with RAY_AUTH_MODE=token"
-        yield Finding("Ray", "", "it was started without RAY_AUTH_MODE=token", advice)
+        advice = "whoever reaches Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
+        yield Finding("Ray", "", "it runs without a token", advice)
     wanted = leader["record"]["places"]["ports"] if leader else {}
     moved = [
         f"{name} has {port}, not {wanted[name]}"

@@ -28,6 +28,8 @@ spec:
           image: trilogue:0.2.0 # deploy/Dockerfile
           env:
           - {name: RAY_worker_niceness, value: "0"} # Ray says 15 otherwise, where any busy program starves its workers
+          - {name: RAY_memory_monitor_refresh_ms, value: "0"} # these two keep the actors from being killed first
+          - {name: RAY_worker_oom_score_adjustment, value: "0"}
           resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}
           volumeMounts: [{name: data, mountPath: /var/lib/trilogue}]
         volumes: [{name: data, persistentVolumeClaim: {claimName: trilogue-1}}]

@@ -97,3 +97,8 @@ def test_rays_head_finds_its_redis_server() -> None:
     [(name, service)] = named("Service").items()
     assert address == f"{name}:{service['spec']['ports'][0]['port']}"
     assert service["spec"]["selector"] == named("StatefulSet")[name]["spec"]["template"]["metadata"]["labels"]
+
+
+def test_the_service_restarts_after_a_clean_exit_of_the_raylet():
+    unit = (Path(__file__).parents[2] / "deploy/trilogue.service").read_text()
+    assert [line for line in unit.splitlines() if line.startswith("Restart=")] == ["Restart=always"]

@@ -94,6 +94,9 @@ def test_a_thousand_events_of_one_kind_are_a_few_lines_and_hide_no_other_one(tmp
         ({"disk_problem": "Read-only file system"}, {"disk"}),
         ({"open_files_max": 1024}, {"open files"}),
         ({"versions": {"Ray": "1"}}, {"versions"}),
+        ({"ray_memory_monitor": True}, {"memory"}),
+        ({"ray_memory_monitor": False, "oom_score_raised_by": 1000}, {"memory"}),
+        ({"ray_memory_monitor": False, "oom_score_raised_by": 0}, set()),
         ({"days": 3}, {"certificate"}),
     ],
 )

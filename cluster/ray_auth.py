@@ -1,0 +1,55 @@
+"""Ray's token authentication: which versions have it, and whether it is really on.
+
+`RAY_AUTH_MODE` proves nothing. Ray reads it only on import, ignores it before 2.52, and its default varies by version.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from importlib import import_module
+from typing import Final
+
+from trilogue.actors.protocol.errors import LaunchError
+
+OLDEST_RAY: Final = (2, 52)
+
+
+def check_ray_version() -> None:
+    """Raise `LaunchError` if the installed Ray has no token authentication. Does not import Ray."""
+    from importlib.metadata import version
+
+    installed = version("ray")
+    if tuple(map(int, re.findall(r"\d+", installed)[:2])) < OLDEST_RAY:
+        oldest = ".".join(map(str, OLDEST_RAY))
+        raise LaunchError(f"Ray {installed} has no token, so any local user could run code: install Ray {oldest} or newer")
+
+
+def ray_has_token() -> bool:
+    """Return whether the Ray in this process authenticates with a token; False if Ray was not imported."""
+    if "ray" not in sys.modules:
+        return False
+    try:  # Ray has no public call for this.
+        return bool(import_module("ray._private.authentication.authentication_utils").is_token_auth_enabled())
+    except (ImportError, AttributeError):
+        return False
+
+
+def enable_token() -> bool:
+    """Make the next Ray of this process use a token, unless `RAY_AUTH_MODE` is "disabled". Return whether it will."""
+    if os.environ.get("RAY_AUTH_MODE", "").lower() == "disabled":
+        return False
+    if not ray_has_token():
+        os.environ["RAY_AUTH_MODE"] = "token"
+        if "ray" in sys.modules:
+            with contextlib.suppress(ImportError, AttributeError):  # `check_token` reports it.
+                import_module("ray._raylet").Config.initialize("")  # This reads the environment again.
+    return True
+
+
+def check_token() -> None:
+    """Raise `LaunchError` unless the Ray in this process authenticates with a token."""
+    if not ray_has_token():
+        raise LaunchError("Ray runs without a token: set RAY_AUTH_MODE=token before the program imports Ray")

@@ -30,10 +30,10 @@ from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.tls import HOW
 from trilogue.actors.trust import Trust, rights_in, secret_of, split_token
 
-VERSION: Final = 5
+VERSION: Final = 6
 """The newest version of what processes say to each other (``protocol.vocabulary``) that this program speaks."""
 OLDEST: Final = 4
-"""The oldest one that it still speaks: the one before."""
+"""The oldest version that it still speaks."""
 NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"

@@ -573,14 +573,22 @@ class Links:
         """Until when a question that is asked now may be repeated, in the loop's time."""
         return self._loop.time() + self.limits.answer_s
 
-    async def ask(self, where: str | int, read: Read[Result], say: Say, *items: Any) -> Result:
-        """Ask the SessionActor of a session, or of a partition, until `read` can use the answer; return its result."""
+    async def ask(
+        self, where: str | int, read: Read[Result], say: Say, *items: Any, check: Callable[[Connection], None] | None = None
+    ) -> Result:
+        """Ask the SessionActor of a session, or of a partition, until `read` can use the answer; return its result.
+
+        `check` is called with the connection before each attempt, and may raise.
+        """
         deadline = self.deadline()
 
         async def once() -> Result:
             partitions = await self.partitions(deadline)
             link = self.link(where if isinstance(where, int) else partition_of(where, partitions))
-            return await link.ask(await link.readable(deadline), read, say, *items)
+            connection = await link.readable(deadline)
+            if check is not None:
+                check(connection)
+            return await link.ask(connection, read, say, *items)
 
         try:
             return await ask_until(deadline, once)

@@ -3,20 +3,33 @@
 1. A relay is repeated until its deadline, as any question. That is harmless: a number is used once.
 2. A relay without a number of its caller gets one of a *channel*: a random id that has one relay under way at a time, each in
    a new epoch. So this client need not know any session's numbers.
+3. The *creator* of a session is the sender whose reserved producer has used a number in the session's current life. The log
+   keeps senders' numbers permanently, so this needs no record of its own.
 """
 
 from __future__ import annotations
 
 import secrets
 from time import time_ns
-from typing import Any
+from typing import Any, Final
 
-from trilogue.actors.protocol.errors import Forbidden, InvalidRange, SessionClosed
+from trilogue.actors.protocol.errors import Forbidden, InvalidRange, MessageTooLarge, SessionClosed, Unavailable
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, producer_id_of, sender_id_of
+from trilogue.actors.protocol.limits import SMALL_BODY_BYTES_MAX
 from trilogue.actors.protocol.messages import Properties
-from trilogue.actors.protocol.relays import EPOCH_MAX, REPLACE, Outcome, Relay, Relayed, number_of
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.refusals import too_large_text
+from trilogue.actors.protocol.relays import ANY, APPEND, EPOCH_MAX, REPLACE, Outcome, Relay, Relayed, number_of
+from trilogue.actors.protocol.vocabulary import LARGE_BODIES_SINCE, Say
+from trilogue.actors.wire import Connection
 from trilogue.client.history import History, check_head
+
+_CREATOR: Final = "\N{CROWN} creator"  # outside Latin-1, so no Producer-Id header can name it. It must never change
+_IMPOSSIBLE_HEAD: Final = 2**63 - 1
+_OF_CREATE: Final[dict[int, int]] = {
+    Outcome.DUPLICATE: Outcome.DONE,
+    Outcome.STALE: Outcome.EXISTS,
+    Outcome.OTHER_BODY: Outcome.EXISTS,
+}
 
 
 class Relays:
@@ -39,13 +52,32 @@ class Relays:
         return answer._replace(outcome=Outcome.DONE) if answer.outcome == Outcome.DUPLICATE else answer
 
     async def of_producer(self, relay: Relay, sender: str, producer: str) -> Relayed:
-        """Do it under its own number, which is one of this producer's."""
-        life = 0
+        """Do it under its own number, which is one of this producer's: in the life that it names, or else the current one."""
+        life = max(relay.life, 0)
         while True:
             answer = await self._ask(_numbered(relay._replace(life=life), producer_id_of(sender, producer, life), relay.n))
-            if answer.outcome != Outcome.OTHER_LIFE:
+            if answer.outcome != Outcome.OTHER_LIFE or relay.life != ANY:
                 return answer
             life = answer.properties.life
+
+    async def create(self, relay: Relay, sender: str) -> Relayed:
+        """Do a CREATE, and record `sender` as the creator (rule 3).
+
+        The outcome is OVERTAKEN if the session already has messages but no content type. Nobody becomes its creator then.
+        """
+        # A random epoch tells a repetition of this relay (DUPLICATE) from another CREATE by the same sender.
+        relay, properties = relay._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0)), Properties()
+        while True:
+            answer = await self.of_producer(relay._replace(life=properties.life, if_head=properties.after), sender, _CREATOR)
+            if answer.outcome != Outcome.OTHER_LIFE:
+                return answer._replace(outcome=_OF_CREATE.get(answer.outcome, answer.outcome))
+            properties = answer.properties
+
+    async def created_life(self, session: str, sender: str) -> int | None:
+        """Return the session's current life if `sender` has created it, and otherwise None."""
+        # Epoch 0 is stale for a creator, and no session has this head. So the relay is refused, and reports the last number.
+        answer = await self.of_producer(Relay(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
+        return answer.properties.life if answer.last_n else None
 
     async def replace(self, session: str, seq: int, body: bytes | None, sender: str) -> None:
         """As `Client.replace`, which has checked the arguments; without a body, as `Client.erase`."""
@@ -60,7 +92,14 @@ class Relays:
             raise InvalidRange(f"session {session!r} has no message {seq}, or not any more: nothing was changed")
 
     async def _ask(self, relay: Relay) -> Relayed:
-        seen = self._links.heads.of(relay.session)
+        seen, size_bytes, was_sent = self._links.heads.of(relay.session), len(relay.body or b""), False
+
+        def check_writer(connection: Connection) -> None:
+            nonlocal was_sent
+            if size_bytes > SMALL_BODY_BYTES_MAX and connection.version < LARGE_BODIES_SINCE:
+                # After an attempt at another writer the body may be stored, so the error must not be a refusal (G8).
+                raise (Unavailable if was_sent else MessageTooLarge)(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
+            was_sent = True
 
         def read(item: Any) -> Relayed:
             outcome, seq, head, last_n, properties = item
@@ -68,7 +107,9 @@ class Relays:
                 check_head(relay.session, head, seen)
             return Relayed(outcome, seq, head, last_n, Properties._make(properties))
 
-        answer = await self._links.ask(relay.session, read, Say.RELAY, relay)
+        answer = await self._links.ask(relay.session, read, Say.RELAY, relay, check=check_writer)
+        if answer.outcome == Outcome.TOO_LARGE:
+            raise MessageTooLarge(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
         self._links.heads.note(relay.session, answer.head)
         return answer
 

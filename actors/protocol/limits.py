@@ -52,6 +52,7 @@ LOG_TEXT_MAX = 600  # characters of an event
 LOG_EVENTS_MAX = 2_000  # in an answer
 LAGGING_PLACES_MAX = 10_000  # sessions of subscriptions that are looked at for the readers' lag
 CONTENT_TYPE_BYTES_MAX = 127
+SMALL_BODY_BYTES_MAX = 1 * MIB  # the body limit while a writer or one of its stores is older than wire version 6
 TIME_END_US = 253_402_300_800_000_000  # the year 10000, which readers could not show
 EARLY_MESSAGES = 1_024  # that came before those which they follow
 
@@ -69,7 +70,7 @@ class Limits:
     """
 
     # messages
-    body_bytes_max: int = 1 * MIB
+    body_bytes_max: int = 2 * MIB
     run_messages_max: int = 4096
 
     # the wire
@@ -100,7 +101,7 @@ class Limits:
     handlers_metrics_ms: int = 60_000  # so often those of handlers are found out
 
     # the client's submissions
-    submit_bytes_max: int = 2 * MIB
+    submit_bytes_max: int = 1 * MIB  # with one more body it is 3 MiB, the most that peers of wire version 5 accept
     in_flight_messages_max: int = 16_384
     in_flight_bytes_max: int = 16 * MIB
     keyed_run_messages_max: int = 128
@@ -205,10 +206,10 @@ class Limits:
     http_idle_ms: int = 75_000  # between two requests: longer than load balancers wait
     http_answer_ms: int = 10_000  # so long the system is asked, before the answer is 503
     http_bodies_bytes_max: int = 64 * MIB  # of all requests that have no answer yet
-    http_requests_per_s: int = 20  # of a member, unless its token says otherwise
-    http_request_sessions_max: int = 250  # so many positions or counts are paid for as one request
+    http_requests_per_s: int = 500  # of a member, unless its token says otherwise
+    http_request_sessions_max: int = 100  # so many positions or counts are paid for as one request
     http_burst_ms: int = 5_000  # a member may use at once what its rates allow in this time
-    http_open_max: int = 32  # requests and streams of a member, unless its token says otherwise
+    http_open_max: int = 256  # live reads of a member, and as many other requests, unless its token says otherwise
     http_tokens_kept_max: int = 16_384  # whose signature was checked
     http_refused_bytes_per_s: int = 16 * MIB  # so fast the rest of a refused body is read
     sse_ms: int = 3_600_000  # after so long a stream ends, and its reader comes again
@@ -316,6 +317,17 @@ class Limits:
     command_close_ms: int = 200  # the end of a command's client, after the time-out of its message
     second_signal_ms: int = 10_000  # after the first one, a signal ends a command at once
 
+    # a gateway, continued
+    http_bytes_per_s: int = field(default=8 * MIB, kw_only=True)  # of a member, unless its token sets another rate
+    http_queued_max: int = field(default=1_024, kw_only=True)  # requests of a member that wait for its limits
+    http_queue_ms: int = field(default=240_000, kw_only=True)  # the longest such wait; Node's fetch gives up after 300 s
+    http_member_bodies_percent: int = field(default=25, kw_only=True)  # one member's share of `http_bodies_bytes_max`
+    http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # delay of a producer that repeats the same gap
+    http_keys_poll_ms: int = field(default=1_000, kw_only=True)  # interval at which key files are checked for changes
+    gateway_report_ms: int = field(default=5_000, kw_only=True)  # interval of a gateway's reports to the Supervisors
+    gateway_listed_ms: int = field(default=600_000, kw_only=True)  # how long a gateway stays listed after its last report
+    gateways_listed_max: int = field(default=1_024, kw_only=True)
+
     # deprecated
     redis_page_bytes: int = field(default=_Default(2 * MIB), kw_only=True)
     register_backoff_ms: int = field(default=_Default(10), kw_only=True)
@@ -351,7 +363,16 @@ _DEPRECATED: Final = {
     "register_backoff_longest_ms": "only the actors use it, so leave it out of a client's limits",
 }
 
+
+def _fitted_body_bytes(x: Limits, default: int) -> int:
+    """Return the default body limit, or the small one if the other bounds leave no room for it."""
+    submission_bytes = min(x.wire_bytes_max - x.history_bytes_max, x.frame_bytes_max - x.frame_bytes_target)
+    room_bytes = min(submission_bytes - x.submit_bytes_max, x.outbox_bytes_max) - 64 * KIB
+    return default if default <= room_bytes else SMALL_BODY_BYTES_MAX
+
+
 _DEPENDENT_DEFAULTS: Final[dict[str, Callable[[Limits, int], int]]] = {
+    "body_bytes_max": _fitted_body_bytes,
     "redis_segment_bytes": lambda x, default: max(default, x.frame_bytes_max + 64 * KIB),
     "clock_tolerance_ms": lambda x, default: min(default, x.key_honoured_ms - 1),
     "writer_rest_ping_ms": lambda x, default: max(x.writer_ping_ms, min(default, x.writer_silent_ms - x.writer_ping_ms)),
@@ -368,7 +389,7 @@ existed cannot set it, and its limits must stay valid."""
 FITS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     ("every limit is positive", lambda x: all(getattr(x, name) > 0 for name in x.__slots__)),
     # what fits what
-    ("one body and its run fit a submission", lambda x: x.body_bytes_max < x.submit_bytes_max),
+    ("one body fits the outbox", lambda x: x.body_bytes_max < x.outbox_bytes_max),
     (
         "a submission that one last body overfills fits a wire frame",
         lambda x: x.submit_bytes_max + x.body_bytes_max + 64 * KIB <= x.wire_bytes_max,
@@ -469,7 +490,7 @@ FITS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     # gateways
     ("a part of a member's positions is a message", lambda x: x.positions_message_sessions_max * (6 * 255 + 32) <= MIB),
     ("one member's positions fit into memory", lambda x: x.positions_sessions_max <= x.positions_kept_max),
-    ("one member leaves room for the bodies of others", lambda x: 2 * x.http_open_max * MIB <= x.http_bodies_bytes_max),
+    ("one member leaves room for the bodies of others", lambda x: x.http_member_bodies_percent <= 50),
     ("a stream that lives is not silent for the 25 s that the page waits", lambda x: x.sse_comment_ms <= 20_000),
     # exports and commands
     ("a part fits a file", lambda x: x.part_rows_max <= x.export_file_rows_max),

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import check_sender_id, check_session, partition_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, SMALL_BODY_BYTES_MAX
 from trilogue.actors.protocol.submissions import Refusal
 from trilogue.actors.protocol.vocabulary import Code
 
@@ -31,12 +32,19 @@ def stranger(
     return None
 
 
+def too_large_text(size_bytes: int, body_bytes_max: int) -> str:
+    """Explain why a body of this size is refused."""
+    is_temporary = body_bytes_max == SMALL_BODY_BYTES_MAX < size_bytes <= DEFAULT_LIMITS.body_bytes_max
+    until = " until trilogue is upgraded on all machines" if is_temporary else ""
+    return f"a body of {size_bytes} bytes: {body_bytes_max} at most{until}; send it in parts or keep it elsewhere"
+
+
 def too_large(
     session: str, sender_id: str, first_n: int, bodies: list[bytes], body_bytes_max: int
 ) -> tuple[int, list[Refusal]]:
     """How many messages come before the first that is too large; and the refusals of that one and of all after it."""
     at = next(k for k, body in enumerate(bodies) if len(body) > body_bytes_max)
-    text = f"a body of {len(bodies[at])} bytes: {body_bytes_max} at most; send it in parts or keep it elsewhere"
+    text = too_large_text(len(bodies[at]), body_bytes_max)
     refusals = [Refusal(session, sender_id, first_n + at, 1, Code.MESSAGE_TOO_LARGE, text, first_n + at)]
     if rest := len(bodies) - at - 1:
         text = f"number {first_n + at} was refused and must be given up first"

@@ -66,6 +66,7 @@ class Outcome(IntEnum):
     OVERTAKEN = 10  # `if_head`
     NOT_OWN = 11  # the message to replace is another sender's
     UNAVAILABLE = 12
+    TOO_LARGE = 13  # for now: the writer or one of its stores is older than version 6
 
 
 class Relayed(NamedTuple):
@@ -156,11 +157,16 @@ def _refusal(relay: Relay, now: Relayed) -> Outcome | None:
         return Outcome.MISSING
     if properties.closed and (action == APPEND or (action == REPLACE and relay.body is not None)):
         return Outcome.CLOSED
-    if relay.content_type and properties.content_type not in ("", relay.content_type):
+    if relay.content_type and properties.content_type and not types_match(relay.content_type, properties.content_type):
         return Outcome.OTHER_TYPE
     if not follows(relay.sender_id, now.last_n, relay.n):
         return Outcome.GAP
     return Outcome.OVERTAKEN if relay.if_head not in (ANY, now.head) else None
+
+
+def types_match(one: str, other: str) -> bool:
+    """Return whether two content types have the same media type, and the same charset if both name one."""
+    return one == other or one == other.partition(";")[0] or other == one.partition(";")[0]
 
 
 def compared(relay: Relay, duplicate: Relayed, original: Numbered) -> Relayed:

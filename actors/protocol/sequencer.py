@@ -27,14 +27,14 @@ would take 4.4 µs here instead of 2.7.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, groupby
 from typing import Any
 
 from trilogue.actors.protocol.ids import has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.keys import KnownKey, digest_of, new_upto
-from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.limits import KIB, SMALL_BODY_BYTES_MAX, Limits
 from trilogue.actors.protocol.log_clock import Times, ago
 from trilogue.actors.protocol.messages import ALIAS, FLOOR, KEYED, LEAPS, REVISED, RUN, SKIP, TRIM, Leaps, Run, Unnumbered
 from trilogue.actors.protocol.refusals import not_next, stranger, too_large, unavailable
@@ -79,16 +79,25 @@ class Sequencer:
     """All sessions of one partition. Numbered records wait here until `cut_frame` takes them.
 
     Earlier writers have written the frames up to `committed`. Their last record was stored at `last_stored_at_us`, and they
-    have these `leaps`. Each `now_us` is log time.
+    have these `leaps`. Each `now_us` is log time. While `has_old_stores()` is true, the small body limit applies.
     """
 
     def __init__(
-        self, partition: int, partitions: int, limits: Limits, committed: int = 0, last_stored_at_us: int = 0, leaps: Times = ()
+        self,
+        partition: int,
+        partitions: int,
+        limits: Limits,
+        committed: int = 0,
+        last_stored_at_us: int = 0,
+        leaps: Times = (),
+        has_old_stores: Callable[[], bool] = bool,
     ) -> None:
         self._states = SessionStates(limits, committed)
         self._partition, self._partitions, self._limits = partition, partitions, limits
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
+        self._small_body_bytes_max = min(limits.body_bytes_max, SMALL_BODY_BYTES_MAX)
+        self._has_old_stores = has_old_stores
         self._waiting: list[tuple[Any, ...]] = []
         self._waiting_from: list[Source] = []
         self._waiting_sizes: list[int] = []  # how many bytes each takes in a frame, at most
@@ -105,6 +114,11 @@ class Sequencer:
     def waiting(self) -> int:
         """How many records wait for a frame."""
         return len(self._waiting)
+
+    @property
+    def body_bytes_max(self) -> int:
+        """The body limit that applies now."""
+        return self._small_body_bytes_max if self._has_old_stores() else self._limits.body_bytes_max
 
     @property
     def last_cut(self) -> int:
@@ -172,7 +186,7 @@ class Sequencer:
         hot, awaited = self._states.hot, self._states.awaited
         waiting, waiting_from, sizes = self._waiting, self._waiting_from, self._waiting_sizes
         number = self._cut_records + len(waiting)
-        body_bytes_max = self._limits.body_bytes_max
+        small_bytes_max = self._small_body_bytes_max
         stored_at_us = self._last_stored_at_us
         if now_us > stored_at_us:
             stored_at_us = self._last_stored_at_us = now_us
@@ -198,7 +212,7 @@ class Sequencer:
                 refusals.append(not_next(session, sender_id, first_n, count, last_n + 1))
                 continue
             size = sum(map(len, bodies))
-            if size > body_bytes_max and max(map(len, bodies)) > body_bytes_max:
+            if size > small_bytes_max and max(map(len, bodies)) > (body_bytes_max := self.body_bytes_max):
                 count, refused = too_large(session, sender_id, first_n, bodies, body_bytes_max)
                 refusals += refused
                 if count == 0:
@@ -285,6 +299,8 @@ class Sequencer:
             return [*states.ask()]
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         answer, records = decide(relay, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
+        if records and len(relay.body or b"") > self.body_bytes_max:
+            answer, records = Relayed(Outcome.TOO_LARGE, 0, state.last_seq, properties=state.properties), []
         if records:
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)

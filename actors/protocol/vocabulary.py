@@ -6,7 +6,7 @@ the arrow. All others are one-way. `Run`, `Skip`, `Alias` and `Gone` are records
 
 Two adjacent versions of this program talk to each other. A later version may add messages, and items at the end of a message.
 It sends them only over connections whose `version` is high enough. So an unknown message or item is an error, and ends the
-connection. Only the maps of WHERE, STATUS and WRITTEN may have new names at any time: unknown ones are ignored.
+connection. Only the maps of WHERE, STATUS, WRITTEN and GATEWAY may have new names at any time: unknown ones are ignored.
 """
 
 from __future__ import annotations
@@ -210,6 +210,11 @@ class Say(IntEnum):
     # [id, new] -> None: make a second token; or, if `new` is false, retire the older one
     ROTATE = 86
 
+    # ---------------------------------------------------------------- a gateway to each Supervisor
+
+    # [id, {name: value}] -> None: the gateway's status, for `trilogue status` and the metrics. Since version 6
+    GATEWAY = 87
+
     # ---------------------------------------------------------------- one Supervisor to the other one
 
     # [id, the fields of a ClusterRecord] -> None: this record was written down on the machines
@@ -230,8 +235,12 @@ RELAY: Final = int(Say.RELAY)
 FEED: Final = int(Say.FEED)
 DELIVER: Final = int(Say.DELIVER)
 
-SINCE: Final = {Say.RELAY: 5, Say.EDITS: 5}
+SINCE: Final = {Say.RELAY: 5, Say.EDITS: 5, Say.GATEWAY: 6}
 """Requests that not every peer knows, and the version that has added each."""
+
+LARGE_BODIES_SINCE: Final = 6
+"""The version that accepts bodies above `SMALL_BODY_BYTES_MAX`. Earlier ones store, copy and read such bodies, because runs and
+frames have the same bounds. But their SessionActors refuse a run with one, and close the connection for a relay with one."""
 
 REPEATED_KEY: Final = 2
 """The value of `duplicate` in an ACKED run whose key was used before. True: its number was (a retry). False: it is new."""

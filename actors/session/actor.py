@@ -51,7 +51,7 @@ from trilogue.actors.protocol.submissions import (
     Retry,
     check_runs,
 )
-from trilogue.actors.protocol.vocabulary import ACKED, FEED, RELAY, SINCE, SUBMIT, WRITE, Code, Say
+from trilogue.actors.protocol.vocabulary import ACKED, FEED, LARGE_BODIES_SINCE, RELAY, SINCE, SUBMIT, WRITE, Code, Say
 from trilogue.actors.protocol.writes import PendingWrite
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.server import Server, answer_later, answer_logs, listen_preferring
@@ -175,7 +175,10 @@ class SessionActor:
         """Open the partition. Stores are asked about a session when that is first used."""
         last_us, leaps = await self._lookups.time_at_end(upto, self.log_waits)
         clock_us = await self._time.begin(last_us, leaps)
-        self._sequencer = Sequencer(self._partition, self._config.partitions, self._limits, upto, last_us, leaps)
+        self._sequencer = Sequencer(
+            self._partition, self._config.partitions, self._limits, upto, last_us, leaps,
+            lambda: 0 < self._log.stores_version < LARGE_BODIES_SINCE,
+        )  # fmt: skip
         self._feeds = Feeds(self._partition, self._limits)
         self._open = True
         self._time.look(clock_us)

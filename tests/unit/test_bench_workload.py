@@ -69,7 +69,7 @@ def test_a_conversation_is_sent_as_it_stands_in_the_file(tmp_path: Path) -> None
         (json.dumps(GOOD | {"session": ""}).encode(), "'session': .* is empty"),
         (json.dumps(GOOD | {"sender": "a\nb"}).encode(), "'sender': .*control character"),
         (json.dumps(GOOD | {"text": "\ud800"}).encode(), "surrogate|hex escape|Invalid JSON"),
-        (json.dumps(GOOD | {"text": "x" * (1 << 20) + "y"}).encode(), "1048577 bytes"),
+        (json.dumps(GOOD | {"text": "x" * (2 << 20) + "y"}).encode(), "2097153 bytes"),
     ],
 )
 def test_a_bad_line_is_named_by_its_number(bad: bytes, why: str, tmp_path: Path) -> None:

@@ -25,12 +25,12 @@ def test_every_limit_must_be_positive(name: str, value: int) -> None:
 @pytest.mark.parametrize(
     ("changed", "what"),
     [
-        ({"body_bytes_max": 2 * MIB}, "one body and its run fit a submission"),
+        ({"body_bytes_max": 64 * MIB}, "one body fits the outbox"),
         ({"submit_bytes_max": 7 * MIB}, "a submission that one last body overfills"),
         ({"frame_bytes_target": 4 * MIB}, "a frame that one last run overfills"),
         ({"frame_bytes_max": 8 * MIB, "journal_file_bytes": 64 * MIB}, "a frame fits an append"),
         ({"journal_file_bytes": 6 * MIB}, "a frame fits an empty journal file"),
-        ({"history_bytes_max": 6 * MIB}, "a page of history"),
+        ({"history_bytes_max": 7 * MIB}, "a page of history"),
         ({"in_flight_messages_max": 70_000}, "in flight"),
         ({"in_flight_bytes_max": 65 * MIB}, "in flight"),
         ({"frames_in_flight_max": 1}, "one frame may travel"),
@@ -40,6 +40,15 @@ def test_every_limit_must_be_positive(name: str, value: int) -> None:
 def test_bounds_that_do_not_fit_each_other_are_refused(changed: dict[str, Any], what: str) -> None:
     with pytest.raises(InvariantBroken, match=what):
         Limits(**changed)
+
+
+def test_bounds_that_were_chosen_for_bodies_of_one_mib_stay_valid() -> None:
+    assert DEFAULT_LIMITS.body_bytes_max == 2 * MIB
+    for chosen in (
+        {"submit_bytes_max": 2 * MIB},
+        {"in_flight_bytes_max": 2 * MIB, "outbox_bytes_max": 2 * MIB},
+    ):
+        assert Limits(**chosen).body_bytes_max == MIB
 
 
 def test_limits_cannot_be_changed_afterwards() -> None:

@@ -216,7 +216,7 @@ def test_a_command_to_paste_gives_the_shell_the_same_word(word):
 
 
 @pytest.mark.parametrize(
-    ("data", "cause"), [(b"", "is empty"), (bytes((1 << 20) + 1), "more than 1,048,576 bytes")], ids=["empty", "large"]
+    ("data", "cause"), [(b"", "is empty"), (bytes((2 << 20) + 1), "more than 2,097,152 bytes")], ids=["empty", "large"]
 )
 def test_send_refuses_standard_input_that_is_no_message(data, cause, monkeypatch, capsys):
     monkeypatch.setattr(asking, "locate", lambda *_: asking.Known(["127.0.0.1:1"], "token", None))

@@ -176,10 +176,12 @@ class BareSystem:
         return list(self._addresses.values())
 
     def _config(self, name: str) -> dict[str, Any]:
-        record = self.record
+        record, usual = self.record, asdict(DEFAULT_LIMITS)
+        # As through Ray, each version uses its own defaults.
+        limits = {name: value for name, value in asdict(self._limits).items() if value != usual[name]}
         common = {
             "name": name, "cluster_id": record.cluster, "log_id": record.log_id, "partitions": record.partitions,
-            "token": TOKEN, "listen": self._addresses[name], "limits": asdict(self._limits),
+            "token": TOKEN, "listen": self._addresses[name], "limits": limits,
         }  # fmt: skip
         if name in self.stores:
             url = self._urls.get(name, "")

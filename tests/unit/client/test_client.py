@@ -77,7 +77,7 @@ async def test_bad_input_gets_one_clear_error_and_loses_nothing() -> None:
             ("room", b"", "", InvalidSender, "at least one character"),
             ("room", "text", None, TypeError, r"\.encode\(\)"),
             ("room", 5, None, TypeError, "not int"),
-            ("room", bytes(2**20 + 1), None, MessageTooLarge, "1048576 at most"),
+            ("room", bytes(2**21 + 1), None, MessageTooLarge, "2097152 at most"),
         ]
         for session, body, sender, error, says in wrong:
             with pytest.raises(error, match=says):

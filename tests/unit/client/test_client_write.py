@@ -57,7 +57,7 @@ async def test_wrong_calls_are_refused_and_so_is_any_change_of_a_reserved_sessio
     with pytest.raises(InvalidRange):
         await client.write("s", b"", n=0)
     with pytest.raises(MessageTooLarge):
-        await client.write("s", bytes(2 << 20), n=1)
+        await client.write("s", bytes((2 << 20) + 1), n=1)
     assert (await client.send("@ann", b"")).seq == 1
 
 

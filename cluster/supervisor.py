@@ -64,6 +64,7 @@ from trilogue.cluster.placement import drained, misplaced_supervisor, one_too_ma
 from trilogue.cluster.register_keeper import RegisterKeeper
 from trilogue.cluster.settings import LOOPBACK, changed
 from trilogue.cluster.terminal import one_line
+from trilogue.cluster.watch.gateways import GatewayList
 
 logger = logging.getLogger(__name__)
 Answer = TypeVar("Answer")
@@ -148,6 +149,7 @@ class Supervisor:
         self._usable: set[str] = set()  # all other machines, as far as Ray knows
         self._all_open_s = self._loop.time()  # when every partition was open last, as far as it was looked at
         self._growth = Growth(limits)
+        self._gateways = GatewayList(limits)
         self._listening: asyncio.Future[None] = self._loop.create_future()
         self._look_who_leads()
         spawn(self._run(), name)
@@ -503,6 +505,7 @@ class Supervisor:
                 for number, one in enumerate(serving)
             },
             "spare_sessions": self._assignment.spares(),
+            "gateways": self._gateways.status(self._loop.time()),
             "failovers": sum(one.failovers for one in serving),
         }
 
@@ -666,6 +669,9 @@ class Supervisor:
                     if record.token_changes > self._desired.record.token_changes:
                         self._is_current.clear()
                     self._go_over_to(self._deployment.adopt(record))
+                connection.reply(request, None)
+            case [Say.GATEWAY, int(request), {**report}]:
+                self._gateways.add(report, self._loop.time())
                 connection.reply(request, None)
             case [Say.LOGS, int(request), *arguments]:
                 answer_logs(connection, request, arguments)

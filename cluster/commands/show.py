@@ -164,6 +164,9 @@ def status(found: dict[str, Any], named: Named = ()) -> None:
     paper.print(_partitions(found["partitions"]))
     paper.print()
     paper.print(_stores(found["stores"]))
+    if found.get("gateways"):
+        paper.print()
+        paper.print(_gateways(found["gateways"]))
     paper.print(f"\nspare SessionActors: {', '.join(found['spare_sessions']) or 'none'}", markup=False)
     warnings = [*clocks_in_words(found), niceness_in_words(found["actors"]), head_in_words(found), missing_in_words(found)]
     for text in filter(None, warnings):
@@ -185,6 +188,14 @@ def _partitions(partitions: Sequence[dict[str, Any]]) -> Table:
             stores, spares, one["hot_sessions"], frames, one["address"],
         )  # fmt: skip
         table.add_row(*("-" if item in (None, "") else str(item) for item in row), style=_style(one))
+    return table
+
+
+def _gateways(gateways: Sequence[dict[str, Any]]) -> Table:
+    columns = "state", "readers", "sessions", "requests", "delayed", "refused", "failed", "url"
+    table = Table("gateway", *columns, box=None, pad_edge=False)
+    for one in gateways:
+        table.add_row(*(Text(str(one[key]) or "-") for key in ("name", *columns)), style=_style(one))
     return table
 
 

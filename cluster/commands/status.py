@@ -27,6 +27,7 @@ from trilogue.client.discovery import SUPERVISORS
 from trilogue.cluster.asking import Known, ask_all, is_answer
 from trilogue.cluster.files import find_run_file, record_of
 from trilogue.cluster.placement import protection
+from trilogue.cluster.watch.gateways import STOPPED
 
 FORMAT: Final = 1
 HOPS: Final = 4
@@ -139,6 +140,7 @@ def _shape(known: Known, actors: dict[str, dict[str, Any]], route: dict[str, Any
         "spare_sessions": sorted(str(one["name"]) for one in sessions if one["partition"] is None),
         "failovers": supervisor.get("failovers"),
         "stores": [_store(one) for one in stores.values()],
+        "gateways": [one for one in supervisor.get("gateways", ()) if one["state"] != STOPPED],
         "missing": sorted(expected - set(actors)),
         "retention": {name: setting(name) for name in ("keep_s", "keep_bytes")},
         "register": register,

@@ -95,9 +95,17 @@ class Alert(NamedTuple):
     text: str
 
 
+# A system counts as known if it was heard recently, or if this alert was active for it: so the alert never ages out.
+_KNOWN_SYSTEMS: Final = (
+    "group by (system) (last_over_time(@partition_open[1d]))"
+    ' or group by (system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'
+)
+
 ALERTS: Final = (
-    Alert("Silent", "group by (system) (last_over_time(@partition_open[1d])) unless group by (system) (@partition_open)",
+    Alert("Silent", f"({_KNOWN_SYSTEMS}) unless group by (system) (@partition_open)",
           "2m", "critical", "no Supervisor has been heard: run `trilogue status`"),
+    Alert("StoreClosed", "max by (system, actor) (@store_open) == 0",
+          "5m", "warning", "{actor} accepts no messages, for example because it is full: `trilogue status` says why"),
     Alert("PartitionClosed", "max by (system, partition) (@partition_open) == 0",
           "1m", "critical", "partition {partition} takes no messages: `trilogue status` says what it waits for"),
     Alert("NoMajority", "max by (system) (@register_spare_votes) < 0",

@@ -3,7 +3,7 @@
 1. A metric is a function of one status: that of an actor, or of a group of handlers. So `top`, the plain endpoint and Ray's
    exporter show the same, and nothing on the path of a message knows them.
 2. Names are the same on both ways. Ray puts `ray_` in front of each, so the plain endpoint does, too.
-3. Labels are `system`, `actor`, `partition`, `group` and `reason`: never anything that a client chooses for a message.
+3. Labels are `system`, `actor`, `partition`, `group`, `gateway` and `reason`: never anything that a message names.
 """
 
 from __future__ import annotations
@@ -102,7 +102,16 @@ OF_GROUPS: Final = (
     Metric("handler_oldest_seconds", "The age of the oldest of them", lambda s: s["behind"]["oldest_s"]),
     Metric("handler_parked_sessions", "Sessions whose handler has failed", lambda s: sum(not p["paused"] for p in s["parked"])),
 )
-METRICS: Final = (*OF_ACTORS, *OF_WRITERS, *OF_STORES, *OF_THE_LEADER, *OF_GROUPS)
+OF_GATEWAYS: Final = (
+    Metric("gateway_up", "1 while it reports to the Supervisor", lambda s: s["state"] == "open"),
+    Metric("gateway_readers", "Open event streams and long polls", lambda s: s["readers"]),
+    Metric("gateway_sessions", "Sessions that it follows for them", lambda s: s["sessions"]),
+    Metric("gateway_requests_total", "HTTP requests", lambda s: s["requests"]),
+    Metric("gateway_delayed_requests_total", "Requests that waited for a limit", lambda s: s["delayed"]),
+    Metric("gateway_refused_requests_total", "Responses with a status from 400 to 499", lambda s: s["refused"]),
+    Metric("gateway_failed_requests_total", "Responses with a status of 500 or above", lambda s: s["failed"]),
+)
+METRICS: Final = (*OF_ACTORS, *OF_WRITERS, *OF_STORES, *OF_THE_LEADER, *OF_GROUPS, *OF_GATEWAYS)
 
 
 def refilling(writer: Status) -> list[str]:
@@ -130,6 +139,8 @@ def samples_of(system: str, status: Status) -> Iterator[Sample]:
             yield from _samples(OF_STORES, status, labels)
         elif status.get("leads"):
             yield from _samples(OF_THE_LEADER, status, labels)
+            for gateway in status.get("gateways", ()):
+                yield from _samples(OF_GATEWAYS, gateway, {**labels, "gateway": gateway["name"]})
         elif "open" in status.get("took_ms", ()):
             yield from _samples(OF_WRITERS, status, {**labels, "partition": str(status["partition"])})
 
@@ -165,6 +176,8 @@ class RayExport:
             if name not in self._metrics:
                 kind = Counter if is_counter else Gauge
                 self._metrics[name] = kind(name.removeprefix("ray_"), metric.help, (*labels,))
+            if value < self._counted.get(series, value):  # a gateway has restarted under the same name
+                self._counted[series] = 0.0
             if not is_counter:
                 self._metrics[name].set(value, labels)
             elif value > self._counted.get(series, -1.0):

@@ -176,6 +176,7 @@ def test_prometheus_finds_every_series_of_the_dashboard_and_the_alerts_on_both_w
     ("alert", "series", "well", "ill"),
     [
         ("Silent", "partition_open", "1x200", "1x100"),
+        ("StoreClosed", "store_open", "0x190 1x10", "0x200"),
         ("PartitionClosed", "partition_open", "1x200", "0x200"),
         ("NoMajority", "register_spare_votes", "0x200", "-1x200"),
         ("CopiesBelowTarget", "missing_copies", "0x195 1x5", "1x200"),
@@ -198,6 +199,22 @@ def test_each_alert_fires_for_the_ill_system_alone(tmp_path: Path, alert: str, s
         "rule_files": ["trilogue-alerts.yml"],
         "tests": [{"interval": "1m", "input_series": values, "promql_expr_test": [firing]}],
     }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump(test))
+    done = subprocess.run([program("promtool"), "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_alert_for_a_silent_system_fires_until_it_is_back(tmp_path: Path) -> None:
+    assert cli.run(["metrics", "--grafana", str(tmp_path)]) == 0
+    series = [{"series": 'ray_trilogue_partition_open{system="s"}', "values": "1x5 stale _x429 1x20"}]  # down for three days
+    firing = [
+        {"expr": 'count(ALERTS{alertstate="firing"}) or vector(0)', "eval_time": at, "exp_samples": [{"value": count}]}
+        for at, count in (("30m", 0), ("3h", 1), ("27h", 1), ("72h", 1), ("74h", 0))
+    ]
+    test = {
+        "rule_files": ["trilogue-alerts.yml"], "evaluation_interval": "10m",
+        "tests": [{"interval": "10m", "input_series": series, "promql_expr_test": firing}],
+    }  # fmt: skip
     (tmp_path / "test.yml").write_text(yaml.safe_dump(test))
     done = subprocess.run([program("promtool"), "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -15,13 +15,14 @@ from trilogue.actors.checkup import checkup
 from trilogue.actors.counts import Counts
 from trilogue.actors.logs import EventLog, line_of, read_logs
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.actors.protocol.limits import LOG_REPEATS_MAX
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_REPEATS_MAX
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.client import NumberTooHigh
 from trilogue.cluster.asking import connection_to
 from trilogue.cluster.commands.certs import issue
 from trilogue.cluster.commands.status import gather
 from trilogue.cluster.watch.doctor import of_clock, of_disk, of_machines
+from trilogue.cluster.watch.gateways import GatewayList
 from trilogue.cluster.watch.metrics import METRICS, PREFIX, samples_of
 from trilogue.cluster.watch.top import Look, look_between
 from virtual_time import Clock
@@ -49,6 +50,24 @@ async def test_metrics_count_what_was_done_and_name_no_session(system: System) -
         "missing_copies": 0, "store_open": 1,
     }  # fmt: skip
     assert {name: sums[name] for name in wanted} == wanted
+
+
+def test_gateways_are_listed_until_long_after_their_last_report() -> None:
+    gateways = GatewayList(DEFAULT_LIMITS)
+    gateways.add({"name": "a", "readers": 3, "requests": 7, "later": 1}, 0)
+    gateways.add({"name": "b", "state": "stopped"}, 0)
+
+    def values_at(now_s: float) -> dict[tuple[str, str], float]:
+        leader = {
+            "role": "supervisor", "name": "supervisor", "leads": True, "counts": Counts().status(), "connections": 0,
+            "partitions": {}, "spare_sessions": [], "register": {"may_lose": 1}, "gateways": gateways.status(now_s),
+        }  # fmt: skip
+        found = [one for one in samples_of("s", leader) if "gateway" in one.labels and one.value]
+        return {(one.labels["gateway"], one.name.removeprefix(f"{PREFIX}gateway_")): one.value for one in found}
+
+    assert values_at(5) == {("a", "up"): 1, ("a", "readers"): 3, ("a", "requests_total"): 7}
+    assert values_at(20) == {("a", "requests_total"): 7}
+    assert gateways.status(601) == []
 
 
 def test_the_documents_name_each_metric() -> None:

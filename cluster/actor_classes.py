@@ -239,14 +239,14 @@ async def _export_group(group: str, system: str) -> None:
 
 
 class Gateway:
-    """The gateway that `up --http` leaves on a machine."""
+    """The gateway that `up --http` leaves on a machine. `policy` has the remaining fields of its `Wish`."""
 
-    def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str]) -> None:
+    def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
         from trilogue.cluster.commands.gateway import Wish, serve
 
         begin_logs(data, system, "gateway")
         self._url: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        spawn(serve(locate(None, Path(data)), Wish(host, port, keys, origins), self._url.set_result), "gateway")
+        spawn(serve(locate(None, Path(data)), Wish(host, port, keys, origins, *policy), self._url.set_result), "gateway")
 
     async def ready(self) -> str:
         """Its URL, as soon as it serves."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,24 +19,36 @@ from trilogue.cluster.settings import LOOPBACK, split_listen
 
 
 class Wish(NamedTuple):
-    """Where a gateway listens, its key files, and the origins that may use it."""
+    """Where a gateway listens, its key files, the origins that may use it, and its policy for tokens."""
 
     host: str
     port: int
     keys: list[str]
     origins: list[str]
+    audiences: Sequence[str] = ()
+    issuers: Sequence[str] = ()
+    leeway_s: float | None = None
 
 
-def wish_of(listen: str, keys: list[Path] | None, origins: list[str] | None) -> Wish:
+def wish_of(
+    listen: str,
+    keys: list[Path] | None,
+    origins: list[str] | None,
+    audiences: list[str] | None = None,
+    issuers: list[str] | None = None,
+    leeway_s: float | None = None,
+) -> Wish:
     """Check the options; `listen` is PORT or HOST:PORT. Raises `UsageError`."""
     if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
         raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
-    from trilogue.cluster.gateway.members import read_key
+    from trilogue.cluster.gateway.members import TokenPolicy, read_key
     from trilogue.cluster.gateway.server import check_host
 
     host, port = split_listen(listen if ":" in listen else f"{LOOPBACK[0]}:{listen}")
     check_host(host, bool([*map(read_key, keys or ())]))
-    return Wish(host, port, [str(key.absolute()) for key in keys or ()], origins or [])
+    policy = TokenPolicy(audiences or (), issuers or (), leeway_s)
+    policy.check(bool(keys))
+    return Wish(host, port, [str(key.absolute()) for key in keys or ()], origins or [], *policy)
 
 
 def wish_of_up(
@@ -50,9 +62,9 @@ def wish_of_up(
     """Check the `--http` options of `trilogue up`. Return None if they ask for no gateway. Raises `UsageError`."""
     if not http and (keys or origins):
         raise UsageError("--http-key and --http-origin are for a gateway: give --http PORT, too")
-    if audiences or issuers or leeway_s is not None:
-        raise UsageError("--http-audience, --http-issuer and --http-leeway are not supported yet")
-    return wish_of(http, keys, origins) if http and http != "off" else None
+    if not http and (audiences or issuers or leeway_s is not None):
+        raise UsageError("--http-audience, --http-issuer and --http-leeway are for a gateway: give --http PORT, too")
+    return wish_of(http, keys, origins, audiences, issuers, leeway_s) if http and http != "off" else None
 
 
 async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> None:
@@ -61,8 +73,12 @@ async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> 
 
     await check_answers(known)
     settle_process()
+    gateway = Gateway(
+        keys=wish.keys, origins=wish.origins, client=known.client, audiences=wish.audiences, issuers=wish.issuers,
+        leeway_s=wish.leeway_s,
+    )  # fmt: skip
     with server.bind(wish.host, wish.port) as listener:
-        await server.serve(Gateway(keys=wish.keys, origins=wish.origins, client=known.client), listener, on_ready)
+        await server.serve(gateway, listener, on_ready)
 
 
 def leave_running(run: RunFile, wish: Wish | None) -> str:

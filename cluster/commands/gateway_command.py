@@ -19,12 +19,18 @@ HELP: Final = "Serve sessions over HTTP (Durable Streams), and the chat page, un
 
 Keys = Annotated[
     list[Path] | None,
-    option("FILE", "The key of members' tokens (JWT); may be given again. Without one: loopback only.", parser=named_path),
+    option(
+        "FILE",
+        "A secret, PEM or JWKS file that verifies tokens (JWT); may be repeated. Without one: loopback only.",
+        parser=named_path,
+    ),
 ]
 Origins = Annotated[list[str] | None, option("URL", "Web pages of this origin may use the gateway; may be given again.")]
 Audiences = Annotated[list[str] | None, option("AUD", "Accept only tokens for this audience (`aud`); may be repeated.")]
 Issuers = Annotated[list[str] | None, option("ISS", "Accept only tokens from this issuer (`iss`); may be repeated.")]
-Leeway = Annotated[float | None, option("S", "Seconds by which the clock of a token's issuer may differ.", min=0)]
+Leeway = Annotated[
+    float | None, option("S", "Seconds by which the clock of a token's issuer may differ (60 for `nbf`, 0 for `exp`).", min=0)
+]
 
 
 def gateway(
@@ -34,13 +40,16 @@ def gateway(
     origin: Origins = None,
     address: Address = None,
     data: Data = None,
+    audience: Audiences = None,
+    issuer: Issuers = None,
+    leeway: Leeway = None,
 ) -> None:
     import uvloop
 
     from trilogue.cluster.asking import locate
     from trilogue.cluster.commands.gateway import serve, wish_of
 
-    wish, known = wish_of(f"{listen}:{port}", key, origin), locate(address, data)
+    wish, known = wish_of(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
     logging.basicConfig(format="%(asctime)s %(message)s")
     with contextlib.suppress(KeyboardInterrupt):
         finish(serve(known, wish, lambda url: typer.echo(f"the gateway and its chat are at {url}")), uvloop.run)

@@ -2,7 +2,7 @@
 
 answers   requests, answers and refusals
 streams   the protocol: from a request to a relay, from messages to bytes. Pure
-members   who asks, and how much it may
+members   tokens, and the queues for each member's limits
 live      one subscription for all readers of a session
 app       the ASGI callable: routes
 server    uvicorn, and what it must not wait for

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -48,6 +49,45 @@ def problem(status: int, detail: str, *headers: Header) -> Answer:
 def json_answer(value: Any, status: int = 200) -> Answer:
     """An answer that no cache keeps."""
     return Answer(status, [(b"content-type", JSON.encode()), NO_STORE], json_of(value))
+
+
+_WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}
+_MEMBERS_MAX: Final = 1024  # of a gzip body: each one costs a copy of the rest
+
+
+def too_large(bytes_max: int) -> BadRequest:
+    """The refusal of a body above the limit."""
+    return BadRequest(413, f"a message has {bytes_max} bytes at most: send it in parts, or keep it elsewhere")
+
+
+def encoding_of(headers: dict[bytes, bytes]) -> bytes:
+    """Return a request's Content-Encoding, or nothing for a plain body. Raises `BadRequest` if it is not supported."""
+    names = [name.strip() for name in headers.get(b"content-encoding", b"").lower().split(b",")]
+    encoding = b",".join(name for name in names if name not in (b"", b"identity"))
+    if encoding and encoding not in _WINDOW_BITS:
+        detail = "this Content-Encoding is not supported: use gzip or deflate, or none"
+        raise BadRequest(415, detail, (b"accept-encoding", b"gzip, deflate"))
+    return encoding
+
+
+def decoded(body: bytes, encoding: bytes, bytes_max: int) -> bytes:
+    """Undo a Content-Encoding, without ever holding more than `bytes_max` of output. Raises `BadRequest`."""
+    if not encoding or not body:
+        return body
+    output = bytearray()
+    for _ in range(_MEMBERS_MAX):
+        decoder = zlib.decompressobj(_WINDOW_BITS[encoding])
+        try:
+            output += decoder.decompress(body, bytes_max + 1 - len(output))
+        except zlib.error:
+            break
+        if len(output) > bytes_max:
+            raise too_large(bytes_max)
+        if not decoder.eof:
+            break
+        if not (body := decoder.unused_data):
+            return bytes(output)
+    raise BadRequest(400, f"the body is not complete, valid {encoding.decode()}: check Content-Encoding")
 
 
 def _no_constant(name: str) -> None:

@@ -3,7 +3,7 @@
 1. It keeps nothing that another gateway would need. A change is answered when the system has committed it (G1).
 2. First the token, then the member's limits, then the body, then the rights: all before the system is asked. So a refusal does
    not say whether a session exists.
-3. At most `http_bodies_bytes_max` of bodies wait for the system. More are refused, for now.
+3. At most `http_bodies_bytes_max` of bodies wait for the system. Further requests wait before their body is read.
 4. 503 means that a change may have been done. Any other refusal means that it was not (G8).
 """
 
@@ -13,37 +13,57 @@ import asyncio
 import contextlib
 import logging
 import mimetypes
+import os
 import random
+import signal
+import socket
+import threading
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from urllib.parse import quote
+from urllib.parse import parse_qsl, quote
 
 from trilogue.actors.protocol.errors import (
     ClientClosed,
     HistoryTrimmed,
+    MessageTooLarge,
     NotAuthorized,
     SessionClosed,
     TrilogueError,
+    Unavailable,
     UsageError,
 )
 from trilogue.actors.protocol.ids import POSITIONS, check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import messages_of
-from trilogue.actors.protocol.relays import Relay, Relayed
+from trilogue.actors.protocol.relays import APPEND, CREATE, Outcome, Relay, Relayed
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.cluster.gateway import streams
-from trilogue.cluster.gateway.answers import RETRY_SOON, Answer, BadRequest, Header, Request, json_answer, problem, value_of
+from trilogue.cluster.gateway.answers import (
+    RETRY_SOON,
+    Answer,
+    BadRequest,
+    Header,
+    Request,
+    decoded,
+    encoding_of,
+    json_answer,
+    problem,
+    too_large,
+    value_of,
+)
 from trilogue.cluster.gateway.live import Followed, Live, Reader
-from trilogue.cluster.gateway.members import Account, Members
+from trilogue.cluster.gateway.members import Account, Admission, Members, TokenPolicy
 from trilogue.cluster.gateway.streams import FIRST, NOW, Page, Reading
 from trilogue.cluster.settings import LOOPBACK
+from trilogue.cluster.watch.gateways import STOPPED, Reporter
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +81,13 @@ OF_PAGE: Final = (
     (b"content-security-policy", b"default-src 'self'; frame-ancestors 'none'; base-uri 'none'"),
     (b"cache-control", b"no-cache"),
 )
+PROXY_HEADERS: Final = frozenset((
+    b"forwarded", b"via", b"x-real-ip", b"x-client-ip", b"true-client-ip", b"cf-connecting-ip", b"fastly-client-ip",
+    b"fly-client-ip", b"x-cluster-client-ip", b"x-original-forwarded-for", b"x-envoy-external-address",
+))  # fmt: skip
+"""Headers that show a proxy, in addition to all that start with X-Forwarded."""
+STOPPING_S: Final = 120
+"""How long after a signal new streams are ended, too. A server may accept requests for a while before it stops."""
 
 
 class Call(NamedTuple):
@@ -79,10 +106,13 @@ Route = Callable[[Call], Awaitable[Answer | None]]
 
 
 class Gateway:
-    """Serves sessions over HTTP: ``uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")``, or inside Ray Serve.
+    """Serves sessions over HTTP: ``uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")``, in FastAPI, or in Ray Serve.
 
     `keys` are files with the keys of tokens; without any, only this machine is served. Web pages of these `origins` may use it,
     too ("*": all). `client` is called with `limits=`, and makes a client with the system's own token.
+
+    A token's `aud` must be one of the `audiences`, and its `iss` one of the `issuers`, if any are given. `leeway_s` extends
+    both `nbf` and `exp`; without it, a token may be 60 s early and never late. Key files are read again when they change.
     """
 
     def __init__(
@@ -92,10 +122,17 @@ class Gateway:
         origins: Sequence[str] = (),
         client: Callable[..., Client] = Client,
         limits: Limits = DEFAULT_LIMITS,
+        audiences: Sequence[str] = (),
+        issuers: Sequence[str] = (),
+        leeway_s: float | None = None,
     ) -> None:
         self._keys, self._make_client, self._limits = keys, client, limits
         self._origins = {origin.rstrip("/").encode() for origin in origins}
-        self._bodies_bytes = 0
+        self._policy = TokenPolicy(_listed(audiences), _listed(issuers), leeway_s)
+        self._open_in: asyncio.AbstractEventLoop | None = None
+        self._opening: asyncio.Task[None] | None = None
+        self._counts = Counter[str]()
+        self._gaps: set[int] = set()  # hashes of the gaps that were refused in this round
         changes: dict[str, Route] = dict.fromkeys(("POST", "PUT", "DELETE"), self._change)
         self._routes: dict[str, dict[str, Route]] = {
             "stream/": {"GET": self._get, "HEAD": self._get, **changes},
@@ -105,36 +142,86 @@ class Gateway:
             "me": {"GET": self._me},
         }
 
-    async def open(self) -> None:
-        """Read the keys, and reach the system. An ASGI server does this by itself. Raises as `Client.open`."""
+    async def open(self, url: str = "") -> None:
+        """Read the keys, and connect to the system. `url` is shown in `trilogue status`. Raises as `Client.open`.
+
+        An ASGI server calls this at its start. If it does not, as for an app that is mounted, the first request does.
+        """
         limits = self._limits
-        self._members = Members(self._keys, limits)
+        self._members, self._admission = Members(self._keys, limits, self._policy), Admission(limits)
         self._client = await self._make_client(limits=replace(limits, request_timeout_ms=limits.http_answer_ms // 3)).open()
         self._history, self._relays, self._positions, self._bulk = parts_of(self._client)
-        self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
-        self._live = Live(self._client, self._relays, self._tasks, limits)
-        self._loop = asyncio.get_running_loop()
-        self._tasks.spawn(self._go_round(), "the gateway's rounds")
         try:
             self._history.links.routes.trust.need_all_rights("be a gateway")
         except NotAuthorized:
-            await self.close()
+            await self._client.close()
             raise
+        self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
+        self._live = Live(self._client, self._relays, self._tasks, limits)
+        self._loop = self._open_in = asyncio.get_running_loop()
+        self._reporter = Reporter(self._history.links.routes, limits, partial(self._status, url))
+        self._tasks.spawn(self._go_round(), "the gateway's rounds")
+        self._tasks.spawn(self._reporter.run(), "the gateway's reports")
 
     def end_streams(self) -> None:
-        """End all requests that wait for messages: a server waits for them before it ends."""
-        self._live.end_readers()
+        """End all requests that wait for messages or for their limits: a server waits for them before it ends."""
+        if self._open_in is not None:
+            self._live.end_readers()
+            self._admission.end_waits()
 
     async def close(self) -> None:
-        """End it."""
+        """End all streams, and disconnect from the system. Does nothing if the gateway is not open."""
+        if self._open_in is None:
+            return
         self.end_streams()
+        self._open_in = None
+        client, reporter = self._client, self._reporter
         await self._tasks.end(ClientClosed("this gateway ends"))
-        await self._client.close()
+        await reporter.report(STOPPED)
+        await client.close()
+
+    async def _open_on_demand(self) -> None:
+        """Open the gateway once for all requests that wait. After a failure, the next request tries again."""
+        if self._opening is None or self._opening.done() or self._opening.get_loop() is not asyncio.get_running_loop():
+            self._opening = asyncio.create_task(self._open_in_server())
+        try:
+            await asyncio.shield(self._opening)
+        except TrilogueError as error:
+            raise Unavailable(f"the gateway cannot start: {error}") from None
+
+    async def _open_in_server(self) -> None:
+        """Open the gateway inside another program's server.
+
+        Such a server waits for all requests before it sends the lifespan's shutdown event, and a stream can last for an hour.
+        So the streams end at the signal itself, which is then passed to the server's handler.
+        """
+        if self._open_in is not asyncio.get_running_loop():
+            await self.open()
+        if threading.current_thread() is threading.main_thread():
+            for number in (signal.SIGINT, signal.SIGTERM):
+                if callable(handler := signal.getsignal(number)):
+                    signal.signal(number, partial(self._on_signal, handler))
+
+    def _on_signal(self, handler: Callable[..., object], *arguments: object) -> None:
+        if self._open_in is not None and not self._open_in.is_closed():
+            self._open_in.call_soon_threadsafe(lambda: self._tasks.spawn(self._keep_ending_streams(), "the end of streams"))
+        handler(*arguments)
+
+    async def _keep_ending_streams(self) -> None:
+        for _ in range(STOPPING_S):
+            self.end_streams()
+            await asyncio.sleep(1)
 
     async def _go_round(self) -> None:
         while True:
             await self._live.round()
-            self._members.tidy(self._loop.time())
+            self._admission.tidy()
+            self._gaps.clear()
+
+    def _status(self, url: str) -> dict[str, Any]:
+        place = url.partition("://")[2] or f"pid-{os.getpid()}"
+        name = f"{socket.gethostname()}/{place}"
+        return {"name": name, "url": url, **self._live.counts, **self._counts, "delayed": self._admission.delayed}
 
     # ------------------------------------------------------------------ every request
 
@@ -143,6 +230,9 @@ class Gateway:
             await (self._lifespan(receive, send) if scope["type"] == "lifespan" else send({"type": "websocket.close"}))
             return
         headers = dict(scope["headers"])
+        if b"content-encoding" in headers:  # each line of this header names another layer
+            headers[b"content-encoding"] = b",".join(text for name, text in scope["headers"] if name == b"content-encoding")
+        self._counts["requests"] += 1
         try:
             answer = await self._answer(scope, headers, receive, send)
         except BadRequest as bad:
@@ -150,7 +240,9 @@ class Gateway:
         except TrilogueError as error:
             answer = _answer_of(error)
         if answer is not None:
-            status, own, body = answer
+            status, own, body = streams.for_producer(answer) if b"producer-id" in headers else answer
+            if status >= 400:
+                self._counts["refused" if status < 500 else "failed"] += 1
             size = [] if status in (204, 304) or scope["method"] == "HEAD" else [(b"content-length", b"%d" % len(body))]
             await send({"type": "http.response.start", "status": status, "headers": [*own, *size, *self._for(headers)]})
             await send({"type": "http.response.body", "body": body if size else b""})
@@ -158,7 +250,7 @@ class Gateway:
     async def _lifespan(self, receive: Receive, send: Send) -> None:
         await receive()
         try:
-            await self.open()
+            await self._open_in_server()
         except TrilogueError as error:
             await send({"type": "lifespan.startup.failed", "message": str(error)})
             raise
@@ -177,26 +269,51 @@ class Gateway:
         method, path = scope["method"], scope["path"].removeprefix(scope.get("root_path", "").rstrip("/"))
         if method == "OPTIONS":
             return Answer(204, PREFLIGHT)
+        if self._open_in is not asyncio.get_running_loop():
+            await self._open_on_demand()
         word, slash, name = path.removeprefix("/v1/").partition("/")
         if (methods := self._routes.get(word + slash)) is None:
             return await self._public(method, path)
         if method not in methods:
             return problem(405, f"use {' or '.join(methods)}", (b"allow", ", ".join(methods).encode()))
+        if not self._members.has_keys and _is_proxied(headers):
+            return problem(403, "a gateway without a key serves no requests that come through a proxy: give it --key")
         if not self._members.has_keys and not self._is_near(scope, headers):
             return problem(403, "a gateway without a key serves only its own machine and origin: give it --key or --origin")
         rights = self._members.rights_of(headers, time.time())
-        account, body = self._members.enter(rights, self._loop.time()), bytearray()
+        streams.check_not_reserved(name)
+        request = Request(method, name, scope["query_string"], headers)
+        return await self._admit(methods[method], request, rights, scope, receive, send)
+
+    async def _admit(
+        self, route: Route, request: Request, rights: Rights, scope: Scope, receive: Receive, send: Send
+    ) -> Answer | None:
+        """Wait for the member's limits, read the body, and call the route."""
+        headers, bytes_max = request.headers, self._limits.body_bytes_max
+        length, encoding = headers.get(b"content-length", b""), encoding_of(headers)
+        declared = int(length) if length.isdigit() else None
+        if declared is not None and declared > bytes_max:
+            raise too_large(bytes_max)
+        is_read = request.method in ("GET", "HEAD")
+        if declared is None and is_read and b"transfer-encoding" not in headers:
+            declared = 0
+        is_live = is_read and "live" in dict(parse_qsl(request.query.decode("latin-1")))
+        reserved = bytes_max if declared is None or encoding else declared
+        ticket = await self._admission.enter(rights, is_live=is_live, body_bytes=reserved)
         try:
-            await self._receive(headers, receive, body)
-            request = Request(method, name, scope["query_string"], headers, bytes(body))
-            answer = await methods[method](Call(request, rights, account, scope, receive, send))
+            body = await _read_body(headers, receive, declared, bytes_max)
+            try:
+                body = decoded(body, encoding, bytes_max)
+            except BadRequest:
+                self._admission.received(ticket, rights, bytes_max)  # failed decompression is work, too
+                raise
+            self._admission.received(ticket, rights, len(body))
+            answer = await route(Call(request._replace(body=body), rights, ticket.account, scope, receive, send))
             if answer is not None and answer.body:
-                account.budget.spend(rights, self._loop.time(), size_bytes=len(answer.body))
+                ticket.account.budget.spend(rights, self._loop.time(), size_bytes=len(answer.body))
             return answer
         finally:
-            account.open -= 1
-            account.budget.spend(rights, self._loop.time(), size_bytes=len(body))
-            self._bodies_bytes -= len(body)
+            self._admission.leave(ticket)
 
     def _is_near(self, scope: Scope, headers: dict[bytes, bytes]) -> bool:
         """Any web page can make a browser send to this machine, also under a name of its own that it has pointed here."""
@@ -204,21 +321,6 @@ class Gateway:
         name = (host if host.endswith(b"]") else host.rsplit(b":", 1)[0]).strip(b"[]").decode("latin-1")
         is_own = origin is None or origin.partition(b"://")[2] == host or bool(self._origins & {b"*", origin})
         return is_own and name in LOOPBACK and (scope.get("client") or ("",))[0] in LOOPBACK
-
-    async def _receive(self, headers: dict[bytes, bytes], receive: Receive, body: bytearray) -> None:
-        most, said = self._limits.body_bytes_max, headers.get(b"content-length", b"")
-        size, is_more = int(said) if said.isdigit() else 0, True
-        while is_more and size <= most:
-            if self._bodies_bytes > self._limits.http_bodies_bytes_max and (size or body):
-                raise BadRequest(429, "too many messages wait for the system: send it again", RETRY_SOON)
-            event = await receive()
-            if event["type"] != "http.request":
-                raise BadRequest(400, "the request has ended before its body")
-            body += (part := event.get("body", b""))
-            self._bodies_bytes += len(part)
-            size, is_more = len(body), event.get("more_body", False)
-        if size > most:
-            raise BadRequest(413, f"a message has {most} bytes at most: send it in parts, or keep it elsewhere")
 
     async def _public(self, method: str, path: str) -> Answer:
         if path == "/healthz":
@@ -246,12 +348,34 @@ class Gateway:
         return await self._relay(call.rights, relay._replace(of_anyone=bool(call.rights.may("trim")(relay.session))), "")
 
     async def _relay(self, rights: Rights, relay: Relay, producer: str) -> Answer:
-        _check(rights, relay)
+        _check(rights, relay._replace(closes=False))
         if relay.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
-        if producer:
-            return streams.changed(relay, await self._relays.of_producer(relay, rights.name, producer))
-        return streams.changed(relay, await self._relays.once(relay, rights.name))
+        if relay.action == CREATE:
+            created = await self._relays.create(relay, rights.name)
+            if created.outcome != Outcome.OVERTAKEN:
+                return streams.changed(relay, created)
+        if relay.closes and not rights.may("trim")(relay.session):
+            life = await self._relays.created_life(relay.session, rights.name) if relay.action == APPEND else None
+            if life is None:
+                return problem(403, f"{rights.name} has not created this session: closing it needs the right to trim")
+            relay = relay._replace(life=life)
+        answer = await self._submit(relay, rights.name, producer)
+        if answer.outcome == Outcome.OTHER_TYPE and streams.fits_type(relay.content_type, answer.properties.content_type):
+            answer = await self._submit(relay._replace(content_type=answer.properties.content_type), rights.name, producer)
+        if answer.outcome == Outcome.GAP:
+            await self._delay_repeated_gap(hash((rights.name, relay.session, producer, relay.n, answer.last_n)))
+        return streams.MISSING if answer.outcome == Outcome.OTHER_LIFE else streams.changed(relay, answer)
+
+    async def _submit(self, relay: Relay, sender: str, producer: str) -> Relayed:
+        return await (self._relays.of_producer(relay, sender, producer) if producer else self._relays.once(relay, sender))
+
+    async def _delay_repeated_gap(self, gap: int) -> None:
+        """Slow down a producer that cannot close its gap, for example because the session was deleted and created again."""
+        if gap in self._gaps:
+            await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
+        elif len(self._gaps) < self._limits.http_connections_max:
+            self._gaps.add(gap)
 
     # ------------------------------------------------------------------ members
 
@@ -358,8 +482,7 @@ class Gateway:
                 await send({"type": "http.response.body", "body": events, "more_body": True})
                 budget.spend(call.rights, self._loop.time(), size_bytes=len(events))
                 page, events = Page(page.state, page.upto), b""  # a reader that waits holds no message
-                if wait_s := budget.wait_s(self._loop.time()):
-                    await asyncio.sleep(wait_s)
+                await reader.pause(budget.wait_s(self._loop.time()))
                 while not (reader.is_over or page.is_end or followed.has_news(page)):
                     await reader.wait()
                     if not followed.has_news(page):
@@ -368,6 +491,32 @@ class Gateway:
                     break
                 page = await self._page(call.request.name, followed.state, page.upto, reading.limit, followed)
         await send({"type": "http.response.body", "body": b""})
+
+
+def _listed(values: Sequence[str]) -> list[str]:
+    """Take a single string as one value, and not as a sequence of characters."""
+    return [values] if isinstance(values, str) else [*values]
+
+
+def _is_proxied(headers: dict[bytes, bytes]) -> bool:
+    return any(name in PROXY_HEADERS or name.startswith(b"x-forwarded") for name in headers)
+
+
+async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: int | None, bytes_max: int) -> bytes:
+    body, is_more = bytearray(), True
+    while is_more:
+        event = await receive()
+        if event["type"] != "http.request":
+            raise BadRequest(400, "the request has ended before its body")
+        body += event.get("body", b"")
+        if len(body) > bytes_max:
+            raise too_large(bytes_max)
+        is_more = event.get("more_body", False)
+    if not body and b"upgrade" in headers and (declared or b"transfer-encoding" in headers):
+        raise BadRequest(
+            400, 'the server has dropped the body because of Upgrade: omit that header, or run uvicorn with http="h11"'
+        )
+    return bytes(body)
 
 
 def _check(rights: Rights, relay: Relay) -> None:
@@ -379,6 +528,8 @@ def _check(rights: Rights, relay: Relay) -> None:
 def _answer_of(error: TrilogueError) -> Answer:
     if isinstance(error, HistoryTrimmed):
         return streams.gone(error.first_available)
+    if isinstance(error, MessageTooLarge):
+        return problem(413, str(error))
     if isinstance(error, UsageError | SessionClosed):
         return problem(400, str(error))
     logger.warning("a request has failed: %s", error)  # it may name the system's addresses

@@ -42,6 +42,14 @@ class Reader:
         self._woken = asyncio.get_running_loop().create_future()
         return self._woken
 
+    async def pause(self, seconds: float) -> None:
+        """Wait for this time, or until the reader is over."""
+        if seconds:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    while not self.is_over:
+                        await self.wait()
+
     def wake(self) -> None:
         """End its wait."""
         if self._woken is not None and not self._woken.done():

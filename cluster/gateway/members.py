@@ -1,71 +1,72 @@
-"""Who asks, and how much it may. Rules:
+"""Authenticates requests, and applies each member's limits. Rules:
 
-1. A *member* proves its name and its `Rights` by a JWT, which the application's back end has signed. The key decides the
-   algorithm, never the token. ``protocol.rights`` judges each request, as on every port.
-2. A gateway without a key believes any name. So it serves only this machine, and no web page of another origin.
-3. All tokens of one name share its limits, in each gateway. Too much is refused, with the time to wait.
+1. A *member* proves its name and its `Rights` with a JWT from the application's back end or identity provider. The key
+   determines the algorithm, never the token. ``protocol.rights`` checks each request, as on every port.
+2. A gateway without a key accepts any name. So it serves only this machine: no proxy, and no web page of another origin.
+3. All tokens of one name share its limits, in each gateway. A request above a limit waits, in order of arrival: the official
+   clients lose data or stop when they get 429. Only a queue that is too long, or too slow, is answered with 429.
+4. Live reads have slots of their own, so that they cannot keep the same member's writes waiting.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 import jwt
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from trilogue.actors.protocol.errors import InvalidSettings, UsageError
 from trilogue.actors.protocol.ids import check_sender
-from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.trust import check_rights
 from trilogue.cluster.gateway.answers import RETRY_SOON, BadRequest
+from trilogue.cluster.signing_keys import Key, KeyFiles, read_key
 
-SECRET_BYTES_MIN: Final = 32
+__all__ = ["Account", "Admission", "Members", "Ticket", "TokenPolicy", "read_key"]
+
 CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max")
 """What the claim "trilogue" may have."""
 ALL: Final = ("*",)
+EARLY_S: Final = 60
+"""Without a configured leeway, a token is accepted this long before its `nbf`, and not at all after its `exp`."""
+LEEWAY_S_MAX: Final = 3600
 _BEARER: Final = b"www-authenticate", b"Bearer"
 
 
-def read_key(path: str | Path) -> tuple[Any, str]:
-    """The key in a file, and its algorithm: a public key of Ed25519 as PEM, or a secret. Raises `InvalidSettings`."""
-    try:
-        text = Path(path).read_bytes().strip()
-        key = load_pem_public_key(text) if b"-----" in text or text.startswith((b"ssh-", b"ecdsa-", b"{")) else text
-    except OSError as error:
-        raise InvalidSettings(f"the gateway's key file cannot be read: {error.strerror}") from None
-    except (ValueError, UnsupportedAlgorithm):
-        key = b""
-    if isinstance(key, Ed25519PublicKey):
-        return key, "EdDSA"
-    if isinstance(key, bytes) and len(key) >= SECRET_BYTES_MIN and key.isascii():
-        return key, "HS256"
-    raise InvalidSettings(f"{path} has no key: give a secret (`openssl rand -hex 32`), or a public key of Ed25519 as PEM")
+class TokenPolicy(NamedTuple):
+    """The accepted values of `aud` and `iss`, and the clock leeway for `nbf` and `exp`."""
 
+    audiences: Sequence[str] = ()
+    issuers: Sequence[str] = ()
+    leeway_s: float | None = None
 
-@dataclass(slots=True)
-class Account:
-    """A member's budget. `open` counts its requests that have not ended."""
-
-    budget: Budget
-    open: int = 0
+    def check(self, has_keys: bool) -> None:
+        """Raise `InvalidSettings` if the policy cannot have its intended effect."""
+        if not has_keys and (self.audiences or self.issuers or self.leeway_s is not None):
+            raise InvalidSettings("a gateway without a key checks no tokens: an audience, issuer or leeway needs a key")
+        if not all((*self.audiences, *self.issuers)):
+            raise InvalidSettings("an audience or issuer is empty: give the value that the tokens have")
+        if self.leeway_s is not None and not 0 <= self.leeway_s <= LEEWAY_S_MAX:
+            raise InvalidSettings(f"the leeway is {self.leeway_s}: give 0 to {LEEWAY_S_MAX} seconds")
 
 
 class Members:
-    """The members of one gateway."""
+    """Finds the rights of a request. The constructor raises `InvalidSettings`."""
 
-    def __init__(self, key_files: Sequence[str | Path], limits: Limits) -> None:
-        self._keys, self._limits = [*map(read_key, key_files)], limits
-        self.has_keys = bool(self._keys)
-        self._accounts: dict[str, Account] = {}
+    def __init__(self, key_files: Sequence[str | Path], limits: Limits, policy: TokenPolicy | None = None) -> None:
+        self._files, self._limits, self._policy = KeyFiles(key_files), limits, policy or TokenPolicy()
+        self.has_keys = bool(key_files)
+        self._policy.check(self.has_keys)
+        self._polled_s = -math.inf
         self._of_token = lru_cache(limits.http_tokens_kept_max)(self._verified)
         self._of_name = lru_cache(limits.http_tokens_kept_max)(_believed)
 
@@ -73,6 +74,9 @@ class Members:
         """The rights of whoever has sent these headers. Raises `BadRequest` or `UsageError`."""
         if not self.has_keys:
             return self._of_name(headers.get(b"trilogue-sender", b"anonymous"))
+        if abs(unix_s - self._polled_s) >= self._limits.http_keys_poll_ms / 1000:
+            self._polled_s = unix_s
+            self._reload()
         rights = self._of_token(headers.get(b"authorization", b""))
         if unix_s >= rights.expires_s:
             raise BadRequest(401, "the token has expired: ask the application for a new one", _BEARER)
@@ -80,46 +84,50 @@ class Members:
             raise BadRequest(403, f"this token sends only as {rights.name}: leave Trilogue-Sender out")
         return rights
 
+    def _reload(self) -> None:
+        if self._files.reload():
+            self._of_token.cache_clear()
+
     def _verified(self, authorization: bytes) -> Rights:
         scheme, _, token = authorization.partition(b" ")
         if scheme.lower() != b"bearer":
             raise BadRequest(401, "there is no token: send `Authorization: Bearer TOKEN`", _BEARER)
-        why = "it was not signed with this gateway's key"
-        options: Any = {"require": ["exp", "sub", "trilogue"], "verify_exp": False, "verify_iat": False}
-        for key, algorithm in self._keys:
-            try:
-                return self._rights_in(jwt.decode(token.strip(), key, [algorithm], options))
-            except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
-                continue
-            except (jwt.PyJWTError, UsageError, TypeError, ValueError, OverflowError, RecursionError) as error:
-                why = str(error)
+        self._reload()  # the token may be the first one of a new key
+        try:
+            kid = jwt.get_unverified_header(token := token.strip()).get("kid")
+            keys = [key for key in self._files.keys if kid is None or key.kid in (None, kid)]
+            for key in keys:
+                with contextlib.suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+                    return self._rights_in(self._claims_in(token, key))
+            why = "it was not signed with this gateway's key" if keys else "this gateway has no key with its `kid`"
+        except (jwt.PyJWTError, UsageError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            why = str(error)
         raise BadRequest(401, f"the token is not valid: {why}; ask the application for a new one", _BEARER)
+
+    def _claims_in(self, token: bytes, key: Key) -> dict[str, Any]:
+        audiences, issuers, leeway_s = self._policy
+        options: Any = {
+            "require": ["exp", "sub", "trilogue"], "verify_exp": False, "verify_iat": False, "verify_aud": bool(audiences),
+        }  # fmt: skip
+        claims: dict[str, Any] = jwt.decode(
+            token, key.value, [key.algorithm], options, audience=[*audiences] or None, issuer=[*issuers] or None,
+            leeway=EARLY_S if leeway_s is None else leeway_s,
+        )  # fmt: skip
+        # An identity provider signs the tokens of all its applications with one key. A shared secret is this application's own.
+        if claims.get("aud") and not audiences and not key.is_secret:
+            raise UsageError("it has an audience, and this gateway was started without --audience")
+        return claims
 
     def _rights_in(self, claims: dict[str, Any]) -> Rights:
         said, limits = claims["trilogue"], self._limits
         if not isinstance(said, dict) or said.keys() - CLAIMS:
             raise UsageError(f'its claim "trilogue" is an object with some of {", ".join(CLAIMS)}')
-        usual = {"requests_per_s": limits.http_requests_per_s, "connections_max": limits.http_open_max, "bytes_per_s": MIB}
-        fields: dict[str, Any] = usual | said
-        return check_rights(Rights(claims["sub"], expires_s=int(claims["exp"]), **fields))
-
-    def enter(self, rights: Rights, now_s: float) -> Account:
-        """Count a request; the caller lowers `open` when it ends. Raises `BadRequest`."""
-        account = self._accounts.get(rights.name)
-        if account is None:
-            account = self._accounts[rights.name] = Account(Budget(self._limits, self._limits.http_burst_ms))
-        if account.open >= rights.connections_max:
-            raise BadRequest(429, f"{rights.name} has {account.open} open requests and streams: close some", RETRY_SOON)
-        if self.has_keys:
-            if wait_s := math.ceil(account.budget.wait_s(now_s)):
-                raise BadRequest(429, f"{rights.name} asks too much: wait {wait_s} s", (b"retry-after", b"%d" % wait_s))
-            account.budget.spend(rights, now_s, requests=1)
-        account.open += 1
-        return account
-
-    def tidy(self, now_s: float) -> None:
-        """Forget the members that owe nothing."""
-        self._accounts = {name: one for name, one in self._accounts.items() if one.open or one.budget.owed_s(now_s)}
+        fields: dict[str, Any] = {
+            "requests_per_s": limits.http_requests_per_s, "connections_max": limits.http_open_max,
+            "bytes_per_s": limits.http_bytes_per_s, **said,
+        }  # fmt: skip
+        expires_s = int(claims["exp"]) + math.ceil(self._policy.leeway_s or 0)
+        return check_rights(Rights(claims["sub"], expires_s=expires_s, **fields))
 
 
 def _believed(name: bytes) -> Rights:
@@ -127,3 +135,163 @@ def _believed(name: bytes) -> Rights:
     return Rights(
         sender, ALL, ALL, ALL, connections_max=endless, requests_per_s=endless, bytes_per_s=endless, expires_s=endless
     )
+
+
+# ---------------------------------------------------------------------- limits
+
+
+class Capacity:
+    """A semaphore with weights, served in order of arrival. A request above the maximum is served when nothing is in use."""
+
+    def __init__(self) -> None:
+        self._used = 0
+        self._queue: deque[tuple[int, int, asyncio.Future[None]]] = deque()
+
+    def try_acquire(self, amount: int, maximum: int) -> bool:
+        """Acquire the amount if that needs no wait."""
+        is_free = not amount or (not self._queue and self._fits(amount, maximum))
+        self._used += amount * is_free
+        return is_free
+
+    async def acquire(self, amount: int, maximum: int) -> None:
+        """Queue for an amount that `try_acquire` has just refused. Nothing is acquired if this is cancelled."""
+        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._queue.append(entry := (amount, maximum, granted))
+        try:
+            await granted
+        except asyncio.CancelledError:
+            if entry in self._queue:
+                self._queue.remove(entry)
+            self.release(0 if granted.cancelled() else amount)
+            raise
+
+    def release(self, amount: int) -> None:
+        """Return an amount, and serve the queue."""
+        self._used -= amount
+        while self._queue and self._fits(*self._queue[0][:2]):
+            wanted, _, granted = self._queue.popleft()
+            if not granted.cancelled():
+                self._used += wanted
+                granted.set_result(None)
+
+    def _fits(self, amount: int, maximum: int) -> bool:
+        return not self._used or self._used + amount <= maximum
+
+
+@dataclass(slots=True)
+class Account:
+    """A member's use of its limits. `open` counts its requests that have not ended, including the `queued` ones."""
+
+    budget: Budget
+    open: int = 0
+    queued: int = 0
+    turn: Capacity = field(default_factory=Capacity)  # held by the request that waits for the budget
+    requests: Capacity = field(default_factory=Capacity)
+    live_reads: Capacity = field(default_factory=Capacity)
+    bodies: Capacity = field(default_factory=Capacity)
+
+
+class Ticket:
+    """The capacities that one request holds."""
+
+    def __init__(self, account: Account) -> None:
+        self.account = account
+        self.held: dict[Capacity, int] = {}
+
+    def reduce(self, capacity: Capacity, amount: int = 0) -> None:
+        """Keep at most this amount of a capacity."""
+        if (spare := self.held.get(capacity, 0) - amount) > 0:
+            self.held[capacity] = amount
+            capacity.release(spare)
+
+
+class Admission:
+    """Delays requests until their member's limits, and the gateway's memory, allow them (rules 3 and 4)."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits, self._loop = limits, asyncio.get_running_loop()
+        self._accounts: dict[str, Account] = {}
+        self._bodies = Capacity()
+        self._waits: set[asyncio.Timeout] = set()
+        self.delayed = 0  # requests that have had to wait
+
+    async def enter(self, rights: Rights, *, is_live: bool, body_bytes: int) -> Ticket:
+        """Wait until the request may start, and reserve memory for its body. Call `leave` afterwards. Raises `BadRequest`."""
+        limits, account = self._limits, self._accounts.get(rights.name)
+        if account is None:
+            account = self._accounts[rights.name] = Account(Budget(limits, limits.http_burst_ms))
+        account.open += 1
+        ticket, share_bytes = Ticket(account), limits.http_bodies_bytes_max * limits.http_member_bodies_percent // 100
+        steps = (
+            (account.live_reads if is_live else account.requests, 1, rights.connections_max),
+            (account.bodies, body_bytes, share_bytes),
+            (account.turn, 1, 1),
+            (self._bodies, body_bytes, limits.http_bodies_bytes_max),  # last: a throttled member must not hold shared memory
+        )
+        was_delayed = False
+        try:
+            for capacity, amount, maximum in steps:
+                if not capacity.try_acquire(amount, maximum):
+                    was_delayed = True
+                    async with self._queued(account, rights):
+                        await capacity.acquire(amount, maximum)
+                ticket.held[capacity] = amount
+                if capacity is account.turn:
+                    was_delayed |= await self._pay(account, rights)
+                    ticket.reduce(capacity)
+        except BaseException:
+            self.leave(ticket)
+            raise
+        finally:
+            self.delayed += was_delayed
+        return ticket
+
+    async def _pay(self, account: Account, rights: Rights) -> bool:
+        """Wait until the member is within its rates, and count a request. Return whether that needed a wait."""
+        if wait_s := account.budget.wait_s(self._loop.time()):
+            async with self._queued(account, rights):
+                await asyncio.sleep(wait_s)
+        account.budget.spend(rights, self._loop.time(), requests=1)
+        return bool(wait_s)
+
+    @contextlib.asynccontextmanager
+    async def _queued(self, account: Account, rights: Rights) -> AsyncIterator[None]:
+        """Bound a wait in the member's queue."""
+        if account.queued >= self._limits.http_queued_max:
+            raise BadRequest(429, f"{rights.name} has {account.queued} waiting requests: send fewer at once", RETRY_SOON)
+        account.queued += 1
+        try:
+            async with asyncio.timeout(self._limits.http_queue_ms / 1000) as wait:
+                self._waits.add(wait)
+                try:
+                    yield
+                finally:
+                    self._waits.discard(wait)
+        except TimeoutError:
+            detail = f"the request still waits for the limits of {rights.name}: close some streams, or send it again"
+            raise BadRequest(429, detail, RETRY_SOON) from None
+        finally:
+            account.queued -= 1
+
+    def received(self, ticket: Ticket, rights: Rights, body_bytes: int) -> None:
+        """Count a complete body, and release the memory that it has not needed."""
+        ticket.account.budget.spend(rights, self._loop.time(), size_bytes=body_bytes)
+        ticket.reduce(self._bodies, body_bytes)
+        ticket.reduce(ticket.account.bodies, body_bytes)
+
+    def leave(self, ticket: Ticket) -> None:
+        """Release everything that a request holds."""
+        ticket.account.open -= 1
+        for capacity in ticket.held:
+            ticket.reduce(capacity)
+
+    def end_waits(self) -> None:
+        """Answer all queued requests with 429, so that the server can stop."""
+        for wait in self._waits:
+            if not wait.expired():
+                wait.reschedule(self._loop.time())
+
+    def tidy(self) -> None:
+        """Forget the members that owe nothing."""
+        now_s = self._loop.time()
+        self._accounts = {name: one for name, one in self._accounts.items() if one.open or one.budget.owed_s(now_s)}

@@ -4,6 +4,7 @@
 2. If there are too many connections, the oldest one that is not being answered gives way.
 3. The rest of a body that was refused is read slowly, and thrown away: its sender may read no answer before it has sent all.
 4. A connection has one request at a time. If another one comes early, it ends after the first answer.
+5. An `Upgrade` header is ignored. The parser would skip such a request's body, so the request is parsed again without it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any
 
+import httptools
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
@@ -67,10 +69,11 @@ async def serve(
     config.load()
     server = uvicorn.Server(config)
     server.lifespan = config.lifespan_class(config)
-    await gateway.open()
+    url = f"http://{join_address(*listener.getsockname()[:2])}"
+    await gateway.open(url)
     await server.startup([listener])
     try:
-        on_ready(f"http://{join_address(*listener.getsockname()[:2])}")
+        on_ready(url)
         while True:  # not uvicorn's own loop: that takes the signals, and wakes ten times a second
             await server.on_tick(0)
             await asyncio.sleep(1)
@@ -90,9 +93,12 @@ class Door:
         self.due_s: dict[HttpConnection, float] = {}  # those with half a request
 
     def sweep(self, now_s: float) -> None:
-        """End the connections whose request is late."""
-        for connection in [one for one, due_s in self.due_s.items() if due_s < now_s]:
-            connection.refuse(408, "the request came too slowly: send it again, at once")
+        """End the connections whose request is late. The time in which the gateway delays a request does not count."""
+        for connection, due_s in [*self.due_s.items()]:
+            if connection.is_delayed:
+                self.due_s[connection] = now_s + self.limits.http_body_ms / 1000
+            elif due_s < now_s:
+                connection.refuse(408, "the request came too slowly: send it again, at once")
 
 
 class HttpConnection(HttpToolsProtocol):
@@ -103,6 +109,14 @@ class HttpConnection(HttpToolsProtocol):
         self._door = door
         self._head_bytes = 0  # since the last part of a body
         self._is_deaf = self._has_head = False
+        self._head_without_upgrade = b""
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether the rest of the body cannot arrive, because the gateway has not started to read it."""
+        if not self._has_head or self.cycle.response_started:
+            return False
+        return self.flow.read_paused or self.cycle.waiting_for_100_continue
 
     def refuse(self, status: int, detail: str) -> None:
         """End the connection; with this answer, unless the request has one."""
@@ -136,9 +150,21 @@ class HttpConnection(HttpToolsProtocol):
         self._expect_head()
         self._head_bytes += len(data)
         if not self._is_deaf:
-            super().data_received(data)
+            self._unset_keepalive_if_required()
+            self._parse(data)
         if self._head_bytes > (most := self._door.limits.http_head_bytes_max):
             self.refuse(431, f"a request's headers have {most} bytes at most")
+
+    def _parse(self, data: bytes) -> None:
+        try:
+            self.parser.feed_data(data)
+        except httptools.HttpParserError:
+            self.send_400_response("")
+        except httptools.HttpParserUpgrade as upgrade:
+            head, self._head_without_upgrade = self._head_without_upgrade, b""
+            self.parser = httptools.HttpRequestParser(self)
+            self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn's own parser
+            self._parse(head + data[upgrade.args[0] :])
 
     def send_400_response(self, msg: str) -> None:
         if not self._is_deaf:
@@ -156,9 +182,13 @@ class HttpConnection(HttpToolsProtocol):
         if self._head_bytes > limits.http_head_bytes_max < len(self.url) + sum(len(a) + len(b) + 4 for a, b in self.headers):
             self._is_deaf = True
             raise ProtocolError("the head is too large")
-        if self.parser.should_upgrade() and self.parser.get_method() in (b"POST", b"PUT"):  # the parser would drop its body
-            self.refuse(400, "this gateway speaks only HTTP/1.1: send no Upgrade")
-            raise ProtocolError("an upgrade")
+        if (method := self.parser.get_method()) == b"CONNECT":
+            raise ProtocolError("the gateway is not a proxy")
+        if self.parser.should_upgrade():
+            first = b"%b %b HTTP/%b" % (method, self.url, self.parser.get_http_version().encode())
+            fields = [b": ".join(header) for header in self.headers if header[0] != b"upgrade"]
+            self._head_without_upgrade = b"\r\n".join([first, *fields, b"", b""])
+            return
         super().on_headers_complete()
         self._has_head, self._head_bytes = True, 0
         self._door.unserved.pop(self, None)
@@ -172,6 +202,8 @@ class HttpConnection(HttpToolsProtocol):
         super().on_body(body)
 
     def on_message_complete(self) -> None:
+        if self._head_without_upgrade:
+            return
         self._has_head = False
         if not self.cycle.response_complete:  # otherwise uvicorn has no timer for the idle connection
             self._door.due_s.pop(self, None)

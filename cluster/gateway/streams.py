@@ -5,18 +5,23 @@
 3. Python's clients may write any bytes into any session. Where JSON is promised, a body that is none is read as a string.
 4. Another body under a used number is refused. The protocol would drop it in silence (G5).
 5. Messages can be erased, so a cache must always ask again. The ETag has the session's revision.
+6. The official producers repeat a request at once after a 403, and after a 409 that lets them assume a gap. So a producer gets
+   403 only for a stale epoch, and each 409 names a Producer-Expected-Seq.
+7. A content type keeps its charset and no other parameter. JSON is always UTF-8, so it keeps none.
 """
 
 from __future__ import annotations
 
 import base64
+import codecs
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
 
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, Limits
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.relays import (
     ANY,
@@ -30,6 +35,7 @@ from trilogue.actors.protocol.relays import (
     Relayed,
     number_of,
     split_number,
+    types_match,
 )
 from trilogue.cluster.gateway.answers import JSON, NO_STORE, Answer, BadRequest, Header, Request, json_of, problem, value_of
 
@@ -51,6 +57,21 @@ _NO_PAGE: Final = (b"content-security-policy", b"sandbox"), (b"cross-origin-reso
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
 _OFFSET: Final = re.compile(r"[0-9]{16}")
 _TYPE: Final = re.compile(rb"[a-z0-9!#$&^_.+-]{1,31}/[a-z0-9!#$&^_.+-]{1,95}")
+_CHARSET: Final = re.compile(rb';\s*charset\s*=\s*"?([a-z0-9_.:+-]{1,40})"?\s*(?:;|$)')
+_PYTHON_ONLY_CODECS: Final = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined")
+
+
+def check_not_reserved(session: str) -> None:
+    """Raise `BadRequest` for the paths that the protocol reserves for its control API."""
+    if session.partition("/")[0] == "__ds":
+        raise BadRequest(400, "__ds is reserved for the protocol's subscriptions and webhooks, which are not supported")
+
+
+def for_producer(answer: Answer) -> Answer:
+    """Adapt a refusal of rights for a request with a Producer-Id (rule 6)."""
+    if answer.status != 403 or b"producer-epoch" in dict(answer.headers):
+        return answer
+    return problem(400, f"forbidden: {value_of(answer.body)['detail']}")
 
 
 def offset_of(seq: int) -> bytes:
@@ -103,10 +124,39 @@ def _message(request: Request) -> tuple[str, bytes]:
 
 
 def _content_type(headers: dict[bytes, bytes]) -> str:
-    kind = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+    header = headers.get(b"content-type", b"").lower()
+    kind = header.partition(b";")[0].strip()
     if not _TYPE.fullmatch(kind):
         raise BadRequest(400, "give a Content-Type, such as application/json")
+    if kind != JSON.encode() and (charset := _CHARSET.search(header)):
+        kind += b"; charset=" + charset[1].replace(b"utf8", b"utf-8")
+    if len(kind) > CONTENT_TYPE_BYTES_MAX:
+        raise BadRequest(400, f"a Content-Type with its charset has {CONTENT_TYPE_BYTES_MAX} characters at most")
     return kind.decode()
+
+
+def fits_type(sent: str, stored: str) -> bool:
+    """Return whether a body of the type `sent` can be part of a session of the type `stored`."""
+    if types_match(sent, stored):
+        return True
+    codecs_used = _codec_of(sent), _codec_of(stored)
+    is_compatible = codecs_used[0] == codecs_used[1] != "" or codecs_used == ("ascii", "utf-8")
+    return is_compatible and sent.partition(";")[0] == stored.partition(";")[0]
+
+
+@lru_cache(maxsize=256)
+def _codec_of(kind: str) -> str:
+    """Return Python's name of a type's charset, which is UTF-8 by default. The result is empty for an unknown charset."""
+    try:
+        name = codecs.lookup(kind.partition("; charset=")[2] or "utf-8").name
+        b"a".decode(name, "replace")  # fails for codecs that are not text encodings
+    except (LookupError, UnicodeError):
+        return ""
+    return "" if name in _PYTHON_ONLY_CODECS else name
+
+
+def _text_of(body: bytes, kind: str) -> str:
+    return body.decode(_codec_of(kind) or "utf-8", "replace")
 
 
 def _stored(kind: str, body: bytes) -> bytes:
@@ -135,11 +185,9 @@ def changed(relay: Relay, answer: Relayed) -> Answer:
     """The answer to a request that has become this relay. The offset is the one after its own message, if it has one."""
     outcome, properties = answer.outcome, answer.properties
     headers = [(b"stream-next-offset", offset_of(answer.seq or answer.head)), *[CLOSED] * properties.closed]
-    if outcome == Outcome.EXISTS and (properties.content_type or BYTES, properties.closed) == (
-        relay.content_type,
-        relay.closes,
-    ):
-        return Answer(200, [*headers, (b"content-type", relay.content_type.encode())])
+    kind = properties.content_type or BYTES
+    if outcome == Outcome.EXISTS and properties.closed == relay.closes and fits_type(relay.content_type, kind):
+        return Answer(200, [*headers, (b"content-type", kind.encode())])
     if outcome == Outcome.CLOSED and relay.body is None and not relay.n:
         return Answer(204, headers)
     if outcome > Outcome.DUPLICATE:
@@ -154,6 +202,9 @@ def changed(relay: Relay, answer: Relayed) -> Answer:
 
 def _refused(relay: Relay, answer: Relayed, headers: list[Header]) -> Answer:
     (epoch, count), (last_epoch, last_count), properties = split_number(relay.n), split_number(answer.last_n), answer.properties
+    if relay.n:
+        expected = last_count + 1 if answer.outcome == Outcome.OTHER_BODY else count
+        headers = [*headers, (b"producer-expected-seq", b"%d" % expected)]
     match answer.outcome:
         case Outcome.MISSING:
             return problem(404, "there is no such message, or not any more") if relay.action == REPLACE else MISSING
@@ -257,7 +308,7 @@ def _content(state: Relayed, body: bytes, edit: str) -> bytes:
     if not body or kind in (JSON, ""):
         return b'%b"values":[%b]' % (mark, _values(body))
     if _is_text(kind):
-        return b'%b"values":[%b]' % (mark, json_of(body.decode(errors="replace")))
+        return b'%b"values":[%b]' % (mark, json_of(_text_of(body, kind)))
     return b'%b"values":[],"base64":"%b"' % (mark, base64.b64encode(body))
 
 
@@ -312,8 +363,10 @@ def events_headers(state: Relayed, view: str) -> list[Header]:
 
 def data_event(page: Page, view: str) -> bytes:
     """The page's messages as an event. Line ends in them cannot begin another one."""
-    data = body_of(page, view)
-    lines = re.split(rb"\r\n|\r|\n", data) if _is_text(_kind(page.state, view)) else [base64.b64encode(data)]
+    data, kind = body_of(page, view), _kind(page.state, view)
+    if _is_text(kind) and _codec_of(kind) not in ("utf-8", ""):  # an event stream is always UTF-8
+        data = "".join(_text_of(one.body, kind) for one in page.messages).encode(errors="replace")
+    lines = re.split(rb"\r\n|\r|\n", data) if _is_text(kind) else [base64.b64encode(data)]
     fields = b"".join(b"data:%b%b\n" % (b" " * line.startswith(b" "), line) for line in lines)  # a reader drops one space
     return b"event: data\n%bid:%b\n\n" % (fields, offset_of(page.upto))
 

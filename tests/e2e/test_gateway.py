@@ -98,6 +98,25 @@ def test_an_erased_message_leaves_the_disks_and_the_export(system: LocalSystem) 
     system.verify()
 
 
+def test_an_upgrade_is_ignored_and_the_gateway_is_in_the_status_until_sigterm_ends_it(system: LocalSystem) -> None:
+    def listed() -> list[dict[str, object]]:
+        return [one for one in json.loads(system.run("status", "--json").stdout)["gateways"] if one["url"] == gateway.url]
+
+    offer = {"connection": "Upgrade, HTTP2-Settings", "upgrade": "h2c", "http2-settings": "AAMAAABk", **JSON}
+    with LocalGateway(system) as gateway, gateway.http() as http:
+        assert http.put("stream/java", headers=offer, content=b"1").status_code == 201
+        for content in (b"2", iter([b"[3,", b"4]"]), b" " * 300_000 + b"5"):
+            assert http.post("stream/java", headers=offer, content=content).status_code == 204
+        assert http.get("stream/java", headers=offer).json() == [1, 2, 3, 4, 5]
+        with http.stream("GET", "stream/java?offset=-1&live=sse") as events:
+            eventually(lambda: [one["readers"] for one in listed()] == [1], COMMAND_TIMEOUT_S, "it has reported its reader")
+            assert gateway.url in system.run("status").stdout
+            gateway.process.terminate()
+            assert b"upToDate" in events.read()
+        gateway.process.wait(COMMAND_TIMEOUT_S)
+        assert listed() == []
+
+
 def abuse(port: int) -> dict[str, set[int]]:
     """Abuse the gateway; return its statuses for each kind of abuse."""
 
@@ -126,7 +145,7 @@ def abuse(port: int) -> dict[str, set[int]]:
         "no token": [post("")], "expired": [post(token_of("eve", -1))], "another's": [post(token_of("eve", write=["own"]))],
         "forged": [post(eve, "trilogue-sender: ann\r\n\r\n")], "100 MB": [said, chunked], "slow": slow,
         "long head": [post("x" * 40_000)], "no HTTP": [begin("\x16\3\1 hello")],
-        "upgrade": [post(eve, "connection: upgrade\r\nupgrade: h2c\r\nstream-closed: true\r\ncontent-length: 1\r\n\r\n1")],
+        "tunnel": [begin("CONNECT localhost:1 HTTP/1.1\r\nhost: h\r\n\r\n")],
     }  # fmt: skip
     return {name: {*map(answer, some)} for name, some in asked.items()}
 
@@ -149,7 +168,7 @@ def test_each_abuse_gets_one_clear_refusal_and_a_good_member_goes_on_g11(system:
                 beside.append(wait_ms())
         assert abusing.result() == {
             "no token": {401}, "expired": {401}, "another's": {403}, "forged": {403}, "100 MB": {413}, "slow": {408},
-            "long head": {431}, "no HTTP": {400}, "upgrade": {400},
+            "long head": {431}, "no HTTP": {400}, "tunnel": {400},
         }  # fmt: skip
         assert int(http.head("stream/room").headers["stream-next-offset"]) == len(alone) + len(beside)
         assert process.memory_info().rss - before < 50_000_000

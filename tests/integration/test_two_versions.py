@@ -8,12 +8,15 @@ import subprocess
 import sys
 from collections.abc import Awaitable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import next_version
+import releases
+from asgi import Asked, producer
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.handshake import VERSION
@@ -21,6 +24,7 @@ from trilogue.actors.protocol.errors import TrilogueError, VersionMismatch
 from trilogue.cluster.asking import Known
 from trilogue.cluster.commands.status import gather
 from trilogue.cluster.files import Desired, Places
+from trilogue.cluster.gateway import Gateway
 
 from .conftest import eventually, read, run, say
 
@@ -75,6 +79,39 @@ def test_stores_writers_and_clients_of_two_versions_work_together_and_take_over_
             system.kill(session)
     logs = "".join(log.read_text() for log in tmp_path.glob("*.log"))
     assert "unknown shape" not in logs, "nobody says what the other one does not know"
+
+
+@pytest.mark.long
+def test_large_bodies_wait_for_the_upgrade_and_the_released_version_reads_them(tmp_path: Path) -> None:
+    released, large = releases.install("8c22d5b", tmp_path / "released"), b"x" * (2 << 20)
+
+    async def post(seq: int, body: bytes) -> int:
+        gateway = Gateway(client=lambda limits: system.client("gateway", limits=limits))
+        await gateway.open()
+        ask = partial(Asked, gateway, content_type="text/plain; charset=utf-8")
+        assert (await ask("PUT", "stream/room")).status in (200, 201)
+        status = (await ask("POST", "stream/room", body, **producer(seq), content_type="text/plain")).status
+        await gateway.close()
+        return status
+
+    def restart(name: str, code: Path | None) -> None:
+        system.kill(name)
+        system.start(name, code=code)
+
+    with BareSystem(tmp_path, stores=3, sessions=2) as system:
+        system.start("store-1", "session-1", code=released)
+        system.start("store-2", "store-3", "session-0")
+        system.take("session-0")
+        system.until("session-0", state="open", copies=3)
+        assert [run(post(0, body)) for body in (large, b"small")] == [413, 200]
+        restart("store-1", None)
+        eventually(lambda: run(post(1, large)) == 200, "the upgraded store is connected")
+        restart("store-1", released)
+        system.kill("session-0")
+        system.take("session-1")
+        system.until("session-1", state="open", copies=3)
+        assert [run(post(2, body)) for body in (large, b"again")] == [413, 200]
+        assert say_later(system, released, "read") == [b"small", large, b"again", b"read"]
 
 
 def test_what_ray_hands_over_arrives_in_both_versions_though_the_later_one_has_a_field_more(later: Path) -> None:

@@ -42,6 +42,11 @@ class Asked:
         return self
 
     @property
+    def was_read(self) -> bool:
+        """Whether the application has taken the body."""
+        return self._incoming.empty()
+
+    @property
     def json(self) -> Any:
         return json.loads(self.body)
 

@@ -4,28 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gzip
+import itertools
 import json
+import signal
 import tempfile
 import time
+import zlib
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
+from signal import SIGINT, SIGTERM
 from typing import Any
 
+import httpx
 import jwt
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from fastapi import FastAPI
 from hypothesis import given
 from hypothesis import strategies as st
 
 from asgi import Asked, producer
 from local_system.gateway import SECRET, token_of
 from one_loop import TOKEN, System, in_system
+from trilogue.actors.handshake import VERSION
+from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.protocol.messages import Message, Properties
 from trilogue.actors.protocol.relays import Relayed
 from trilogue.actors.protocol.vocabulary import Code, Say
-from trilogue.client import DEFAULT_LIMITS, SessionClosed
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.client import DEFAULT_LIMITS, Limits, MessageTooLarge, SessionClosed, relaying
 from trilogue.cluster import asking
 from trilogue.cluster.gateway import Gateway, streams
 from trilogue.cluster.gateway.answers import BadRequest, Request
@@ -134,13 +144,125 @@ async def test_a_number_that_an_epoch_has_jumped_over_is_refused_on_the_other_po
 
 
 @in_system
-async def test_bodies_beyond_the_bound_are_refused_for_now_and_none_of_them_is_stored_g8(system: System) -> None:
+async def test_bodies_beyond_the_bound_wait_unread_and_are_all_stored(system: System) -> None:
+    async with serving(system, limits=Limits(http_bodies_bytes_max=4000)) as ask:
+        await ask("PUT", "stream/b", content_type="a/b")
+        post = partial(ask, "POST", "stream/b", content_type="a/b", content_length=1000)
+        posts = [post(bytes([k]) * 1000, trilogue_sender=k % 8) for k in range(24)]
+        await asyncio.sleep(0)
+        assert sum(one.was_read for one in posts) == 4
+        assert [one.status for one in await asyncio.gather(*posts)] == [204] * 24
+    assert sorted(body[0] for body in await system.bodies("b")) == [*range(24)]
+
+
+@in_system
+async def test_a_post_of_two_mib_is_one_message(system: System) -> None:
     async with serving(system) as ask:
         await ask("PUT", "stream/b", content_type="a/b")
-        post = partial(ask, "POST", "stream/b", bytes(1 << 20), content_type="a/b", content_length=1 << 20)
-        statuses = [one.status for one in await asyncio.gather(*(post(if_match=f"{9:016}") for _ in range(70)))]
-        assert statuses == [412] * 65 + [429] * 5
-        assert (await post()).status == 204
+        post = partial(ask, "POST", "stream/b", content_type="a/b")
+        statuses = [(await post(bytes(2 * MIB + more), **producer(seq))).status for seq, more in ((0, 0), (0, 0), (1, 1))]
+        assert statuses == [200, 204, 413]
+        assert (await ask("GET", "stream/b")).body == bytes(2 * MIB)
+    await asyncio.gather(*(system.client.post("b", bytes(size)) for size in (MIB - 100, 2 * MIB, 2 * MIB)))
+    assert [*map(len, await system.bodies("b"))] == [2 * MIB, MIB - 100, 2 * MIB, 2 * MIB]
+
+
+@pytest.mark.parametrize("old", ["store", "writer"])
+@in_system
+async def test_bodies_above_one_mib_are_refused_until_the_writer_and_its_stores_are_upgraded(system: System, old: str) -> None:
+    async with serving(system) as ask:
+        with pytest.MonkeyPatch.context() as patch:
+            if old == "store":
+                patch.setattr(ReplicatedLog, "stores_version", 5)
+                with pytest.raises(MessageTooLarge, match="until trilogue is upgraded"):
+                    await system.client.send("s", bytes(MIB + 1))
+            else:
+                patch.setattr(relaying, "LARGE_BODIES_SINCE", VERSION + 1)
+            refused = await ask("POST", "stream/s", "x" * MIB, **producer(0))
+            assert (refused.status, "until trilogue is upgraded" in refused.json["detail"]) == (413, True)
+        assert (await ask("POST", "stream/s", "x" * MIB, **producer(0))).status == 200
+    assert len(await system.bodies("s")) == 1
+
+
+@in_system
+async def test_no_refusal_makes_an_official_producer_repeat_at_once(system: System) -> None:
+    """Those producers repeat after any 403, and after a 409 whose Producer-Expected-Seq (default 0) is below their seq."""
+    ann, clock = bearer("ann", trim=["*"]), asyncio.get_running_loop().time
+    async with serving(system, has_key=True) as ask:
+        post = partial(ask, "POST", "stream/s")
+        for seq in range(2):
+            await post(seq, **producer(seq), **ann)
+        assert (await post(1, **producer(0), **bearer("eve", write=["other"]))).status == 400
+        assert (await post(stream_closed="true", **producer(0), **bearer("eve"))).status == 400
+        await post(9, **producer(9), **ann)
+        began_s = clock()
+        assert ((await post(9, **producer(9), **ann)).status, clock() - began_s > 0.9) == (409, True)
+        refusals = [(1, await post(7, **producer(1), **ann)), (2, await post(b"x", content_type="a/b", **producer(2), **ann))]
+        await post(stream_closed="true", **ann)
+        for seq, refused in (*refusals, (2, await post(7, **producer(2), **ann))):
+            assert (refused.status, int(refused.headers["producer-expected-seq"]) >= seq) == (409, True)
+
+
+@in_system
+async def test_a_charset_is_kept_and_events_are_utf8(system: System) -> None:
+    latin = "text/plain; charset=iso-8859-1"
+    async with serving(system) as ask:
+        put, post = partial(ask, "PUT", "stream/t"), partial(ask, "POST", "stream/t", "ü".encode("latin-1"))
+        assert (await put(content_type='Text/Plain; format=flowed; Charset="ISO-8859-1"')).headers["content-type"] == latin
+        kinds = latin, "text/plain", "text/plain;charset=latin1", "text/plain; charset=utf-8", "text/html"
+        assert [(await put(content_type=kind)).status for kind in kinds] == [200, 200, 200, 409, 409]
+        assert [(await post(content_type=kind)).status for kind in kinds] == [204, 204, 204, 409, 409]
+        await ask("POST", "stream/t", stream_closed="true")
+        assert [(await ask(method, "stream/t")).headers["content-type"] for method in ("GET", "HEAD")] == [latin] * 2
+        assert (await ask("GET", "stream/t?view=messages")).json[0]["values"] == ["ü"]
+        assert "data:üüü\n".encode() in (await ask("GET", "stream/t?offset=-1&live=sse")).body
+
+
+@in_system
+async def test_a_content_encoding_is_undone_or_refused(system: System) -> None:
+    async with serving(system) as ask:
+        for encoding, body, status in (
+            ("GZIP", gzip.compress(b"[1,") + gzip.compress(b"2]"), 204), ("deflate", zlib.compress(b"3"), 204),
+            ("identity", b"4", 204), ("br", b"5", 415), ("gzip, gzip", gzip.compress(gzip.compress(b"5")), 415),
+            ("gzip", b"5", 400), ("gzip", gzip.compress(b"5")[:-1], 400), ("gzip", gzip.compress(b"5") + b"6", 400),
+            ("gzip", gzip.compress(b"5" * (2 * MIB + 1)), 413),
+        ):  # fmt: skip
+            assert (await ask("POST", "stream/s", body, content_encoding=encoding)).status == status, (encoding, body[:9])
+        assert (await ask("GET", "stream/s")).json == [1, 2, 3, 4]
+
+
+@in_system
+async def test_the_reserved_routes_are_refused(system: System) -> None:
+    async with serving(system) as ask:
+        for request in itertools.product(("PUT", "POST", "GET", "DELETE"), ("stream/__ds", "stream/__ds/subscriptions/a")):
+            assert (await ask(*request)).status == 400
+        assert [(await ask("PUT", f"stream/{name}")).status for name in ("__dsl", "a/__ds")] == [201, 201]
+
+
+@in_system
+async def test_a_body_that_another_server_has_dropped_closes_nothing(system: System) -> None:
+    async with serving(system) as ask:
+        assert (await ask("POST", "stream/s", stream_closed="true", upgrade="h2c", content_length=1)).status == 400
+        assert "stream-closed" not in (await ask("HEAD", "stream/s")).headers
+
+
+@in_system
+async def test_a_mounted_gateway_opens_at_its_first_request_and_a_signal_ends_its_streams(system: System) -> None:
+    app, gateway, signals = FastAPI(), Gateway(client=system.new_client), []
+    app.mount("/chat", gateway)
+    handlers = {number: signal.signal(number, lambda number, _: signals.append(number)) for number in (SIGINT, SIGTERM)}
+    try:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost/chat/v1/") as http:
+            created = await asyncio.gather(*(http.put(f"stream/{name}") for name in "st"))
+            assert [one.headers["location"] for one in created] == [f"http://localhost/chat/v1/stream/{name}" for name in "st"]
+            reading = asyncio.create_task(http.get(SSE))
+            await asyncio.sleep(1)
+            signal.raise_signal(SIGTERM)
+            assert (b"upToDate" in (await asyncio.wait_for(reading, 5)).content, signals) == (True, [SIGTERM])
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        await gateway.close()
 
 
 # ---------------------------------------------------------------------- following
@@ -218,21 +340,70 @@ async def test_a_member_may_do_only_what_its_token_says(system: System) -> None:
 
 
 @in_system
-async def test_a_member_that_asks_too_much_waits_alone_and_its_streams_end_with_its_token(system: System) -> None:
+async def test_only_the_creator_of_a_stream_closes_it_without_the_right_to_trim(system: System) -> None:
+    ann, bob, admin = bearer("ann"), bearer("bob"), bearer("admin", trim=["*"])
+    await system.client.send("python", b"1")
+    async with serving(system, has_key=True) as ask, serving(system, has_key=True) as other:
+        close = partial(other, "POST", stream_closed="true")
+        assert [(await ask("PUT", "stream/a", **who)).status for who in (ann, bob, *[ann] * 8)] == [201] + [200] * 9
+        assert [(await close("stream/a", **who)).status for who in (bob, ann, ann)] == [403, 204, 204]
+        assert (await ask("DELETE", "stream/a", **ann)).status == 403
+        await ask("DELETE", "stream/a", **admin)
+        assert (await ask("PUT", "stream/a", 1, **bob)).status == 201
+        assert (await close("stream/a", **ann)).status == 403
+        assert (await close("stream/a", 2, **producer(0), **bob)).status == 200
+        assert (await ask("PUT", "stream/whole", 1, stream_closed="true", **ann)).status == 201
+        # Giving a type to a session that has messages does not create it.
+        assert (await ask("PUT", "stream/python", stream_closed="true", **ann)).status == 403
+        assert (await ask("PUT", "stream/python", **ann)).status == 201
+        assert [(await close("stream/python", **who)).status for who in (ann, admin)] == [403, 204]
+
+
+@in_system
+async def test_a_member_above_its_rates_is_slowed_down_alone(system: System) -> None:
+    clock = asyncio.get_running_loop().time
     async with serving(system, has_key=True) as ask:
-        eve, bob = bearer("eve"), bearer("bob", 150)
-        assert 100 <= [(await ask("GET", "me", **eve)).status for _ in range(150)].count(200) <= 102
-        many, greedy = dict.fromkeys(range(10_000)), bearer("greedy")
-        assert [(await ask("POST", "read", many, **greedy)).status for _ in range(4)] == [204, 204, 204, 429]
-        readers = [ask("GET", SSE, **bob) for _ in range(33)]
-        assert [one.status for one in await asyncio.gather(*readers)] == [200] * 32 + [429]
-        assert (await ask("GET", "me", **eve)).status == 200
+        eve, began_s = bearer("eve", requests_per_s=10, connections_max=4), clock()
+        posts = [ask("POST", "stream/s", k, **eve) for k in range(150)]
+        assert (await ask("GET", "me", **bearer("bob"))).status == 200
+        assert not posts[-1].task.done()
+        assert {one.status for one in await asyncio.gather(*posts)} == {204}
+        assert clock() - began_s > 9  # five seconds' worth may come at once
+        for path, value, limit in (
+            ("stream/s", "x" * 5000, "bytes_per_s"),
+            ("read", dict.fromkeys(range(10_000)), "requests_per_s"),
+        ):
+            greedy, began_s = bearer(limit, **{limit: 500 if path != "read" else 10}), clock()
+            assert [(await ask("POST", path, value, **greedy)).status for _ in range(2)] == [204, 204]
+            assert clock() - began_s > 4
+
+
+@in_system
+async def test_the_default_rate_does_not_delay_token_streaming(system: System) -> None:
+    async with serving(system, has_key=True) as ask:
+        ann, began_s = bearer("ann"), asyncio.get_running_loop().time()
+        assert {(await ask("GET", "me", **ann)).status for _ in range(2000)} == {200}
+        assert asyncio.get_running_loop().time() - began_s < 10  # 200 a second
+
+
+@in_system
+async def test_extra_readers_queue_within_a_bound_and_do_not_block_writes(system: System) -> None:
+    async with serving(system, has_key=True, limits=Limits(http_queued_max=2)) as ask:
+        bob = bearer("bob", 100, connections_max=1)
+        first, second, third, fourth = (ask("GET", SSE, **bob) for _ in range(4))
+        assert (await fourth).status == 429
+        assert (await ask("POST", "stream/s", 1, **bob)).status == 204
+        assert (second.status, third.status) == (0, 0)
+        await first.leave()
+        assert [(await one).status for one in (second, third)] == [200, 200]  # they end with their token
+        assert second.values == [1]
 
 
 @in_system
 async def test_without_a_key_no_other_machine_and_no_other_web_page_is_served(system: System) -> None:
+    proxied = [{name: "192.0.2.7"} for name in ("forwarded", "via", "x_real_ip", "x_forwarded_for", "x_forwarded_host")]
     async with serving(system, origins=["https://friend.example"]) as ask:
-        for stranger in ({"peer": "10.0.0.1"}, {"host": "evil.example:4437"}, {"origin": "https://evil.example"}):
+        for stranger in ({"peer": "10.0.0.1"}, {"host": "evil.example:4437"}, {"origin": "https://evil.example"}, *proxied):
             refused = await ask("POST", "stream/s", 1, **stranger)
             assert (refused.status, refused.headers.get("access-control-allow-origin")) == (403, None)
         answer = await ask("GET", "stream/s", origin="https://friend.example")

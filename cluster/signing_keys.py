@@ -1,0 +1,173 @@
+"""Reads the keys with which a gateway verifies tokens: shared secrets, public keys and certificates as PEM, and JWKS.
+
+The key determines the algorithm. A token's header only selects among the keys, by `kid`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import re
+import stat
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import jwt
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+from cryptography.hazmat.primitives.serialization import load_pem_public_key
+from cryptography.x509 import load_pem_x509_certificate
+
+from trilogue.actors.protocol.errors import InvalidSettings
+from trilogue.actors.protocol.limits import MIB
+from trilogue.actors.text_files import TextFileError, decode_text
+
+logger = logging.getLogger(__name__)
+
+SECRET_BYTES_MIN: Final = 32
+RSA_BITS_MIN: Final = 2048
+KEY_FILE_BYTES_MAX: Final = MIB
+_CURVES: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
+_RSA_ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
+_PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \1-----")
+_ADVICE: Final = (
+    f"give a secret (`openssl rand -hex 32`), a JWKS, or a public key as PEM (RSA with at least {RSA_BITS_MIN} bits, "
+    "P-256, P-384, P-521 or Ed25519)"
+)
+
+
+class Key(NamedTuple):
+    """A verification key. One without a `kid` is tried for every token."""
+
+    value: Any
+    algorithm: str
+    kid: str | None = None
+
+    @property
+    def is_secret(self) -> bool:
+        """Whether the key is a shared secret, and not an issuer's public key."""
+        return isinstance(self.value, bytes)
+
+
+def read_key(path: str | Path, *, allow_empty_jwks: bool = False) -> list[Key]:
+    """Return the usable keys in a file. Raises `InvalidSettings` if there are none; the error never quotes the file."""
+    try:
+        with open(path, "rb") as file:
+            data = file.read(KEY_FILE_BYTES_MAX + 1)
+        if len(data) > KEY_FILE_BYTES_MAX:
+            raise InvalidSettings(f"{path} is larger than {KEY_FILE_BYTES_MAX:,} bytes, so it is no key file: {_ADVICE}")
+        text = decode_text(data, str(path)).strip()
+    except TextFileError:
+        raise InvalidSettings(f"{path} has no key, because it is not text: {_ADVICE}") from None
+    except OSError as error:
+        raise InvalidSettings(f"the gateway's key file {path} cannot be read: {error.strerror}") from None
+    if "PRIVATE KEY-----" in text:
+        raise InvalidSettings(f"{path} has a private key: give its public key (`openssl pkey -pubout`)")
+    if text.startswith(("{", '[{"', "[\n")):
+        keys = _keys_in_json(text, path)
+        if allow_empty_jwks:
+            return keys
+    elif "-----" in text:
+        keys = [key for block in _PEM_BLOCK.finditer(text) for key in _keys_in_pem(*block.groups())]
+    else:
+        keys = _secrets(text, data)
+    if not keys:
+        raise InvalidSettings(f"{path} has no key: {_ADVICE}")
+    return keys
+
+
+def _secrets(text: str, data: bytes) -> list[Key]:
+    # Public text must never become a secret: anybody could sign with it.
+    if len(text) < SECRET_BYTES_MIN or not text.isascii() or text.startswith(("ssh-", "ecdsa-", "http://", "https://", "<")):
+        return []
+    secrets = {text.encode()}
+    if data.isascii() and b"\0" not in data:  # a back end that reads the file as bytes keeps the CRLF between its lines
+        secrets.add(data.strip())
+    return [Key(secret, "HS256") for secret in sorted(secrets)]
+
+
+def _keys_in_pem(label: str, content: str) -> list[Key]:
+    pem = "\n".join([f"-----BEGIN {label}-----", *content.split(), f"-----END {label}-----"]).encode()
+    try:
+        return _usable(load_pem_x509_certificate(pem).public_key() if label == "CERTIFICATE" else load_pem_public_key(pem))
+    except (ValueError, UnsupportedAlgorithm):
+        return []
+
+
+def _keys_in_json(text: str, path: str | Path) -> list[Key]:
+    """Return the signature keys of a JWKS or a single JWK. Other keys are skipped, as RFC 7517 requires."""
+    try:
+        document = json.loads(text)
+    except (ValueError, RecursionError):
+        raise InvalidSettings(f"{path} has no key: it starts like a JWKS, but is not valid JSON") from None
+    entries = [document] if isinstance(document, dict) and "kty" in document else document
+    if isinstance(entries, dict):
+        entries = entries.get("keys")
+    if not isinstance(entries, list):
+        raise InvalidSettings(f'{path} has no key: a JWKS is an object with the array "keys"')
+    keys: list[Key] = []
+    for entry in entries:
+        if isinstance(entry, dict) and "d" in entry:
+            raise InvalidSettings(f"{path} has a private key: give the public JWKS of the token issuer")
+        with contextlib.suppress(jwt.PyJWTError, ValueError, TypeError, KeyError, AttributeError):
+            if entry.get("use", "sig") == "sig" and "verify" in entry.get("key_ops", ["verify"]):
+                keys += _usable(jwt.PyJWK(entry).key, entry.get("alg"), entry.get("kid"))
+    return keys
+
+
+def _usable(value: object, algorithm: str | None = None, kid: str | None = None) -> list[Key]:
+    """Return the public key with its algorithm, or nothing if it is weak, unsupported or meant for another algorithm."""
+    algorithms: Sequence[str] = ()
+    if isinstance(value, Ed25519PublicKey):
+        algorithms = ("EdDSA",)
+    elif isinstance(value, EllipticCurvePublicKey) and value.curve.name in _CURVES:
+        algorithms = (_CURVES[value.curve.name],)
+    elif isinstance(value, RSAPublicKey) and value.key_size >= RSA_BITS_MIN:
+        algorithms = _RSA_ALGORITHMS
+    return [Key(value, one, kid) for one in algorithms if algorithm in (None, one)][:1]
+
+
+class KeyFiles:
+    """The current keys of several files. The constructor raises as `read_key`."""
+
+    def __init__(self, paths: Sequence[str | Path]) -> None:
+        self._versions = {path: _version_of(path) for path in paths}
+        self._keys = {path: read_key(path) for path in self._versions}
+
+    @property
+    def keys(self) -> list[Key]:
+        """All keys."""
+        return [key for keys in self._keys.values() for key in keys]
+
+    def reload(self) -> bool:
+        """Read the files that have changed, and return whether any was read.
+
+        A file that is missing or damaged, such as half a download, keeps its earlier keys.
+        """
+        changed = False
+        for path, known in self._versions.items():
+            if known != () and (version := _version_of(path)) != known:
+                self._versions[path] = version
+                try:
+                    keys = read_key(path, allow_empty_jwks=True)
+                    if any(key.is_secret for key in keys) and not any(key.is_secret for key in self._keys[path]):
+                        # For example, a download has saved an error message, which anybody could sign with.
+                        raise InvalidSettings(f"{path} had public keys, and now has other text")
+                    self._keys[path], changed = keys, True
+                except InvalidSettings as error:
+                    logger.warning("the earlier keys stay in use: %s", error)
+        return changed
+
+
+def _version_of(path: str | Path) -> tuple[int, ...] | None:
+    """Return a value that changes with the file: None if it is missing, and () for a pipe, which can be read only once."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return (found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns) if stat.S_ISREG(found.st_mode) else ()

@@ -1,35 +1,82 @@
-"""How a handler's state becomes the bytes in a commit, and back."""
+"""How a handler's state becomes the bytes in a commit, and back. Fields that the state's classes lack are written back.
+
+The value codec needs pydantic, so it is imported on first use: every command of the command line imports this module.
+"""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.handlers.commits import pack, unpack
+from trilogue.client.handlers.value_format import BadValue, Memory, pack_exact
+
+if TYPE_CHECKING:
+    from trilogue.client.handlers.shortcuts import Shortcut
+    from trilogue.client.handlers.values import ValueCodec
+
+_unpack = msgpack.unpackb
 
 
 class StateCodec:
     """Loads and saves the state of one session. Each call of a handler has its own."""
 
-    __slots__ = ("_kind", "_load", "_save")
+    __slots__ = ("_kind", "_memory", "_owners")
 
     def __init__(self, kind: type) -> None:
         self._kind = kind
-        self._save, self._load = _codec_of(kind)
+        self._memory: Memory | None = None
+        self._owners: dict[Any, Any] | None = None  # None if the state has no unknown fields
 
     def load(self, packed: bytes) -> Any:
-        """Return the state in a commit, or a new state if `packed` is empty."""
-        return self._load(packed) if packed else self._kind()
+        """Return the state in a commit, or a new state if `packed` is empty. Raises `UsageError` with the field's name."""
+        if not packed:
+            return self._kind()
+        if 0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE:  # a map without marks
+            try:
+                data = _unpack(packed, strict_map_key=False)
+                return data if self._kind is dict else _shortcut_of(self._kind).load(data)
+            except Exception:
+                pass  # the full codec loads the state, or reports the error
+        try:
+            return self._load(packed)
+        except BadValue as error:
+            raise UsageError(f"the state cannot be loaded: {error}") from error.__cause__
 
     def save(self, state: Any) -> tuple[bytes, Any]:
-        """Return the bytes to commit, and the state that the next event sees."""
-        packed = self._save(state)
-        return packed, self._load(packed)
+        """Return the bytes to commit, and the state that the next event sees. Raises `UsageError` with the field's name."""
+        try:
+            if self._kind is dict:
+                packed = _pack_plain(state)
+                return packed, _unpack(packed, strict_map_key=False)
+            if self._owners is None:
+                dump, load = _shortcut_of(self._kind)
+                packed = pack_exact(dump(state))
+                return packed, load(_unpack(packed, strict_map_key=False))
+        except Exception:
+            pass  # the full codec saves the state, or reports the error
+        memory = self._memory = self._memory or Memory()
+        try:
+            if self._owners:
+                from trilogue.client.handlers.unknown_fields import pass_on_unknown_fields
+
+                pass_on_unknown_fields(self._owners, state, memory)
+            packed = _codec_of(self._kind).dump(state, memory)
+            return packed, self._load(packed)
+        except (BadValue, RecursionError) as error:
+            raise UsageError(f"the state cannot be kept: {error}") from error.__cause__
+
+    def _load(self, packed: bytes) -> Any:
+        memory = self._memory = self._memory or Memory()
+        memory.unknown, self._owners = {}, None
+        state = _codec_of(self._kind).load(packed, memory)
+        if memory.unknown:
+            from trilogue.client.handlers.unknown_fields import owners_in
+
+            self._owners = owners_in(state, memory)
+        return state
 
 
 def check_state_class(kind: type) -> None:
@@ -42,23 +89,29 @@ def check_state_class(kind: type) -> None:
 
 
 @cache
-def _codec_of(kind: type) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    """How a state of this class is packed, and unpacked. Fields that a packed state lacks get their defaults."""
-    if kind is dict:
-        return pack, unpack
-    from pydantic import TypeAdapter
-    from pydantic_core import to_jsonable_python
+def _codec_of(kind: type) -> ValueCodec:
+    from trilogue.client.handlers.values import ValueCodec
 
-    adapter: TypeAdapter[Any] = TypeAdapter(kind)
+    return ValueCodec(Any, "state", msgpack_compatible=True) if kind is dict else ValueCodec(kind, "state")
 
-    def plain(value: Any) -> Any:
-        if hasattr(value, "get_secret_value"):  # pydantic would keep its stars
-            return value.get_secret_value()
-        return [*value] if isinstance(value, set | frozenset | deque) else to_jsonable_python(value)
 
-    def save(state: Any) -> bytes:
-        fields = adapter.dump_python(state, by_alias=False, round_trip=True, warnings="error")
-        packed: bytes = msgpack.packb(fields, default=plain, buf_size=256)
-        return packed
+@cache
+def _shortcut_of(kind: type) -> Shortcut:
+    from trilogue.client.handlers.shortcuts import shortcut_for
 
-    return save, lambda packed: adapter.validate_python(unpack(packed), strict=False, by_alias=False, by_name=True)
+    return shortcut_for(_codec_of(kind).hint)
+
+
+def _pack_plain(state: Any) -> bytes:
+    packed: bytes
+    try:
+        packed = pack_exact(state)
+    except TypeError:
+        packed = msgpack.packb(state, strict_types=True, default=_tuple_as_list, buf_size=1024)
+    return packed
+
+
+def _tuple_as_list(value: Any) -> list[Any]:
+    if type(value) is not tuple:
+        raise TypeError
+    return [*value]

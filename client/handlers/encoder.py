@@ -1,0 +1,333 @@
+"""Turns a value into data and a mark (see ``value_format``), or raises `BadValue` with the path of what cannot be stored."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Sequence
+from enum import Enum
+from itertools import chain, repeat
+from typing import Any, Final, Literal
+
+import msgpack
+import pydantic
+
+from trilogue.client.handlers.classes import attributes_of, name_of
+from trilogue.client.handlers.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
+from trilogue.client.handlers.records import Record, record_of
+from trilogue.client.handlers.scalars import SCALARS
+from trilogue.client.handlers.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw, pack_exact
+
+SECRETS: Final = (pydantic.SecretStr, pydantic.SecretBytes)
+URLS: Final = (pydantic.AnyUrl, pydantic.HttpUrl, pydantic.AnyHttpUrl)
+BUILT_IN: Final = (*PRIMITIVES, *COLLECTIONS, OrderedDict, defaultdict, Counter, *SCALARS, *SECRETS, *URLS)
+TAGS: Final[dict[type, str]] = {cls: cls.__name__ for cls in BUILT_IN}
+FACTORIES: Final = {cls.__name__: cls for cls in BUILT_IN if cls.__name__ in ("Decimal", "Counter", "OrderedDict")} | {
+    cls.__name__: cls for cls in (bool, int, float, str, bytes, *COLLECTIONS)
+}
+"""The default factories that a stored defaultdict may have."""
+BASES: Final = (OrderedDict, defaultdict, *COLLECTIONS, int, float, str, bytes)
+"""Subclasses of these types can be stored."""
+_MSGPACK_BASES: Final = (*PRIMITIVES, dict, list, tuple)
+Encoded = tuple[Any, Mark]
+
+
+def record_for(cls: type, option: Option) -> Record:
+    """Return the description of a dataclass or model in a position of this option."""
+    return record_of(cls, option.source or cls if cls is option.cls else cls, option is not UNDECLARED)
+
+
+def item_hints(cls: type, option: Option, count: int) -> Iterable[Hint]:
+    """Return the hints of the items of a sequence or a set."""
+    if option.is_fixed:
+        if count != len(option.parts):
+            raise Mismatch(f"the tuple has {count} items, but {len(option.parts)} are declared")
+        return option.parts
+    if cls is option.cls and hasattr(cls, "_fields"):
+        return chain(members_of(option.source).values(), repeat(ANY))
+    return repeat(option.part(0))
+
+
+def check(value: Any, hint: Hint, option: Option) -> None:
+    """Raise `Mismatch` if the value violates a declarative constraint of the hint."""
+    is_literal = option.source is Literal and all(one.source is Literal for one in hint.options if one.cls is option.cls)
+    if is_literal and value not in hint.literals:
+        raise Mismatch(f"{value!r} is not one of {hint.literals}")
+    for cls, validate in hint.checks:
+        if isinstance(value, cls):
+            try:
+                validate(value)
+            except pydantic.ValidationError as error:
+                raise Mismatch(error.errors()[0]["msg"]) from None
+
+
+def enum_data(member: Enum) -> Any:
+    """Return the data of a member: its value, or its name if the value cannot be stored."""
+    try:
+        return member.value if type(member.value) in PRIMITIVES else Encoder(Memory()).encode(member.value, ANY)[0]
+    except BadValue:
+        return member.name
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Whether two values are equal and have the same types throughout. An object without `==` is judged by its type."""
+    cls: Any = type(one)
+    if cls is not type(other) or type(getattr(one, "tzinfo", None)) is not type(getattr(other, "tzinfo", None)):
+        return False
+    if is_record(cls):
+        return all(_is_same(getattr(one, name), getattr(other, name)) for name in record_for(type(one), Option(cls)).hints)
+    if isinstance(one, list | tuple):
+        return len(one) == len(other) and all(map(_is_same, one, other))
+    if isinstance(one, dict):
+        return _is_same([*one.items()], [*other.items()])
+    with contextlib.suppress(BadValue):
+        return Encoder(Memory()).encode(one, ANY) == Encoder(Memory()).encode(other, ANY)
+    if not any("__eq__" in vars(base) for base in cls.__mro__[:-1]):
+        return True
+    equal = one == other
+    return bool(equal.all() if hasattr(equal, "all") else equal)
+
+
+class Encoder:
+    """Encodes one value. `is_careful` turns off the shortcuts that leave huge integers and invalid text to the packer.
+
+    With `tuples_as_lists`, a tuple that is nested in nothing but lists and dicts becomes a list.
+    """
+
+    __slots__ = ("_is_careful", "_memory", "_tuples_as_lists", "is_msgpack")
+
+    def __init__(self, memory: Memory, is_careful: bool = False, tuples_as_lists: bool = False) -> None:
+        self._memory, self._is_careful, self._tuples_as_lists = memory, is_careful, tuples_as_lists
+        self.is_msgpack = True
+        """Whether msgpack alone would have accepted the value."""
+
+    def encode(self, value: Any, hint: Hint) -> Encoded:
+        """Return the data and the mark of a value in a position with this hint."""
+        cls = type(value)
+        if cls in hint.exact and not self._is_careful:
+            return value, None
+        if hint.is_any:
+            if cls is Raw:
+                return value.data, value.mark
+            if cls in (bytearray, memoryview):
+                return bytes(value), None
+            if cls in (msgpack.ExtType, msgpack.Timestamp) or ((cls is dict or cls is list) and _is_data(value)):
+                return value, None
+            if cls is tuple and self._tuples_as_lists:
+                value, cls = [*value], list
+        elif hint.is_custom and (serialized := _serialized(value, hint)) is not None:
+            return serialized[0], None
+        option = hint.by_class.get(cls) or hint.option_for(cls)
+        if option is None:
+            return self.encode(_converted(value, hint), hint)
+        if hint.checks or hint.literals:
+            check(value, hint, option)
+        if cls in SCALARS:
+            (data, detail), marks, self.is_msgpack = SCALARS[cls].dump(value), None, False
+        else:
+            data, detail, marks = self._contents(value, cls, option)
+        if hint.implied.get(type(data)) is cls and not hint.is_custom and not (hint.is_ambiguous and cls in COLLECTIONS):
+            return data, None if detail is None and not marks else [None, detail, marks]
+        tag = TAGS.get(cls)
+        if tag is None:
+            self._memory.classes[tag := name_of(cls)] = cls
+        return data, [tag, detail, marks]
+
+    def _contents(self, value: Any, cls: type, option: Option) -> tuple[Any, Any, Any]:
+        """Return the data, the detail and the marks of the parts."""
+        if cls in PRIMITIVES:
+            return self._primitive(value)
+        if cls is list:
+            data, marks = self._items(value, option, cls)
+            return data, None, marks
+        if cls is dict:
+            return self._mapping(value, option)
+        outer, self._tuples_as_lists = self._tuples_as_lists, self._tuples_as_lists and isinstance(value, dict | list)
+        self.is_msgpack &= isinstance(value, _MSGPACK_BASES)
+        try:
+            if cls not in TAGS and is_record(cls):
+                return self._record(value, record_for(cls, option))
+            if isinstance(value, Enum):
+                return enum_data(value), None, None
+            if cls in SECRETS or cls in URLS:
+                return value.get_secret_value() if cls in SECRETS else str(value), None, None
+            if is_numpy_scalar(cls):
+                return value.item(), None, None
+            return self._derived(value, cls, option)
+        finally:
+            self._tuples_as_lists = outer
+
+    def _primitive(self, value: Any) -> tuple[Any, Any, Any]:
+        if type(value) is int and not -(1 << 63) <= value < 1 << 64:
+            self.is_msgpack = False
+            return hex(value), None, None
+        if type(value) is str and not _is_data(value):
+            self.is_msgpack = False
+            return value.encode(errors="surrogatepass"), None, None
+        return value, None, None
+
+    def _derived(self, value: Any, cls: type, option: Option) -> tuple[Any, Any, Any]:
+        """Encode another collection, or an instance of a subclass of a built-in type. The detail is a dict."""
+        base: Any = next((one for one in BASES if issubclass(cls, one)), None)
+        if base is None:
+            raise BadValue(f"a {cls.__module__}.{cls.__qualname__} cannot be stored: convert it to a dict or a dataclass")
+        detail: dict[str, Any] = {}
+        if issubclass(base, dict):
+            data, pairs, marks = self._mapping(dict((OrderedDict if base is OrderedDict else dict).items(value)), option)
+            detail |= pairs or {}
+        elif base in COLLECTIONS:
+            data, marks = self._items([*base.__iter__(value)], option, cls)
+        else:
+            data, marks = base.__getnewargs__(value)[0], None
+        if base is deque and value.maxlen is not None:
+            detail["maxlen"] = value.maxlen
+        if base is defaultdict:
+            detail["factory"] = _factory_name(value.default_factory)
+        if cls not in TAGS:
+            attributes = attributes_of(value)
+            if base is defaultdict:
+                del attributes["default_factory"]
+            if attributes:
+                detail["attributes"] = self._attributes(attributes)
+            if getattr(value, "__dict__", None) is value:
+                detail["is_own_dict"] = True
+        return data, detail or None, marks
+
+    def _attributes(self, attributes: dict[str, Any]) -> list[Any]:
+        return [*self._fields(attributes, dict.fromkeys(attributes, ANY))]
+
+    def _items(self, items: Sequence[Any], option: Option, cls: type) -> Encoded:
+        if not (option.is_fixed or self._is_careful) and option.parts and option.parts[0].exact.issuperset(map(type, items)):
+            return items, None
+        return self._each(items, item_hints(cls, option, len(items)))
+
+    def _each(self, items: Iterable[Any], hints: Iterable[Hint], keys: Sequence[Any] = ()) -> tuple[list[Any], Any]:
+        data: list[Any] = []
+        marks = {}
+        try:
+            for item, hint in zip(items, hints, strict=False):
+                one, mark = self.encode(item, hint)
+                if mark is not None:
+                    marks[len(data)] = mark
+                data.append(one)
+        except BadValue as error:
+            raise error.within(f"[{keys[len(data)] if keys else len(data)!r}]") from None
+        return data, marks or None
+
+    def _mapping(self, value: dict[Any, Any], option: Option) -> tuple[Any, Any, Any]:
+        """The marks are two tables by position: one for the keys and one for the values."""
+        key_hint, hint, members = option.part(0), option.part(1), {} if option.parts else members_of(option.source)
+        has_plain_keys = not self._is_careful and key_hint.exact.issuperset(map(type, value))
+        if has_plain_keys and not members and hint.exact.issuperset(map(type, value.values())):
+            return value, None, None
+        names = [*value]
+        outer, self._tuples_as_lists = self._tuples_as_lists, False
+        keys, key_marks = (names, None) if has_plain_keys else self._each(names, repeat(key_hint), names)
+        self._tuples_as_lists = outer
+        items, marks = self._each(value.values(), (members.get(key, hint) for key in names) if members else repeat(hint), names)
+        both = [key_marks, marks] if key_marks or marks else None
+        if has_plain_keys or (PRIMITIVES.issuperset(map(type, keys)) and len({*keys}) == len(keys)):
+            return dict(zip(keys, items, strict=True)), None, both
+        self.is_msgpack = False
+        return [keys, items], {"pairs": True}, both
+
+    def _fields(self, fields: dict[str, Any], hints: dict[str, Hint]) -> tuple[dict[str, Any], dict[str, Mark]]:
+        data, marks, is_careful = {}, {}, self._is_careful
+        for name, hint in hints.items():
+            if name in fields:
+                data[name] = one = fields[name]
+                if is_careful or type(one) not in hint.exact:
+                    try:
+                        data[name], mark = self.encode(one, hint)
+                    except BadValue as error:
+                        raise error.within(f".{name}") from None
+                    if mark is not None:
+                        marks[name] = mark
+        return data, marks
+
+    def _record(self, value: Any, record: Record) -> tuple[Any, Any, Any]:
+        detail: dict[str, Any] = {}
+        marks: dict[str, Mark]
+        serialized = _serialized(value, record.whole) if record.has_serializers else None
+        if serialized is not None:
+            data, marks = serialized[0], {}
+        else:
+            fields, hints = record.fields_of(value), record.hints
+            if record.allows_extra:
+                hints = hints | dict.fromkeys(value.__pydantic_extra__ or (), ANY)
+            data, marks = self._fields(fields, hints)
+            if not record.is_simple:
+                detail = self._record_detail(value, record)
+            if record.is_root:
+                return data["root"], detail or None, marks
+        if (unknown := self._memory.unknown.get(id(value))) and type(data) is dict:
+            for name, raw in unknown[1].items():
+                if name not in data:
+                    data[name] = raw.data
+                    marks |= {} if raw.mark is None else {name: raw.mark}
+        return data, detail or None, marks or None
+
+    def _record_detail(self, value: Any, record: Record) -> dict[str, Any]:
+        detail: dict[str, Any] = {}
+        if not record.is_declared:
+            detail["undeclared"] = True
+            if others := record.others_of(value):
+                detail["attributes"] = self._attributes(others)
+            if record.is_model and (unset := [name for name in record.hints if name not in value.model_fields_set]):
+                detail["unset"] = unset
+        if record.upgrades or record.has_serializers:
+            detail["stamp"] = record.stamp
+        if record.initializers and not (record.cls.__private_attributes__ if record.is_model else record.others_of(value)):
+            detail["complete"] = True
+        return detail
+
+
+def is_numpy_scalar(cls: type) -> bool:
+    """Whether this is one of numpy's types for a number, a truth value or text that Python's own types can hold."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or cls.__module__ != "numpy" or not issubclass(cls, numpy.generic):
+        return False
+    return numpy.dtype(cls).char in "?bBhHiIlLqQefdUS"
+
+
+def _is_data(value: Any) -> bool:
+    try:
+        pack_exact(value)
+    except (TypeError, ValueError, OverflowError):
+        return False
+    return True
+
+
+def _serialized(value: Any, hint: Hint) -> tuple[Any] | None:
+    """Return the output of the user's serializers if it restores the value exactly."""
+    try:
+        data = hint.serialize(value)
+        return (data,) if _is_same(value, hint.validate(hint.serialize(value))) else None
+    except pydantic.ValidationError as error:
+        if hint.is_custom:
+            raise Mismatch(error.errors()[0]["msg"]) from None
+        return None
+    except Exception:  # the caller stores the value itself instead, or reports that it cannot
+        return None
+
+
+def _converted(value: Any, hint: Hint) -> Any:
+    """Return an equal value of the declared type, such as 1.0 for 1, or raise `Mismatch`."""
+    try:
+        converted = float(value) if type(value) is int and float in hint.by_class else hint.validate(value)
+        if converted == value and hint.option_for(type(converted)):
+            return converted
+    except (ValueError, TypeError, OverflowError, pydantic.PydanticUserError):
+        pass
+    declared = " | ".join(one.__qualname__ for one in hint.by_class)
+    raise Mismatch(f"the value is a {type(value).__qualname__}, but {declared} is declared")
+
+
+def _factory_name(factory: Any) -> str | None:
+    if factory is None:
+        return None
+    sample = factory()
+    if FACTORIES.get(name := type(sample).__name__) is not type(sample) or sample != type(sample)():
+        raise BadValue(f"a defaultdict's factory must be one of {', '.join(FACTORIES)}: use a dict and setdefault")
+    return name

@@ -1,0 +1,201 @@
+"""Type hints, reduced to what the value codec needs: the classes that a position may hold, and the hints of their parts."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import types
+import typing
+from collections import Counter, abc, deque
+from collections.abc import Callable, Mapping
+from enum import Enum
+from functools import cached_property, lru_cache
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
+
+import msgpack
+import pydantic
+from pydantic.fields import FieldInfo
+from pydantic_core import to_jsonable_python
+
+from trilogue.client.handlers.scalars import SCALARS
+from trilogue.client.handlers.value_format import PRIMITIVES, unpack_plain
+
+COLLECTIONS: Final = (dict, list, tuple, set, frozenset, deque)
+CLASSES_CACHED_MAX: Final = 4096
+_VALIDATORS: Final = (pydantic.AfterValidator, pydantic.BeforeValidator, pydantic.WrapValidator)
+_WRAPPERS: Final = frozenset({"Required", "NotRequired", "ReadOnly", "Final"})
+_ALIAS_DEPTH_MAX: Final = 6
+Variables = Mapping[Any, Any]
+
+
+class Option(NamedTuple):
+    """One class that a position may hold. `parts` are its type arguments; with `is_fixed`, one for each item of a tuple."""
+
+    cls: type
+    parts: tuple[Hint, ...] = ()
+    is_fixed: bool = False
+    source: Any = None
+
+    def part(self, index: int) -> Hint:
+        """Return the hint of a type argument, or `ANY` if there is none."""
+        return self.parts[index] if index < len(self.parts) else ANY
+
+
+class Hint:
+    """A type hint. Without `options`, any value fits. With `is_custom`, the user has told pydantic how to serialize it."""
+
+    def __init__(self, source: Any = Any, variables: Variables | None = None, depth: int = 0) -> None:
+        self.source = source
+        self.options: list[Option] = []
+        self.checks: list[tuple[type, Callable[[Any], Any]]] = []
+        self.literals: list[Any] = []
+        self.is_custom = self.is_open = False
+        self._add(source, variables or {}, depth)
+        self.is_open |= not self.options
+        self.by_class = {one.cls: one for one in reversed(self.options)}
+        self.is_ambiguous = len(self.by_class) < len(self.options)
+        if self.is_ambiguous:  # as in list[int] | list[date]: the items need marks
+            repeated = (cls for cls, count in Counter(one.cls for one in self.options).items() if count > 1)
+            self.by_class |= {cls: Option(cls) for cls in repeated if cls in COLLECTIONS}
+        primitives = PRIMITIVES if self.is_open else PRIMITIVES & self.by_class.keys()
+        self.exact = frozenset() if self.checks or self.literals or self.is_custom else primitives
+        """Values of these types are their own data, and need no check."""
+        self.is_any = self.is_open and not self.options and bool(self.exact)
+        self.implied = {data_type: self._implied(data_type) for data_type in (*PRIMITIVES, list, dict)}
+        """What unmarked data of each type stands for. None means that the hint does not tell."""
+
+    @cached_property
+    def adapter(self) -> pydantic.TypeAdapter[Any]:
+        """Pydantic's view of the hint. It runs the user's validators."""
+        try:
+            return pydantic.TypeAdapter(self.source)
+        except pydantic.PydanticSchemaGenerationError:
+            return pydantic.TypeAdapter(self.source, config={"arbitrary_types_allowed": True})
+
+    def option_for(self, cls: type) -> Option | None:
+        """Return the option that instances of `cls` belong to, or None if they do not fit."""
+        found = self.by_class.get(cls) or next((one for one in self.by_class.values() if issubclass(cls, one.cls)), None)
+        return found or (UNDECLARED if self.is_open else None)
+
+    def serialize(self, value: Any) -> Any:
+        """Return the data that pydantic's serializers produce."""
+        dumped = self.adapter.dump_python(value, by_alias=False, round_trip=True, warnings="error")
+        return unpack_plain(msgpack.packb(dumped, default=_plain))
+
+    def validate(self, data: Any) -> Any:
+        """Return what pydantic makes of the data."""
+        return self.adapter.validate_python(data, strict=False, by_alias=False, by_name=True)
+
+    def _implied(self, data_type: type) -> type | None:
+        if self.is_open or data_type in self.by_class or (data_type is bool and int in self.by_class):
+            return data_type
+        others = [cls for cls in self.by_class if cls not in PRIMITIVES]
+        if data_type is int and float in self.by_class:
+            return float
+        if len(others) != 1 or data_type is type(None):
+            return None
+        if inspect.isabstract(others[0]) and others[0].__module__ == abc.__name__:
+            return data_type if issubclass(data_type, others[0]) else None
+        return next((cls for cls in SCALARS if cls.__name__ == "PosixPath"), None) if _is_path(others[0]) else others[0]
+
+    def _add(self, source: Any, variables: Variables, depth: int) -> None:
+        origin, arguments = get_origin(source), get_args(source)
+        cls: Any = type(None) if source is None else origin or source
+        if isinstance(source, TypeVar):
+            self._add(variables.get(source, source.__bound__ or Any), {}, depth)
+        elif origin is Annotated:
+            self._add_annotated(arguments[0], arguments[1:], variables, depth)
+        elif origin in (typing.Union, types.UnionType) or getattr(origin, "_name", None) in _WRAPPERS:
+            for one in arguments:
+                self._add(one, variables, depth)
+        elif origin is Literal:
+            self.literals += arguments
+            self.options += [Option(one, source=Literal) for one in dict.fromkeys(map(type, arguments))]
+        elif isinstance(source, typing.NewType):
+            self._add(source.__supertype__, variables, depth)
+        elif type(cls).__name__ == "TypeAliasType" and depth < _ALIAS_DEPTH_MAX:
+            self._add(cls.__value__, dict(zip(cls.__type_params__, arguments, strict=False)), depth + 1)
+        elif not isinstance(cls, type) or cls in (Any, object) or getattr(cls, "_is_protocol", False):
+            self.is_open = True
+        elif issubclass(cls, dict) and hasattr(cls, "__total__"):  # a TypedDict
+            self.options.append(Option(dict, source=source))
+        else:
+            parts = tuple(Hint(one, variables, depth) for one in arguments if one is not ...)
+            self.options.append(Option(cls, parts, cls is tuple and bool(parts) and ... not in arguments, source))
+            has_schema = hasattr(cls, "__get_pydantic_core_schema__") and not is_record(cls) and not issubclass(cls, Enum)
+            if has_schema or not (is_record(cls) or _is_native(cls)):
+                self.is_custom = self.is_open = True
+
+    def _add_annotated(self, base: Any, metadata: tuple[Any, ...], variables: Variables, depth: int) -> None:
+        first = len(self.options)
+        self._add(base, variables, depth)
+        metadata = tuple(item for one in metadata for item in (one.metadata if isinstance(one, FieldInfo) else [one]))
+        constraints = [one for one in metadata if _is_constraint(one)]
+        others = [one for one in metadata if not _is_constraint(one) and not isinstance(one, _VALIDATORS)]
+        if any(hasattr(one, "__get_pydantic_core_schema__") and not isinstance(one, pydantic.Discriminator) for one in others):
+            self.is_custom = self.is_open = True
+        for cls in (one.cls for one in self.options[first:] if constraints):
+            if cls is not type(None) and (cls in PRIMITIVES or cls in SCALARS or cls in COLLECTIONS):
+                constrained: Any = Annotated[cls, *constraints]
+                self.checks.append((cls, pydantic.TypeAdapter(constrained).validate_python))
+
+
+def _is_path(cls: type) -> bool:
+    return cls.__name__ == "Path" and cls.__module__.startswith("pathlib")
+
+
+def _is_native(cls: type) -> bool:
+    return (
+        cls in SCALARS or _is_path(cls) or cls.__module__ == abc.__name__ or issubclass(cls, (*PRIMITIVES, *COLLECTIONS, Enum))
+    )
+
+
+def _is_constraint(item: Any) -> bool:
+    """Whether this is a declarative constraint, such as ``Field(ge=0)``, which runs no code of the user."""
+    cls = type(item)
+    if cls.__name__ == "_PydanticGeneralMetadata":
+        return not vars(item).keys() & {"union_mode", "fail_fast"}
+    return cls is pydantic.StringConstraints or (cls.__module__ == "annotated_types" and not hasattr(item, "func"))
+
+
+def _plain(value: Any) -> Any:
+    if hasattr(value, "get_secret_value"):  # pydantic would store asterisks
+        return value.get_secret_value()
+    return [*value] if isinstance(value, set | frozenset | deque) else to_jsonable_python(value)
+
+
+def is_record(cls: type) -> bool:
+    """Whether the class is a dataclass or a pydantic model."""
+    return dataclasses.is_dataclass(cls) or issubclass(cls, pydantic.BaseModel)
+
+
+def annotations_of(cls: type) -> dict[str, Any]:
+    """Return the hints of the class's attributes. One that cannot be resolved is `Any`."""
+    found = {}
+    for base in reversed(cls.__mro__):
+        names = {base.__name__: base, **{name: one for name, one in vars(base).items() if isinstance(one, type)}}
+        for name, annotation in inspect.get_annotations(base).items():
+            holder = type("Holder", (), {"__annotations__": {name: annotation}, "__module__": base.__module__})
+            try:
+                found[name] = typing.get_type_hints(holder, localns=names, include_extras=True)[name]
+            except (NameError, TypeError):
+                found[name] = Any
+    return found
+
+
+def variables_of(source: Any) -> Variables:
+    """Return the values of the type variables in a hint such as ``Box[int]``."""
+    return dict(zip(getattr(get_origin(source), "__parameters__", ()), get_args(source), strict=False))
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def members_of(source: Any) -> dict[str, Hint]:
+    """Return the hints of the members of a TypedDict or a NamedTuple, and nothing for another hint."""
+    cls = get_origin(source) or source
+    if not (hasattr(cls, "__total__") or hasattr(cls, "_fields")):
+        return {}
+    return {name: Hint(one, variables_of(source)) for name, one in annotations_of(cls).items()}
+
+
+ANY: Final = Hint()
+UNDECLARED: Final = Option(object)

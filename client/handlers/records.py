@@ -1,0 +1,142 @@
+"""Dataclasses and pydantic models: their fields, and how to build an instance without running its validators."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from enum import Enum
+from functools import lru_cache
+from typing import Annotated, Any
+from zlib import crc32
+
+import pydantic
+from pydantic.fields import FieldInfo
+
+from trilogue.client.handlers.classes import attributes_of, set_attributes
+from trilogue.client.handlers.hints import ANY, CLASSES_CACHED_MAX, Hint, annotations_of, variables_of
+
+_set = object.__setattr__
+
+
+class Record:
+    """One such class. Code and hints of the class are used only if it `is_declared`, that is, reached through type hints:
+    stored data alone must not choose code to run."""
+
+    def __init__(self, cls: Any, source: Any, is_declared: bool) -> None:
+        self.cls, self.is_declared = cls, is_declared
+        self.is_model = issubclass(cls, pydantic.BaseModel)
+        self.is_root = issubclass(cls, pydantic.RootModel)
+        self.has_slots = not self.is_model and any(vars(base).get("__slots__") for base in cls.__mro__)
+        self.allows_extra = self.is_model and cls.model_config.get("extra") == "allow"
+        self.whole = Hint(source) if is_declared else ANY
+        self._fields: dict[str, Any] = {}
+        self.hints: dict[str, Hint] = {}
+        self.excluded: list[str] = []
+        self._read_fields(variables_of(source))
+        decorators = getattr(cls, "__pydantic_decorators__", None) if is_declared else None
+        validators = [*decorators.model_validators.values()] if decorators else []
+        self.has_serializers = bool(decorators and (decorators.field_serializers or decorators.model_serializers))
+        self.migrate: Callable[[Any], Any] | None = getattr(cls, "__migrate__", None) if is_declared else None
+        self.upgrades = [one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model]
+        """A "before" model validator may convert older data, so it sees data that it has not seen yet."""
+        self.initializers = self._initializers(validators) if is_declared else []
+        """These compute the attributes that are not fields, and so are not stored."""
+        self.stamp = crc32(repr([_code_of(one) for one in self.upgrades]).encode())
+        self.is_simple = is_declared and not (
+            self.is_root or self.allows_extra or self.excluded or self.has_serializers or self.migrate
+            or self.upgrades or self.initializers
+        )  # fmt: skip
+
+    def _read_fields(self, variables: Any) -> None:
+        cls = self.cls
+        if self.is_model:
+            if self.is_declared and not cls.__pydantic_complete__:
+                cls.model_rebuild(raise_errors=False)
+            self._fields = dict(cls.model_fields)
+            sources = {name: one.annotation for name, one in self._fields.items()}
+        else:
+            self._fields = {one.name: one for one in dataclasses.fields(cls)}
+            self._fields |= {name: one.default for name, one in self._fields.items() if isinstance(one.default, FieldInfo)}
+            sources = annotations_of(cls) if self.is_declared else {}
+        for name, field in self._fields.items():
+            source = sources.get(name, Any)
+            if not self.is_declared:
+                self.hints[name] = ANY
+            elif isinstance(field, FieldInfo) and field.exclude:
+                self.excluded.append(name)
+            else:
+                metadata = field.metadata if isinstance(field, FieldInfo) else ()
+                hint = Hint(Annotated[source, *metadata] if metadata else source, variables)
+                holds_values = self.is_model and cls.model_config.get("use_enum_values") and _has_enum(hint)
+                self.hints[name] = Hint(Annotated[source, _EnumValues]) if holds_values else hint
+
+    def _initializers(self, validators: list[Any]) -> list[Callable[[Any], Any]]:
+        cls = self.cls
+        if not self.is_model:
+            names = [name for name, one in annotations_of(cls).items() if isinstance(one, dataclasses.InitVar)]
+            if not all(hasattr(cls, name) for name in ("__post_init__", *names)):
+                return []
+            return [lambda value: value.__post_init__(*(getattr(cls, name) for name in names))]
+        after = [one.func for one in validators if one.info.mode == "after" and one.func.__code__.co_argcount == 1]
+        first = [lambda value: value.model_post_init(None)] if cls.__pydantic_post_init__ else []
+        return [*first, *(after if cls.__private_attributes__ else ())]
+
+    def default_of(self, name: str, others: dict[str, Any]) -> Any:
+        """Return the default of a field, or `dataclasses.MISSING`."""
+        field = self._fields[name]
+        if not isinstance(field, FieldInfo):
+            return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+        if field.is_required():
+            return dataclasses.MISSING
+        return field.get_default(call_default_factory=True, validated_data=others if self.is_declared else {})
+
+    def fields_of(self, value: Any) -> dict[str, Any]:
+        """Return the attributes of an instance, which include its fields. The caller must not change the result."""
+        if self.has_slots:
+            return {name: getattr(value, name) for name in self.hints if hasattr(value, name)}
+        return {**value.__dict__, **(value.__pydantic_extra__ or {})} if self.allows_extra else value.__dict__
+
+    def others_of(self, value: Any) -> dict[str, Any]:
+        """Return the attributes of an instance that are not fields."""
+        if self.is_model:
+            return dict(value.__pydantic_private__ or {})
+        return {name: one for name, one in attributes_of(value).items() if name not in self._fields}
+
+    def build(self, fields: dict[str, Any], others: dict[str, Any] | None = None) -> Any:
+        """Return an instance that owns `fields`."""
+        value = object.__new__(self.cls)
+        if self.is_model:
+            extra = {name: fields.pop(name) for name in [*fields] if name not in self._fields} if self.allows_extra else None
+            _set(value, "__pydantic_fields_set__", {*fields, *(extra or ())})
+            _set(value, "__dict__", fields)
+            if not self.is_root:
+                _set(value, "__pydantic_extra__", extra)
+                _set(value, "__pydantic_private__", others)
+        elif self.has_slots or others:
+            set_attributes(value, {**fields, **(others or {})})
+        else:
+            _set(value, "__dict__", fields)
+        return value
+
+
+class _EnumValues:
+    """Metadata for a field of a model with ``use_enum_values``, which may hold the values of members."""
+
+    @staticmethod
+    def __get_pydantic_core_schema__(source: Any, handler: Any) -> Any:
+        return handler(Any)
+
+
+def _has_enum(hint: Hint) -> bool:
+    return any(issubclass(one.cls, Enum) or any(map(_has_enum, one.parts)) for one in hint.options)
+
+
+def _code_of(function: Any) -> Any:
+    code = getattr(function, "__code__", None)
+    return code and (code.co_code, code.co_names, [one for one in code.co_consts if isinstance(one, str | int | float)])
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def record_of(cls: type, source: Any, is_declared: bool) -> Record:
+    """Return the description of a class. `source` is the class itself, or a generic alias of it."""
+    return Record(cls, source, is_declared)

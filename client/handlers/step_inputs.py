@@ -1,0 +1,131 @@
+"""Decides whether two uses of a step's name mean the same work: the same function with equal arguments.
+
+Inputs are compared as they were when each step was requested, because a loop may rebind a captured variable or change an
+argument in place. A change that a step makes to its own inputs, such as appending to a log, does not count.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Iterator, Mapping
+from functools import partial
+from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
+from typing import Any, Final, NamedTuple
+
+from trilogue.client.handlers.value_format import PRIMITIVES
+
+_DEPTH_MAX: Final = 32
+
+
+class Input(NamedTuple):
+    """An argument or a captured variable. `version` counts the changes that the handler had made to it."""
+
+    value: Any
+    snapshot: Any
+    version: int
+
+
+class Inputs:
+    """The inputs of the steps of one attempt."""
+
+    def __init__(self) -> None:
+        self._latest: dict[int, Input] = {}
+
+    def observe(self, work: partial[Any]) -> list[Input]:
+        """Return the inputs of a step that is requested now."""
+        found = []
+        for value in _parts(work):
+            snapshot, last = _snapshot(value, {}), self._latest.get(id(value))
+            version = 0 if last is None else last.version + (last.snapshot != snapshot)
+            self._latest[id(value)] = Input(value, snapshot, version)
+            found.append(self._latest[id(value)])
+        return found
+
+    def accept_changes(self, inputs: list[Input]) -> None:
+        """Note what a step that has just run did to its inputs."""
+        for one in inputs:
+            self._latest[id(one.value)] = self._latest[id(one.value)]._replace(snapshot=_snapshot(one.value, {}))
+
+
+def are_same(first: list[Input], second: list[Input]) -> bool:
+    """Whether two steps have the same function and equal arguments."""
+    return len(first) == len(second) and all(
+        one.snapshot == other.snapshot or (one.value is other.value and one.version == other.version)
+        for one, other in zip(first, second, strict=True)
+    )
+
+
+def _parts(function: Any) -> Iterator[Any]:
+    """Yield everything that determines what a call of `function` does."""
+    if isinstance(function, partial):
+        yield from _parts(function.func)
+        yield from (len(function.args), *function.args)
+        for name in sorted(function.keywords):
+            yield from (name, function.keywords[name])
+    elif isinstance(function, MethodType):
+        yield from (*_parts(function.__func__), function.__self__)
+    elif isinstance(function, BuiltinMethodType):
+        yield from (function.__qualname__, _Opaque(function.__self__, by_identity=True))
+    elif isinstance(function, FunctionType):
+        yield from (function.__code__, id(function.__globals__), *(function.__defaults__ or ()))
+        yield from (*(function.__kwdefaults__ or {}).values(), *(function.__closure__ or ()))
+    else:
+        yield function
+
+
+@dataclasses.dataclass(eq=False)
+class _Opaque:
+    """An object whose contents are not copied. An `==` that fails or gives no truth value counts as a difference."""
+
+    value: Any
+    by_identity: bool = False
+
+    def __eq__(self, other: object) -> bool:
+        try:
+            return isinstance(other, _Opaque) and (
+                self.value is other.value or (not self.by_identity and bool(self.value == other.value))
+            )
+        except Exception:
+            return False
+
+
+def _snapshot(value: Any, seen: dict[int, tuple[Any, Any]], depth: int = 0) -> Any:
+    """Return a copy of the value's present contents that supports `==`."""
+    if type(value) in PRIMITIVES:
+        return value
+    if id(value) not in seen:
+        seen[id(value)] = value, "cycle"
+        seen[id(value)] = value, _Opaque(value) if depth > _DEPTH_MAX else _contents(value, seen, depth + 1)
+    return seen[id(value)][1]
+
+
+def _contents(value: Any, seen: dict[int, tuple[Any, Any]], depth: int) -> Any:
+    copy, cls = partial(_snapshot, seen=seen, depth=depth), type(value)
+    if cls is CellType:
+        try:
+            return copy(value.cell_contents)
+        except ValueError:  # the variable is not bound yet
+            return CellType
+    if cls is CodeType:
+        return value.co_code, value.co_names, repr([one for one in value.co_consts if type(one) is not CodeType]), [
+            copy(one) for one in value.co_consts if type(one) is CodeType
+        ]  # fmt: skip
+    if isinstance(value, partial | MethodType | BuiltinMethodType | FunctionType):
+        return "function", [*map(copy, _parts(value))]
+    if isinstance(value, dict):
+        return dict, {key: copy(one) for key, one in [*value.items()]}
+    if isinstance(value, list | tuple | deque):
+        return cls, [*map(copy, [*value])]
+    if isinstance(value, set | bytearray):
+        return value.copy()
+    if hasattr(cls, "__pydantic_fields_set__") or (dataclasses.is_dataclass(cls) and cls is not _Opaque):
+        names = [one.name for one in dataclasses.fields(value)] if dataclasses.is_dataclass(cls) else [*dict(value)]
+        return cls, {name: copy(getattr(value, name, None)) for name in names}
+    if cls.__module__ == "numpy" and cls.__name__ == "ndarray":
+        return value.shape, str(value.dtype), value.tobytes()
+    if cls is _Opaque:
+        return value
+    attributes = getattr(value, "__dict__", None)
+    public = [*attributes.items()] if isinstance(attributes, Mapping) and not isinstance(value, type) else []
+    return _Opaque(value), {name: one for name, one in public if type(one) in PRIMITIVES and not name.startswith("_")}

@@ -1,0 +1,58 @@
+"""Unknown fields belong to an instance. When a handler replaces that instance with a changed copy, they pass to the copy."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, Final
+
+from trilogue.client.handlers.encoder import record_for
+from trilogue.client.handlers.hints import UNDECLARED, is_record
+from trilogue.client.handlers.value_format import PRIMITIVES, Memory
+
+Path = tuple[Any, ...]
+_ITEM: Final = object()
+
+
+def _fields_of(value: Any) -> dict[str, Any]:
+    record = record_for(type(value), UNDECLARED)
+    return {name: one for name, one in record.fields_of(value).items() if name in record.hints}
+
+
+def _records(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+    """Yield each dataclass instance and model in the value, with its position."""
+    parts: Any = ()
+    if is_record(type(value)):
+        yield path, value
+        parts = _fields_of(value).items()
+    elif isinstance(value, dict):
+        parts = value.items()
+    elif isinstance(value, list | tuple | deque):
+        parts = (((_ITEM, index), one) for index, one in enumerate(value))
+    for key, one in parts:
+        if type(one) not in PRIMITIVES:
+            yield from _records(one, (*path, key))
+
+
+def owners_in(state: Any, memory: Memory) -> dict[Path, Any]:
+    """Return the instances that have unknown fields, by their position."""
+    return {path: one for path, one in _records(state) if id(one) in memory.unknown}
+
+
+def pass_on_unknown_fields(owners: dict[Path, Any], state: Any, memory: Memory) -> None:
+    """Give the unknown fields of each replaced instance to its successor, such as the result of `dataclasses.replace`.
+
+    The successor has the same position and class. An index says little about identity, so in a sequence at least half of the
+    fields must be equal too.
+    """
+    current = dict(_records(state))
+    present = {id(one) for one in current.values()}
+    for path, old in owners.items():
+        new = current.get(path)
+        if id(old) in present or new is None or id(new) in memory.unknown or (path and type(new) is not type(old)):
+            continue
+        if path and type(path[-1]) is tuple and path[-1][:1] == (_ITEM,):
+            before, after = _fields_of(old), _fields_of(new)
+            if 2 * sum(after.get(name) == one for name, one in before.items()) < len(before):
+                continue
+        memory.unknown[id(new)] = new, memory.unknown[id(old)][1]

@@ -1,0 +1,112 @@
+"""The stored form of a value: plain msgpack data, and a *mark* with whatever that data and the type hints do not tell.
+
+A mark is None or ``[tag, detail, {index or field: mark}]``. The tag names the type, and is None if the hint implies it.
+There are three layouts:
+
+    plain       msgpack of the data; there is no mark
+    shadowed    a map32 whose first key occurs twice: first with the mark, then with its value. A reader that knows nothing of
+                marks sees only the data
+    sealed      the byte 0xc1, which msgpack never uses, then ``[data, mark]``. Such a reader fails instead of losing types
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from trilogue.actors.protocol.errors import UsageError
+
+Mark = Any
+PRIMITIVES: Final = frozenset({type(None), bool, int, float, str, bytes})
+SEALED: Final = b"\xc1"
+_MAP32: Final = b"\xdf"
+_UNCOMPRESSED_MARK_BYTES_MAX: Final = 256
+_MARK_BYTES_MAX: Final = 64 << 20
+
+pack_exact = msgpack.Packer(strict_types=True).pack
+"""Packs exact built-in types only. It runs no Python code, so threads can share it."""
+
+
+class BadValue(UsageError):
+    """A value cannot be stored or loaded. Each enclosing value adds its part to `path` as the error passes it."""
+
+    path = ""
+
+    def within(self, part: str) -> BadValue:
+        """Prepend `part` to the path, and return this error."""
+        self.path = part + self.path
+        return self
+
+    def __str__(self) -> str:
+        path = self.path if len(self.path) <= 300 else f"{self.path[:300]}…"
+        return f"{path}: {self.args[0]}" if path else str(self.args[0])
+
+
+class Mismatch(BadValue):
+    """A value does not have the declared type."""
+
+
+class Raw(NamedTuple):
+    """A stored value that was not decoded. It is written back as it is."""
+
+    data: Any
+    mark: Mark
+
+
+class Memory:
+    """What decoding and encoding one value share: the classes that were named, and the fields that the classes lack."""
+
+    __slots__ = ("classes", "unknown")
+
+    def __init__(self) -> None:
+        self.classes: dict[str, type] = {}
+        self.unknown: dict[int, tuple[Any, dict[str, Raw]]] = {}
+        """By the id of the instance that they belong to."""
+
+
+def unpack_plain(packed: bytes) -> Any:
+    """Return the data in the plain layout."""
+    return msgpack.unpackb(packed, strict_map_key=False)
+
+
+def pack_mark(mark: Mark) -> Mark:
+    """Return the mark, compressed if it is large: the items of a collection tend to have equal marks."""
+    packed = pack_exact(mark)
+    return mark if len(packed) <= _UNCOMPRESSED_MARK_BYTES_MAX else zlib.compress(packed, 1)
+
+
+def unpack_mark(stored: Mark) -> Mark:
+    """The inverse of `pack_mark`."""
+    return unpack_plain(zlib.decompressobj().decompress(stored, _MARK_BYTES_MAX)) if type(stored) is bytes else stored
+
+
+def join(data: Any, mark: Mark, *, sealed: bool = False) -> bytes:
+    """Return the stored form. It is sealed on request, and if the data has no key that could hide the mark."""
+    packed: bytes
+    if mark is None:
+        packed = pack_exact(data)
+    elif sealed or type(data) is not dict or not data:
+        packed = SEALED + pack_exact([data, pack_mark(mark)])
+    else:
+        entries = pack_exact(data)
+        header_bytes = 1 if len(data) < 16 else 3 if len(data) < 1 << 16 else 5
+        shadow = pack_exact(next(iter(data))) + pack_exact(pack_mark(mark))
+        packed = _MAP32 + (len(data) + 1).to_bytes(4) + shadow + entries[header_bytes:]
+    return packed
+
+
+def split(packed: bytes) -> tuple[Any, Mark]:
+    """Return the data and the mark of a value in any layout."""
+    first = packed[:1]
+    if first == SEALED:
+        data, mark = unpack_plain(packed[1:])
+        return data, unpack_mark(mark)
+    data = msgpack.unpackb(packed, strict_map_key=False)
+    if first != _MAP32 or int.from_bytes(packed[1:5]) == len(data):
+        return data, None
+    reader = msgpack.Unpacker(strict_map_key=False)
+    reader.feed(packed[5:])
+    reader.skip()
+    return data, unpack_mark(reader.unpack())

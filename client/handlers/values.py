@@ -1,0 +1,70 @@
+"""The value codec: a value comes back equal and with its type, or `BadValue` names the part that cannot be stored.
+
+`ValueCodec` serves any type hint. It pickles nothing and imports nothing. docs/state.md lists the supported types.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import msgpack
+
+from trilogue.client.handlers.decoder import Decoder, validated
+from trilogue.client.handlers.encoder import Encoder
+from trilogue.client.handlers.hints import Hint
+from trilogue.client.handlers.value_format import BadValue, Mark, Memory, Mismatch, join, split
+
+
+class ValueCodec:
+    """Stores values of one type hint. `name` begins the path in errors.
+
+    With `msgpack_compatible`, a tuple in lists and dicts comes back as a list, and a reader with nothing but msgpack can load
+    exactly the values that msgpack can store.
+    """
+
+    def __init__(self, hint: Any = Any, name: str = "value", *, msgpack_compatible: bool = False) -> None:
+        self.hint, self._name, self._msgpack_compatible = Hint(hint), name, msgpack_compatible
+
+    def dump(self, value: Any, memory: Memory | None = None) -> bytes:
+        """Return the stored form, or raise `BadValue`. Pass the `memory` of `load` to write unknown fields back."""
+        memory = memory or Memory()
+        try:
+            return self._dump(value, Encoder(memory, False, self._msgpack_compatible))
+        except Exception:  # the careful pass stores a huge integer or invalid text, or else reports the error
+            with self._naming():
+                return self._dump(value, Encoder(memory, True, self._msgpack_compatible))
+
+    def load(self, packed: bytes, memory: Memory | None = None) -> Any:
+        """Return the value, or raise `BadValue`. Fields that its classes lack go to `memory`."""
+        try:
+            data, mark = split(packed)
+        except (ValueError, TypeError, msgpack.UnpackException) as error:
+            raise BadValue(f"the stored bytes cannot be read ({error!r})").within(self._name) from None
+        return self.decode(data, mark, memory or Memory())
+
+    def decode(self, data: Any, mark: Mark, memory: Memory) -> Any:
+        """Like `load`, for a value that is already split."""
+        try:
+            return Decoder(memory).decode(data, mark, self.hint)
+        except Exception as error:
+            with self._naming():
+                if isinstance(error, Mismatch) and not self.hint.is_any and not error.path.startswith("."):
+                    return validated(data, self.hint)
+                raise
+
+    def _dump(self, value: Any, encoder: Encoder) -> bytes:
+        data, mark = encoder.encode(value, self.hint)
+        return join(data, mark, sealed=self._msgpack_compatible and not encoder.is_msgpack)
+
+    @contextmanager
+    def _naming(self) -> Iterator[None]:
+        try:
+            yield
+        except BadValue as error:
+            raise error.within(self._name) from None
+        except RecursionError:
+            raise BadValue("the value contains itself, or is nested too deeply").within(self._name) from None
+        except Exception as error:
+            raise BadValue(f"{type(error).__name__}: {error}").within(self._name) from error

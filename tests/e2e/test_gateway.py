@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import re
@@ -22,6 +23,9 @@ import pytest
 from local_system.gateway import SECRET, LocalGateway, token_of
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
+from trilogue.client import Limits
+from trilogue.cluster.asking import locate
+from trilogue.cluster.gateway import Gateway, server
 
 DOCUMENT = (Path(__file__).parents[2] / "docs/http.md").read_text()
 JSON = {"content-type": "application/json"}
@@ -115,6 +119,24 @@ def test_an_upgrade_is_ignored_and_the_gateway_is_in_the_status_until_sigterm_en
             assert b"upToDate" in events.read()
         gateway.process.wait(COMMAND_TIMEOUT_S)
         assert listed() == []
+
+
+def test_a_delayed_request_does_not_time_out_with_its_unread_body(system: LocalSystem) -> None:
+    (key := system.root / "key").write_text(SECRET)
+    headers = {"authorization": f"Bearer {token_of('ann', bytes_per_s=60_000)}"}  # the second request waits for 5 s
+
+    async def statuses() -> list[int]:
+        ready, gateway = asyncio.Queue[str](), Gateway(keys=[key], client=locate(None, system.data).client)
+        with server.bind("127.0.0.1", 0) as listener:
+            serving = asyncio.create_task(server.serve(gateway, listener, ready.put_nowait, Limits(http_body_ms=3000)))
+            url = await asyncio.wait_for(ready.get(), COMMAND_TIMEOUT_S)
+            async with httpx.AsyncClient(base_url=url, headers=headers, timeout=COMMAND_TIMEOUT_S, trust_env=False) as http:
+                answers = [await http.request(method, "v1/stream/slow", json="x" * 600_000) for method in ("PUT", "POST")]
+            serving.cancel()
+            await asyncio.wait([serving])
+        return [one.status_code for one in answers]
+
+    assert asyncio.run(statuses()) == [201, 204]
 
 
 def abuse(port: int) -> dict[str, set[int]]:

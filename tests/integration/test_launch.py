@@ -159,7 +159,7 @@ def test_the_status_keeps_its_shape_and_says_what_the_copies_protect_against(sys
     assert "a crashed process loses nothing; a lost disk or machine can lose" in status["protects_against"]
     assert set(status) == {
         "format", "cluster", "data", "addresses", "started_by", "ray", "logs", "partitions", "stores", "spare_sessions",
-        "failovers", "missing", "register", "may_lose", "protects_against", "actors", "retention",
+        "failovers", "missing", "register", "may_lose", "protects_against", "actors", "retention", "gateways",
     }  # fmt: skip
 
 

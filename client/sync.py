@@ -363,8 +363,21 @@ class SyncClient:
         """
         if threading.current_thread() is self._thread:
             raise UsageError(OWN_THREAD)
-        loop = self._running()
         call: Future[Result] = Future()
+        try:
+            self._submit(work, call)
+            return call.result()
+        except CancelledError:
+            raise ClientClosed(CLOSED) from None
+        except BaseException:
+            call.cancel()
+            raise
+        finally:
+            self._calls.discard(call)
+
+    def _submit(self, work: Callable[[], Coroutine[Any, Any, Result]], call: Future[Result]) -> None:
+        """Start `work()` in the client's loop, and settle `call` with its outcome. The caller removes `call` from `_calls`."""
+        loop = self._running()
 
         async def run() -> None:
             try:
@@ -389,20 +402,11 @@ class SyncClient:
 
         self._calls.add(call)
         try:
-            try:
-                loop.call_soon_threadsafe(begin)
-            except RuntimeError:  # the loop has ended
-                raise ClientClosed(CLOSED) from None
-            if self._ended.done():
-                _settle(call, ClientClosed(CLOSED))
-            return call.result()
-        except CancelledError:
+            loop.call_soon_threadsafe(begin)
+        except RuntimeError:  # the loop has ended
             raise ClientClosed(CLOSED) from None
-        except BaseException:
-            call.cancel()
-            raise
-        finally:
-            self._calls.discard(call)
+        if self._ended.done():
+            _settle(call, ClientClosed(CLOSED))
 
     def _take(self) -> None:
         """Hand over what was posted. Runs in the client's loop."""
@@ -422,6 +426,29 @@ class SyncClient:
 def with_client(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
     """Run `work` with the `Client` inside, in its thread, and wait for the result: for code that serves both kinds."""
     return client._call(lambda: work(client._client))
+
+
+async def with_client_async(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
+    """As `with_client`, for a caller in another event loop. It occupies no thread while it waits.
+
+    Cancellation only stops the waiting: `work` runs to its end.
+    """
+    call: Future[Result] = Future()
+    outcome: Future[Result] = Future()
+    outcome.set_running_or_notify_cancel()  # A running future ignores the cancellation of its waiter.
+
+    def finish(_: object) -> None:
+        client._calls.discard(call)
+        error = ClientClosed(CLOSED) if call.cancelled() else call.exception()
+        _settle(outcome, error, call.result() if error is None else None)
+
+    call.add_done_callback(finish)
+    try:
+        client._submit(lambda: work(client._client), call)
+    except BaseException:
+        call.cancel()
+        raise
+    return await asyncio.wrap_future(outcome)
 
 
 def _settle(future: Future[Any], error: BaseException | None, result: object = None) -> None:

@@ -1,23 +1,24 @@
-"""A checkpoint saver for LangGraph. A record of its thread is a list of `Entry`. Rules:
+"""A checkpoint saver for LangGraph. `entries.py` describes its records.
 
-1. Each run is a writer. It begins with `get_tuple`, which notes a `View` in the run's config. LangGraph passes that config on
-   to all writes of the run, and to its subgraphs.
-2. A checkpoint is stored whole. The latest is the one that was stored last, whatever the clocks say.
-3. A task's writes may be stored before their checkpoint. So a record is marked with the ids of the checkpoints that it is
-   about, and a reader goes back until the mark is below the id that it looks for.
+Each run is a writer. It begins with `get_tuple`, which notes a `View` in the run's config. LangGraph passes that config on to
+all writes of the run, and to its subgraphs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import lru_cache, partial
-from typing import Any, NamedTuple
+from time import time
+from typing import Any
 
 from trilogue.client import Client, SyncClient, UsageError
-from trilogue.client.agents.threads import Record, Result, Thread, View, new_id, run_on
+from trilogue.client.agents.channels import SharedValues, next_text_version, split, unify_versions
+from trilogue.client.agents.entries import Entry, Resolver, append, checkpoints, entries_of, located, relocated, self_contained
+from trilogue.client.agents.pending import let_queued_writes_start, pending_writes
+from trilogue.client.agents.threads import Record, Result, Span, Thread, View, new_id, run_on
 from trilogue.client.extras import install_advice
 from trilogue.client.sync import with_client
 
@@ -34,6 +35,7 @@ try:
         get_checkpoint_id,
         get_checkpoint_metadata,
     )
+    from langgraph.checkpoint.base.id import uuid6
     from langgraph.checkpoint.serde.base import SerializerProtocol
 except ModuleNotFoundError as error:
     error.add_note(f"TrilogueSaver needs more packages: {install_advice('agents')}")
@@ -47,29 +49,27 @@ Records = AsyncIterator[Record]
 Histories = Mapping[str, DeltaChannelHistory]
 
 
-class Entry(NamedTuple):
-    """A checkpoint, writes that are pending at it, or both. Values are as the serializer made them."""
-
-    ns: str
-    id: str
-    writes: Sequence[Any]  # each is (task_path, task_id, index, channel, value)
-    checkpoint: Any = None
-    metadata: Any = None
-    parent: str | None = None
-
-
 class TrilogueSaver(BaseCheckpointSaver[int]):
     """``builder.compile(checkpointer=TrilogueSaver(client))``. A `SyncClient` serves all calls, a `Client` the async ones.
 
     A run raises `ConflictingRetry`, and stores nothing more, once another run has written to its thread, through this saver or
     any other. A thread is the session `prefix + thread_id`.
+
+    A large channel value is stored only when it changes. With `whole_checkpoints=True` each checkpoint has all its values: then
+    it survives any `Client.trim` of earlier messages, and trilogue 0.1 can read it.
     """
 
     def __init__(
-        self, client: Client | SyncClient, *, serde: SerializerProtocol | None = None, prefix: str = "langgraph/"
+        self,
+        client: Client | SyncClient,
+        *,
+        serde: SerializerProtocol | None = None,
+        prefix: str = "langgraph/",
+        whole_checkpoints: bool = False,
     ) -> None:
         super().__init__(serde=serde)
         self._client, self._prefix = client, prefix
+        self._whole_checkpoints, self._shared = whole_checkpoints, SharedValues()
         self._threads = lru_cache(CACHED_THREADS_MAX)(Thread)
         self._loop: asyncio.AbstractEventLoop | None = None  # the client's, known from the first call on
         self._loop_thread = 0
@@ -80,7 +80,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         return self._wait(partial(self._get, config))
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return await run_on(self._client, partial(self._get, config))
+        return await self._after_queued_writes(partial(self._get, config))
 
     def list(
         self, config: RunnableConfig | None, *, filter: dict[str, Any] | None = None, before: RunnableConfig | None = None,
@@ -92,7 +92,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         self, config: RunnableConfig | None, *, filter: dict[str, Any] | None = None, before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:  # fmt: skip
-        for one in await run_on(self._client, partial(self._list, config, filter or {}, before, limit)):
+        for one in await self._after_queued_writes(partial(self._list, config, filter or {}, before, limit)):
             yield one
 
     def get_delta_channel_history(self, *, config: RunnableConfig, channels: Sequence[str]) -> Histories:
@@ -104,20 +104,24 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     def put(
         self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
     ) -> RunnableConfig:
-        return self._wait(partial(self._put, config, self._of_checkpoint(config, checkpoint, metadata)))
+        with self._writing(config, checkpoint["id"], partial(self._of_checkpoint, checkpoint, metadata, new_versions)) as work:
+            return self._wait(work)
 
     async def aput(
         self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
     ) -> RunnableConfig:
-        return await run_on(self._client, partial(self._put, config, self._of_checkpoint(config, checkpoint, metadata)))
+        with self._writing(config, checkpoint["id"], partial(self._of_checkpoint, checkpoint, metadata, new_versions)) as work:
+            return await run_on(self._client, work)
 
     def put_writes(self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = "") -> None:
-        self._wait(partial(self._put, config, self._of_writes(config, writes, task_id, task_path)))
+        with self._writing(config, get_checkpoint_id(config), partial(self._of_writes, writes, task_id, task_path)) as work:
+            self._wait(work)
 
     async def aput_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        await run_on(self._client, partial(self._put, config, self._of_writes(config, writes, task_id, task_path)))
+        with self._writing(config, get_checkpoint_id(config), partial(self._of_writes, writes, task_id, task_path)) as work:
+            await run_on(self._client, work)
 
     def delete_thread(self, thread_id: str) -> None:
         self.prune([thread_id], strategy="delete")
@@ -129,13 +133,37 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         self._wait(partial(self._prune, thread_ids, strategy))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        await run_on(self._client, partial(self._prune, thread_ids, strategy))
+        await self._after_queued_writes(partial(self._prune, thread_ids, strategy))
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         self._wait(partial(self._copy, source_thread_id, target_thread_id))
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
-        await run_on(self._client, partial(self._copy, source_thread_id, target_thread_id))
+        await self._after_queued_writes(partial(self._copy, source_thread_id, target_thread_id))
+
+    def get_next_version(self, current: Any, channel: None = None) -> Any:
+        """Return the next channel version. It is text if `current` is text, as in a thread that came from another saver."""
+        return next_text_version(current) if isinstance(current, str) else super().get_next_version(current, channel)
+
+    async def _after_queued_writes(self, work: Work[Result]) -> Result:
+        await let_queued_writes_start()
+        return await run_on(self._client, work)
+
+    @contextmanager
+    def _writing(
+        self, config: RunnableConfig, checkpoint_id: str | None, serialize: Callable[[RunnableConfig], tuple[Entry, set[str]]]
+    ) -> Iterator[Work[RunnableConfig]]:
+        """Yield the work that stores an entry. Readers in this process wait for it from before its serialization."""
+        with pending_writes(self._prefix + _place(config)[0]).writing(checkpoint_id or "") as finish:
+            entry, unchanged = serialize(config)
+
+            async def work(client: Client) -> RunnableConfig:
+                try:
+                    return await self._put(config, entry, unchanged, client)
+                finally:
+                    finish()  # A sync reader may be blocking the event loop of the caller.
+
+            yield work
 
     def _wait(self, work: Work[Result]) -> Result:
         if isinstance(self._client, SyncClient):
@@ -150,25 +178,43 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
         return self._threads(client, f"{self._prefix}{thread_id}")
 
+    async def _read(self, thread: Thread, take: Callable[[Records], Awaitable[Result]]) -> tuple[Result, int]:
+        """As `Thread.read`, after the writes that this process has queued."""
+        return await pending_writes(thread.session).read_after(partial(thread.read, take), lambda: str(uuid6()))
+
     async def _get(self, config: RunnableConfig, client: Client) -> CheckpointTuple | None:
         (thread_id, ns), wanted = _place(config), get_checkpoint_id(config)
         parents = config["configurable"].get("checkpoint_map") or {}
         # The namespace "parent|node:task" is not older than the parent's checkpoint that has made the task.
         oldest = wanted or (parents.get(ns.rpartition(":")[0].rpartition("|")[0], "") if ":" in ns else "")
 
-        async def first(records: Records) -> Entry | None:
-            return await anext((one async for one in _checkpoints(records, ns, oldest) if not wanted or one.id == wanted), None)
+        thread = self._thread(client, thread_id)
 
-        entry, n = await self._thread(client, thread_id).read(first)
-        if not (ns and parents):  # a subgraph writes as the run that has called it
+        async def first(records: Records) -> tuple[Entry | None, Entry | None]:
+            found = await anext((one async for one in checkpoints(records, ns, oldest) if not wanted or one.id == wanted), None)
+            return found, found and await Resolver(thread).complete(found)
+
+        is_subgraph = ns and parents  # a subgraph writes as the run that has called it
+        for _ in range(2):  # A concurrent `prune` moves the values, so a missing one is looked up twice.
+            (found, entry), n = await (thread.read(first) if is_subgraph else self._read(thread, first))
+            if entry or not found:
+                break
+        else:
+            raise _values_trimmed(thread_id)
+        if not is_subgraph:
             config["configurable"][VIEW] = {self._prefix + thread_id: (new_id(), n)}
+        if entry:
+            self._shared.remember(thread, entry)
         return self._tuple(thread_id, entry) if entry else None
 
-    async def _put(self, config: RunnableConfig, entry: Entry, client: Client) -> RunnableConfig:
+    async def _put(self, config: RunnableConfig, entry: Entry, unchanged: set[str], client: Client) -> RunnableConfig:
         thread_id, ns = _place(config)
         view = config["configurable"].get(VIEW, {}).get(self._prefix + thread_id)
         mark = max([entry.id, *(config["configurable"].get("checkpoint_map") or {}).values()])
-        await self._thread(client, thread_id).append([entry], View(*view) if view else None, mark=mark)
+        thread = self._thread(client, thread_id)
+        entry = await self._shared.share(client, thread, entry, unchanged)
+        span = await append(thread, [entry], View(*view) if view else None, mark=mark)
+        self._shared.remember(thread, entry._replace(references=located(entry.references, span)))
         return _config(thread_id, ns, entry.id)
 
     async def _list(
@@ -181,32 +227,39 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     ) -> Iterator[CheckpointTuple]:
         config = config or {}
         thread_id, wanted, below = _place(config)[0], get_checkpoint_id(config), get_checkpoint_id(before) if before else None
+        thread = self._thread(client, thread_id)
 
         async def matching(records: Records) -> Sequence[Entry]:
-            found = []
-            async for one in _checkpoints(records, config["configurable"].get("checkpoint_ns"), wanted or ""):
+            found, resolver = [], Resolver(thread)
+            async for one in checkpoints(records, config["configurable"].get("checkpoint_ns"), wanted or ""):
                 if (not wanted or one.id == wanted) and (not below or one.id < below):
-                    if all(self._load(one.metadata).get(key) == value for key, value in like.items()):
-                        found.append(one)
+                    matches = all(self._load(one.metadata).get(key) == value for key, value in like.items())
+                    if matches and (complete := await resolver.complete(one)):  # Without its values it has expired.
+                        found.append(complete)
                     if limit is not None and len(found) >= limit:
                         break
             return found[:limit]
 
-        entries, _ = await self._thread(client, thread_id).read(matching)
+        entries, _ = await self._read(thread, matching)
         return (self._tuple(thread_id, one) for one in entries)
 
     async def _deltas(self, config: RunnableConfig, channels: Sequence[str], client: Client) -> Histories:
         """In one pass. The inherited walk calls `get_tuple` for each ancestor, and that would renew the run's view."""
         thread_id, ns = _place(config)
+        thread = self._thread(client, thread_id)
 
         async def walk(records: Records) -> Histories:
+            resolver = Resolver(thread)
             found = {channel: DeltaChannelHistory(writes=[]) for channel in channels}
             wanted, is_ancestor, left = get_checkpoint_id(config), False, set(channels)
-            async for one in _checkpoints(records, ns):
+            async for one in checkpoints(records, ns):
                 if wanted and one.id != wanted:
                     continue
                 if is_ancestor:
-                    saved = self._tuple(thread_id, one)
+                    references = {name: reference for name, reference in one.references.items() if name in left}
+                    if not (complete := await resolver.complete(one._replace(references=references))):
+                        raise _values_trimmed(thread_id)
+                    saved = self._tuple(thread_id, complete)
                     for channel in [*left]:
                         found[channel]["writes"][:0] = [write for write in saved.pending_writes or () if write[1] == channel]
                         if channel in saved.checkpoint["channel_values"]:
@@ -220,26 +273,29 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
                 raise UsageError(f"{text}: delete the thread, and use no retention with a DeltaChannel")
             return found
 
-        return (await self._thread(client, thread_id).read(walk))[0]
+        return (await thread.read(walk))[0]
 
     async def _prune(self, thread_ids: Sequence[str], strategy: str, client: Client) -> None:
         if isinstance(thread_ids, str) or strategy not in ("keep_latest", "delete"):
             raise UsageError('prune takes a list of thread ids, and strategy="keep_latest" or "delete"')
 
-        async def latest(records: Records) -> Sequence[Entry]:
-            kept = []
+        async def latest(thread_id: str, records: Records) -> Sequence[Entry]:
+            kept, resolver = [], Resolver(self._thread(client, thread_id))
             needed: dict[str, str | None] = {}  # by namespace
-            async for one in _checkpoints(records, None):
+            async for one in checkpoints(records, None):
                 if needed.get(one.ns, one.id) == one.id:
-                    kept.append(one)
-                    needed[one.ns] = one.parent if self._has_deltas(one) else None
+                    if complete := await resolver.complete(one):
+                        kept.append(complete)
+                    elif not one.ns:
+                        raise _values_trimmed(thread_id)
+                    needed[one.ns] = one.parent if complete and self._has_deltas(one) else None
             return kept[::-1]
 
         for thread_id in thread_ids:
             thread = self._thread(client, thread_id)
-            kept, n = ((), None) if strategy == "delete" else await thread.read(latest)
+            kept, n = ((), None) if strategy == "delete" else await self._read(thread, partial(latest, thread_id))
             if n != 0:
-                await thread.append(kept, View(new_id(), n), replaces=True)
+                await append(thread, self_contained(kept, time()), View(new_id(), n), replaces=True)
 
     async def _copy(self, source_id: str, target_id: str, client: Client) -> None:
         async def whole(records: Records) -> Sequence[Record]:
@@ -249,20 +305,29 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         there, n = await target.read(whole)
         if there:
             raise UsageError(f"thread {target_id!r} is not empty: delete it first, or copy to another one")
-        view = View(new_id(), n)
-        for record in reversed((await self._thread(client, source_id).read(whole))[0]):
-            await target.append(record.value, view, mark=record.mark)
+        view, copies = View(new_id(), n), dict[Span, Span]()
+        for record in reversed((await self._read(self._thread(client, source_id), whole))[0]):
+            entries = [relocated(one, copies) for one in entries_of(record)]
+            copies[record.span] = await append(target, entries, view, mark=record.mark)
 
     # ------------------------------------------------------------------ to entries, and back
 
-    def _of_checkpoint(self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> Entry:
+    def _of_checkpoint(
+        self, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions, config: RunnableConfig
+    ) -> tuple[Entry, set[str]]:
         dump, metadata = self.serde.dumps_typed, get_checkpoint_metadata(config, metadata)
-        return Entry(_place(config)[1], checkpoint["id"], (), dump(checkpoint), dump(metadata), get_checkpoint_id(config))
+        rest, references, values, unchanged = (
+            (checkpoint, {}, {}, set[str]()) if self._whole_checkpoints else split(checkpoint, new_versions, dump)
+        )
+        ns, parent = _place(config)[1], get_checkpoint_id(config)
+        return Entry(ns, checkpoint["id"], (), dump(rest), dump(metadata), parent, references, values), unchanged
 
-    def _of_writes(self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, path: str) -> Entry:
+    def _of_writes(
+        self, writes: Sequence[tuple[str, Any]], task_id: str, path: str, config: RunnableConfig
+    ) -> tuple[Entry, set[str]]:
         dump = self.serde.dumps_typed
         rows = [(path, task_id, WRITES_IDX_MAP.get(name, k), name, dump(value)) for k, (name, value) in enumerate(writes)]
-        return Entry(_place(config)[1], config["configurable"]["checkpoint_id"], rows)
+        return Entry(_place(config)[1], config["configurable"]["checkpoint_id"], rows), set()
 
     def _tuple(self, thread_id: str, entry: Entry) -> CheckpointTuple:
         rows: dict[tuple[str, int], Any] = {}
@@ -270,9 +335,13 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             _, task_id, index, _, _ = row
             if index < 0 or (task_id, index) not in rows:
                 rows[task_id, index] = row
+        checkpoint = self._load(entry.checkpoint)
+        unify_versions(checkpoint)
+        for name, reference in entry.references.items():
+            checkpoint["channel_values"][name] = self._load(entry.values[reference.digest])
         return CheckpointTuple(
             _config(thread_id, entry.ns, entry.id),
-            self._load(entry.checkpoint),
+            checkpoint,
             self._load(entry.metadata),
             _config(thread_id, entry.ns, entry.parent) if entry.parent else None,
             [(task_id, channel, self._load(value)) for _, task_id, _, channel, value in sorted(rows.values())],
@@ -286,25 +355,9 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         return self.serde.loads_typed(tuple(value))
 
 
-async def _checkpoints(records: Records, ns: str | None, oldest: str = "") -> AsyncIterator[Entry]:
-    """The checkpoints of one namespace, or of all, each with all its writes: from the latest back to the id `oldest`."""
-    writes: defaultdict[tuple[str, str], list[Any]] = defaultdict(list)
-    waiting: deque[Entry] = deque()  # earlier records may have writes for these
-    seen = set()
-    async for record in records:
-        while waiting and record.mark < waiting[0].id:
-            one = waiting.popleft()
-            yield one._replace(writes=writes.pop((one.ns, one.id)))
-        if record.mark < oldest:
-            break
-        for one in map(Entry._make, reversed(record.value)):
-            if ns in (None, one.ns):
-                writes[one.ns, one.id][:0] = one.writes
-                if one.checkpoint and (one.ns, one.id) not in seen:
-                    seen.add((one.ns, one.id))
-                    waiting.append(one)
-    for one in waiting:
-        yield one._replace(writes=writes[one.ns, one.id])
+def _values_trimmed(thread_id: str) -> UsageError:
+    text = f"retention or a trim has removed channel values that a checkpoint of thread {thread_id!r} refers to"
+    return UsageError(f"{text}: delete the thread to use it again, and shorten threads with prune instead of trim")
 
 
 def _place(config: RunnableConfig) -> tuple[str, str]:

@@ -1,17 +1,31 @@
-"""A `Session` of the OpenAI Agents SDK. A record of its thread is a list of items, each as JSON; None takes one item back."""
+"""A `Session` of the OpenAI Agents SDK. A record of its thread is a list of items, each as JSON; None takes one item back.
+
+The SDK's compaction session looks for three private methods on the session that it wraps. Without them it clears the session
+and then adds the summary, which is neither atomic nor conditional. Here a compaction is one conditional record that replaces
+all earlier ones.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextvars import ContextVar
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING
+from itertools import dropwhile
+from typing import TYPE_CHECKING, Any
 
-from trilogue.client import Client, SyncClient
+from trilogue.client import Client, ConflictingRetry, SyncClient
 from trilogue.client.agents.threads import Record, Thread, View, new_id, run_on
 
 if TYPE_CHECKING:
     from agents import SessionSettings, TResponseInputItem
+    from agents.memory.session import _CompactionSnapshot
+
+COMPACTION_ATTEMPTS_MAX = 3
+
+_summary: ContextVar[tuple[TrilogueSession, list[str]] | None] = ContextVar("summary", default=None)
+"""While it is set, that session's `add_items` collects the items in the list instead of storing them."""
 
 
 class TrilogueSession:
@@ -28,26 +42,34 @@ class TrilogueSession:
         session_id: str,
         client: Client | SyncClient,
         *,
-        session_settings: SessionSettings | None = None,
+        session_settings: SessionSettings | dict[str, Any] | None = None,
         prefix: str = "openai/",
         cache_bytes_max: int = 16 * 1024 * 1024,
     ) -> None:
-        self.session_id, self.session_settings = session_id, session_settings
+        self.session_id, self.session_settings = session_id, _as_settings(session_settings)
         self._client, self._cache_bytes_max = client, cache_bytes_max
         self._thread = lru_cache(1)(partial(Thread, session=prefix + session_id))
         self._view = View(new_id(), None)
         self._cache: tuple[int, list[str]] = 0, []  # a record's seq, and all items up to it
+        # A summary covers the thread up to this object's last change. Without one, it covers the read that was summarized.
+        self._last_change_n: int | None = None
+        self._not_summarized: list[str] = []  # The items of other writers that the last compaction has kept.
+        self._compaction_read_n: int | None = None
+        self._last_reads_n: deque[int] = deque(maxlen=2)
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
         """All items, or the newest `limit`; the oldest first."""
-        if limit is None and self.session_settings is not None:
-            limit = self.session_settings.limit
+        if limit is None and (settings := _as_settings(self.session_settings)) is not None:
+            limit = settings.limit
         items, self._view = await self._read(limit)
+        self._last_reads_n.append(self._view.n or 0)
         return items
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         """Append all of these items, or none."""
-        if items:
+        if (summary := _summary.get()) and summary[0] is self:
+            summary[1].extend(json.dumps(item) for item in items)
+        elif items:
             await self._append([json.dumps(item) for item in items], self._view)
 
     async def pop_item(self) -> TResponseInputItem | None:
@@ -63,8 +85,72 @@ class TrilogueSession:
         await self._append([], View(self._view.writer, None), replaces=True)
         self._cache = 0, []
 
+    # ------------------------------------------------------------------ the SDK's compaction
+
+    async def _read_compaction_items(self, limit: int | None) -> tuple[list[TResponseInputItem], bool]:
+        """Return the items to summarize, and whether they are all. Otherwise the SDK uses a cache that misses other writers."""
+        view = self._view
+        items = await self.get_items(limit)
+        self._compaction_read_n, self._view = self._view.n, view  # The running agent has not seen this read.
+        return items, limit is not None and len(items) < limit
+
+    async def _get_compaction_snapshot(
+        self, limit: int, *, prune_prefix: Callable[[TResponseInputItem], bool] | None = None
+    ) -> _CompactionSnapshot | None:
+        """Serve automatic compaction: the newest items, and a function that replaces them unless the thread has changed."""
+        from agents.memory.session import _CompactionSnapshot
+
+        if any(getattr(type(self), name) is not getattr(TrilogueSession, name) for name in ("get_items", "add_items")):
+            return None  # A subclass may transform items. The SDK then uses `_atomic_replace_items`.
+        newest, view = await self._read(limit + 1)
+        items = newest[max(len(newest) - limit, 0) :]
+
+        async def replace_suffix(start: int, output: list[TResponseInputItem]) -> bool:
+            current, _ = await self._read(None)
+            kept = current[: max(len(current) - len(items) + start, 0)]
+            if prune_prefix is not None:
+                kept = [*dropwhile(prune_prefix, kept)]
+            try:
+                await self._append([json.dumps(item) for item in kept + output], view._replace(exact=True), replaces=True)
+            except ConflictingRetry:
+                return False
+            return True
+
+        return _CompactionSnapshot(items, len(newest) <= limit, replace_suffix)
+
+    async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
+        """Serve manual compaction: store the summary, followed by the items of other writers that it may not cover.
+
+        Raises `ConflictingRetry`, and changes nothing, if another writer has removed or compacted items meanwhile.
+        """
+        summary: list[str] = []
+        token = _summary.set((self, summary))
+        try:
+            await self.add_items(items)  # A subclass may transform the items there.
+        finally:
+            _summary.reset(token)
+        # The SDK reads twice: the items to summarize, and then a copy for its rollback.
+        candidates = self._last_change_n, self._compaction_read_n, *self._last_reads_n
+        covered_n = next((n for n in candidates if n is not None), 0)
+        has_written, earlier = self._last_change_n is not None, self._not_summarized
+        for _ in range(COMPACTION_ATTEMPTS_MAX):
+            added, n = await run_on(self._client, lambda client: self._thread(client).read(partial(_added_after, covered_n)))
+            if added is None:
+                break
+            try:
+                await self._append(summary + earlier + added, View(self._view.writer, n, True), replaces=True)
+            except ConflictingRetry:
+                continue
+            self._last_change_n, self._not_summarized = (self._last_change_n, earlier + added) if has_written else (None, [])
+            return True
+        text = f"another writer has changed session {self.session_id!r} since the items were summarized"
+        raise ConflictingRetry(f"{text}: the summary was not stored. Compact again after the next turn")
+
+    # ------------------------------------------------------------------ the thread
+
     async def _append(self, value: list[str] | None, view: View, replaces: bool = False) -> None:
-        await run_on(self._client, lambda client: self._thread(client).append(value, view, replaces=replaces))
+        record = await run_on(self._client, lambda client: self._thread(client).append(value, view, replaces=replaces))
+        self._last_change_n, self._not_summarized = record.n, []
 
     async def _read(self, limit: int | None) -> tuple[list[TResponseInputItem], View]:
         texts, n = await run_on(self._client, lambda client: self._thread(client).read(partial(self._newest, limit)))
@@ -75,9 +161,10 @@ class TrilogueSession:
         cached_seq, cached = self._cache
         texts: list[str] = []
         newest_seq = popped = 0
-        async for seq, _, value in records:
+        async for record in records:
+            seq = record.span.first
             newest_seq = newest_seq or seq
-            added = cached if seq == cached_seq else value
+            added = cached if seq == cached_seq else record.value
             if added is None:
                 popped += 1
             else:
@@ -90,3 +177,24 @@ class TrilogueSession:
         if sum(map(len, texts)) <= self._cache_bytes_max:
             self._cache = newest_seq, texts[::-1]
         return texts
+
+
+async def _added_after(n: int, records: AsyncIterator[Record]) -> list[str] | None:
+    """Return the items that were appended after number `n`, or None if items were also popped or replaced."""
+    added: list[str] = []
+    async for record in records:
+        if record.n <= n:
+            break
+        if record.replaces or record.value is None:
+            return None
+        added[:0] = record.value
+    return added
+
+
+def _as_settings(settings: SessionSettings | dict[str, Any] | None) -> SessionSettings | None:
+    """Convert a dict as the SDK's own sessions do. An unknown key raises `TypeError`."""
+    if not isinstance(settings, dict):
+        return settings
+    from agents.memory.session_settings import coerce_session_settings
+
+    return coerce_session_settings(settings)

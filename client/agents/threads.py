@@ -3,7 +3,8 @@
 1. A writer may append if the thread ends where it has read it, or with a message of its own.
 2. A record is one or more messages in a row. It counts when its last part is stored.
 3. A record may replace all before it. Readers stop there, so a crash before the trim brings nothing back.
-4. A body is the msgpack of `[FORMAT, *Part]`. Messages of other senders are ignored.
+4. A body is the msgpack of `[format, *Part]`, with the lowest format that can hold its record. Messages of other
+   senders are ignored.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from typing import Any, NamedTuple, TypeVar
 import msgpack
 
 from trilogue.client import Client, ConflictingRetry, HistoryTrimmed, NewerFormat, NumberTooHigh, SyncClient, Unavailable
-from trilogue.client.sync import with_client
+from trilogue.client.sync import with_client_async
 
 Result = TypeVar("Result")
 
-FORMAT = 1
+FORMAT = 2  # The newest one that this code reads. `entries.py` describes the difference from format 1.
 SENDER = "trilogue-agents"
 PART_BYTES_MAX = 512 * 1024
 PAGE_MESSAGES_MAX = 64
@@ -34,6 +35,14 @@ class View(NamedTuple):
 
     writer: str
     n: int | None
+    exact: bool = False  # If true, even a later message of the same writer is a conflict.
+
+
+class Span(NamedTuple):
+    """The seqs of a record's first and last message."""
+
+    first: int
+    last: int
 
 
 class Part(NamedTuple):
@@ -51,8 +60,10 @@ class Part(NamedTuple):
 class Record(NamedTuple):
     """`mark` is the greatest one that was given to `append` up to here: it tells a reader when to stop."""
 
-    seq: int
+    span: Span
+    n: int  # of its last message
     mark: str
+    replaces: bool
     value: Any
 
 
@@ -69,7 +80,7 @@ class Thread:
     """One thread. It remembers only its end, and that may be outdated. Use it in the client's event loop."""
 
     def __init__(self, client: Client, session: str) -> None:
-        self._client, self._session = client, session
+        self._client, self.session = client, session
         self._end: End | None = None
         self._turn = asyncio.Lock()
 
@@ -80,7 +91,23 @@ class Thread:
             with contextlib.suppress(HistoryTrimmed):  # the thread was replaced meanwhile
                 return await take(self._records(end.seq)), end.n
 
-    async def append(self, value: object, view: View | None, *, mark: str = "", replaces: bool = False) -> None:
+    async def record_at(self, span: Span) -> Record | None:
+        """Return the record that was stored at `span`, or None if a part of it was trimmed."""
+        with contextlib.suppress(HistoryTrimmed):
+            async for record in self._records(span.last, max(span.first - 1, 0)):
+                return record
+        return None
+
+    async def has(self, seq: int) -> bool:
+        """Return whether the message at `seq` is still stored."""
+        try:
+            return bool(await self._client.history(self.session, seq - 1, 1))
+        except HistoryTrimmed:
+            return False
+
+    async def append(
+        self, value: object, view: View | None, *, mark: str = "", replaces: bool = False, version: int = 1
+    ) -> Record:
         """Store a record, or raise `ConflictingRetry` (rule 1). Without a view it counts as a record of the last writer."""
         data = msgpack.packb(value)
         pieces = [data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)]
@@ -90,63 +117,65 @@ class Thread:
                 part = Part(new_id(), (view or end).writer, max(mark, end.mark), replaces, 0, len(pieces), b"")
                 self._end = None
                 with contextlib.suppress(ConflictingRetry):
-                    seqs = [await self._write(end.n + 1 + k, part._replace(place=k, data=one)) for k, one in enumerate(pieces)]
+                    parts = (part._replace(place=k, data=one) for k, one in enumerate(pieces))
+                    seqs = [await self._write(end.n + 1 + one.place, version, one) for one in parts]
                     self._end = End(end.n + len(seqs), seqs[-1], part.writer, part.mark)
                     break
         if replaces:
-            await self._client.trim(self._session, before=seqs[0])
+            await self._client.trim(self.session, before=seqs[0])
+        return Record(Span(seqs[0], seqs[-1]), end.n + len(seqs), part.mark, replaces, value)
 
     async def _end_for(self, view: View | None) -> End:
         def admits(end: End) -> bool:
-            return view is None or view.n in (None, end.n) or view.writer == end.writer
+            return view is None or view.n in (None, end.n) or (view.writer == end.writer and not view.exact)
 
         end = self._end if self._end and admits(self._end) else await self._find_end()
         if not admits(end):
-            text = f"another writer has changed {self._session!r} since this one read it"
+            text = f"another writer has changed {self.session!r} since this one read it"
             raise ConflictingRetry(f"{text}: this step was not stored. Run the turn again")
         return end
 
-    async def _write(self, n: int, part: Part) -> int:
-        body = msgpack.packb([FORMAT, *part])
+    async def _write(self, n: int, version: int, part: Part) -> int:
+        body = msgpack.packb([version, *part])
         for _ in range(WRITE_ATTEMPTS_MAX - 1):
             with contextlib.suppress(Unavailable):
-                return (await self._client.write(self._session, body, n=n, sender=SENDER)).seq
+                return (await self._client.write(self.session, body, n=n, sender=SENDER)).seq
         try:
-            return (await self._client.write(self._session, body, n=n, sender=SENDER)).seq
+            return (await self._client.write(self.session, body, n=n, sender=SENDER)).seq
         except Unavailable as error:
-            text = f"the system does not answer, and this step of {self._session!r} may be stored"
+            text = f"the system does not answer, and this step of {self.session!r} may be stored"
             raise Unavailable(f"{text}: see `trilogue status`, and read the thread before you repeat it") from error
 
     async def _find_end(self) -> End:
         n, seen = 0, 0
-        while (head := (await self._client.heads([self._session]))[self._session]) != seen:
+        while (head := (await self._client.heads([self.session]))[self.session]) != seen:
             with contextlib.suppress(HistoryTrimmed):
                 async for last_n, seq, part in self._parts(head):
                     return End(last_n, seq, part.writer, part.mark)
             try:  # all messages are gone, but the numbers go on: a refusal says where
-                await self._client.write(self._session, b"", n=NEVER_N, sender=SENDER)
+                await self._client.write(self.session, b"", n=NEVER_N, sender=SENDER)
             except NumberTooHigh as refusal:
                 n, seen = refusal.expected - 1, head
         return End(n)
 
-    async def _records(self, head: int) -> AsyncIterator[Record]:
-        record_id, pieces = "", list[bytes]()
-        async for _, seq, part in self._parts(head):
+    async def _records(self, head: int, after: int = 0) -> AsyncIterator[Record]:
+        record_id, pieces, last_n, last_seq = "", list[bytes](), 0, 0
+        async for n, seq, part in self._parts(head, after):
             if part.record_id != record_id:
-                record_id, pieces = part.record_id, []
+                record_id, pieces, last_n, last_seq = part.record_id, [], n, seq
             pieces.append(part.data)
             if len(pieces) == part.places:
-                yield Record(seq, part.mark, msgpack.unpackb(b"".join(reversed(pieces))))
+                yield Record(Span(seq, last_seq), last_n, part.mark, part.replaces, msgpack.unpackb(b"".join(reversed(pieces))))
                 if part.replaces:
                     return
 
-    async def _parts(self, head: int) -> AsyncIterator[tuple[int, int, Part]]:
-        """Each (n, seq, part) from seq `head` back, in pages that grow. Raises `HistoryTrimmed` if `head` itself is gone."""
-        upto, gone, page_messages = head, 0, 1
+    async def _parts(self, head: int, gone: int = 0) -> AsyncIterator[tuple[int, int, Part]]:
+        """Each (n, seq, part) from `head` back to `gone` + 1, in pages that grow. Raises `HistoryTrimmed` if `head` is gone."""
+        upto, page_messages = head, 1
         while upto > gone:
             after = max(upto - page_messages, gone)
             try:
-                page = await self._client.history(self._session, after, upto - after)
+                page = await self._client.history(self.session, after, upto - after)
             except HistoryTrimmed as trimmed:
                 if (gone := trimmed.first_available - 1) >= head:
                     raise
@@ -154,8 +183,8 @@ class Thread:
             for message in reversed(page):
                 if message.sender == SENDER:
                     version, *fields = msgpack.unpackb(message.body)
-                    if version != FORMAT:
-                        raise NewerFormat(f"a newer trilogue has written {self._session!r}: upgrade this one")
+                    if version not in range(1, FORMAT + 1):
+                        raise NewerFormat(f"a newer trilogue has written {self.session!r}: upgrade this one")
                     yield message.n, message.seq, Part(*fields)
             upto, page_messages = after, min(4 * page_messages, PAGE_MESSAGES_MAX)
 
@@ -168,5 +197,5 @@ def new_id() -> str:
 async def run_on(client: Client | SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
     """Run `work` in the client's event loop."""
     if isinstance(client, SyncClient):
-        return await asyncio.to_thread(with_client, client, work)
+        return await with_client_async(client, work)
     return await work(client)

@@ -4,22 +4,30 @@ The libraries take seconds to import, so the tests import them: collecting this 
 """
 
 import asyncio
+import contextlib
+import json
 import operator
 import os
 import re
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Annotated, Any, TypedDict
 from uuid import uuid4
 
+import msgpack
 import pytest
 
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
+from trilogue.actors.protocol.vocabulary import Say
 from trilogue.client import Client, ConflictingRetry, SyncClient, Unavailable, UsageError
 from trilogue.client.agents.openai import TrilogueSession
+from trilogue.client.links import Links
 
 PROGRAMS = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs" / "agents.md").read_text(), re.DOTALL)
 LARGE = "x" * 1_300_000
@@ -81,10 +89,10 @@ def state_of_deltas() -> Any:
     return Deltas
 
 
-def saver_on(client: Client | SyncClient) -> Any:
+def saver_on(client: Client | SyncClient, **options: Any) -> Any:
     from trilogue.client.agents.langgraph import TrilogueSaver
 
-    return TrilogueSaver(client)
+    return TrilogueSaver(client, **options)
 
 
 def graph_of(saver: Any, *branches: Callable[[], str], state: Any = State) -> Any:
@@ -269,6 +277,180 @@ def test_large_thread_is_deleted_from_the_stores_and_used_again(client: SyncClie
     assert graph.invoke({"said": ["new"]}, thread) == {"said": ["new", "ok"]}
 
 
+def chain_that_asks(saver):
+    from langgraph.graph import START, StateGraph
+
+    steps = [(f"step-{k}", lambda _: {"said": ["."]}) for k in range(8)] + [("ask", lambda _: {"said": [ask()]})]
+    return StateGraph(State).add_sequence(steps).add_edge(START, "step-0").compile(checkpointer=saver)
+
+
+@DURABILITIES
+@pytest.mark.parametrize("sync_client", [False, True])
+def test_new_saver_resumes_as_soon_as_the_stream_yields_the_interrupt(bare, client, thread, sync_client, durability):
+    async def run():
+        async with bare.client("test") as own:
+            first, second = (chain_that_asks(saver_on(client if sync_client else own)) for _ in range(2))
+            async for event in first.astream({"said": []}, thread, durability=durability):
+                if "__interrupt__" in event:
+                    break
+            return await second.ainvoke(resume("yes"), thread, durability=durability)
+
+    assert "".join(asyncio.run(run())["said"]) == "........yes"
+
+
+def test_sync_run_resumes_inside_the_loop_over_its_stream(client, thread):
+    graph = chain_that_asks(saver_on(client))
+    results = [graph.invoke(resume("yes"), thread) for event in graph.stream({"said": []}, thread) if "__interrupt__" in event]
+    assert ["".join(one["said"]) for one in results] == ["........yes"]
+
+
+def test_async_calls_finish_while_the_default_thread_pool_is_full(client, thread, name):
+    async def run():
+        loop, release = asyncio.get_running_loop(), threading.Event()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        tool = loop.run_in_executor(None, release.wait, 30)
+        results = await saver_on(client).aget_tuple(thread), await TrilogueSession(name, client).get_items()
+        release.set()
+        return results, await tool
+
+    assert asyncio.run(run()) == ((None, []), True)
+
+
+@pytest.mark.parametrize("version", ["9", "v3", "00000000000000000000000000000009.0.25", 1.5, 7])
+def test_versions_of_any_saver_keep_increasing(client, version):
+    for _ in range(12):
+        previous, version = version, saver_on(client).get_next_version(version, None)
+        assert version > previous
+
+
+def test_thread_from_another_saver_continues(client, name):
+    from langgraph.checkpoint.memory import InMemorySaver
+
+    old, new, thread = InMemorySaver(), saver_on(client), {"configurable": {"thread_id": name, "checkpoint_ns": ""}}
+    graph_of(old).invoke({"said": ["a"]}, thread)
+    last = old.get_tuple(thread)
+    new.put(thread, last.checkpoint, last.metadata, last.checkpoint["channel_versions"])
+    assert graph_of(new).invoke({"said": ["b"]}, thread) == {"said": ["a", "ok", "b", "ok"]}
+
+
+# ------------------------------------------------------------------ LangGraph: unchanged channels
+
+IMAGE = b"<image>" + bytes(600_000)
+
+
+class Picture(TypedDict):
+    image: Any
+    count: int
+
+
+def counter_on(saver, step=lambda state: {"count": state["count"] + 1}):
+    """Each turn counts up to the next multiple of three."""
+    from langgraph.graph import END, START, StateGraph
+
+    builder = StateGraph(Picture).add_node("step", step).add_edge(START, "step")
+    return builder.add_conditional_edges("step", lambda state: "step" if state["count"] % 3 else END).compile(
+        checkpointer=saver
+    )
+
+
+def salted_serializer():
+    """Like encryption, it never gives the same bytes twice."""
+    from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+
+    return EncryptedSerializer(
+        SimpleNamespace(encrypt=lambda data: ("salt", os.urandom(8) + data), decrypt=lambda _, data: data[8:])
+    )
+
+
+@pytest.mark.parametrize("kind", ["plain", "returned by the node", "salted"])
+def test_unchanged_channel_is_not_stored_again_by_later_checkpoints(client, thread, name, kind):
+    def graph():
+        saver = saver_on(client, serde=salted_serializer() if kind == "salted" else None)
+        return counter_on(saver, lambda state: {**state, "count": state["count"] + 1}) if "node" in kind else counter_on(saver)
+
+    for given in {"image": IMAGE, "count": 0}, {"count": 3}, {"count": 6}:
+        graph().invoke(given, thread, durability="exit" if "node" in kind else "async")
+    assert stored(client, f"langgraph/{name}").count(b"<image>") == (1 if "node" in kind else 3)
+    assert [one.values["image"] for one in graph().get_state_history(thread, limit=3)] == [IMAGE] * 3
+
+
+@pytest.mark.parametrize("salted", [False, True])
+def test_forks_and_copied_checkpoints_keep_their_own_values(client, thread, salted):
+    graph = counter_on(saver_on(client, serde=salted_serializer() if salted else None))
+    graph.invoke({"image": "a" * 2000, "count": 0}, thread)
+    base = graph.get_state(thread).config
+    forks = [graph.update_state(base, {"image": letter * 2000}) for letter in "bc"]
+    forks.append(graph.update_state(forks[0], None, as_node="__copy__"))
+    assert [graph.invoke({"count": 0}, one)["image"][0] for one in [*forks, base]] == [*"bcba"]
+
+
+def test_value_that_a_node_changes_in_place_is_stored(client, thread):
+    def step(state):
+        state["image"].append(state["count"])
+        return {"count": state["count"] + 1}
+
+    counter_on(saver_on(client), step).invoke({"image": ["a" * 2000], "count": 0}, thread, durability="sync")
+    assert counter_on(saver_on(client)).get_state(thread).values["image"][1:] == [0, 1, 2]
+
+
+def test_shared_value_survives_copy_and_prune(client, thread, name):
+    saver, copy = saver_on(client), {"configurable": {"thread_id": f"{name}-copy"}}
+    counter_on(saver).invoke({"image": IMAGE, "count": 0}, thread)
+    client.send(f"langgraph/{name}-copy", b"This shifts the seqs of the copy.")
+    saver.copy_thread(name, f"{name}-copy")
+    saver.prune([name])
+    for one in thread, copy:
+        assert counter_on(saver).invoke({"count": 3}, one) == {"image": IMAGE, "count": 6}
+        assert counter_on(saver_on(client)).get_state(one).values == {"image": IMAGE, "count": 6}
+    assert stored(client, f"langgraph/{name}").count(b"<image>") == 1
+
+
+def state_after_the_first_turn_is_trimmed(client, thread, saver):
+    session = f"langgraph/{thread['configurable']['thread_id']}"
+    counter_on(saver).invoke({"image": IMAGE, "count": 0}, thread)
+    head = client.heads([session])[session]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("trilogue.client.agents.channels.time", lambda: time.time() + 2 * 3600)
+        counter_on(saver).invoke({"count": 3}, thread)
+    client.trim(session, before=head + 1)
+    return counter_on(saver).get_state(thread).values
+
+
+def test_checkpoint_whose_value_was_trimmed_raises_until_the_thread_is_deleted(client, thread, name):
+    with pytest.raises(UsageError, match="has removed channel values"):
+        state_after_the_first_turn_is_trimmed(client, thread, saver := saver_on(client))
+    assert [*saver.list(thread)] == []
+    saver.delete_thread(name)
+    assert counter_on(saver).invoke({"count": 0}, thread) == {"count": 3}
+
+
+def test_whole_checkpoints_survive_a_trim_and_have_the_first_format(client, thread, name):
+    saver = saver_on(client, whole_checkpoints=True)
+    assert state_after_the_first_turn_is_trimmed(client, thread, saver) == {"image": IMAGE, "count": 6}
+    assert {message.body[1] for message in client.history(f"langgraph/{name}", last=100)} == {1}
+
+
+@pytest.mark.parametrize("retention", [{"keep_s": 10 * 3600}, {"keep_bytes": 2**40}])
+def test_shared_value_is_stored_again_before_retention_removes_it(client, thread, monkeypatch, retention):
+    ask_actor = Links.ask
+
+    async def with_retention(links, where, read, say, *rest):
+        return await ask_actor(links, where, (lambda one: read(one | retention)) if say is Say.STATUS else read, say, *rest)
+
+    monkeypatch.setattr(Links, "ask", with_retention)
+    assert state_after_the_first_turn_is_trimmed(client, thread, saver_on(client)) == {"image": IMAGE, "count": 6}
+
+
+def test_value_that_is_trimmed_during_a_run_is_stored_again(client, thread, name):
+    def step(state):
+        if state["count"] == 1:
+            client.trim(session := f"langgraph/{name}", before=client.heads([session])[session])
+        return {"count": state["count"] + 1}
+
+    counter_on(saver_on(client), step).invoke({"image": IMAGE, "count": 0}, thread, durability="sync")
+    assert counter_on(saver_on(client)).get_state(thread).values == {"image": IMAGE, "count": 3}
+
+
 # ------------------------------------------------------------------ the Agents SDK
 
 
@@ -393,6 +575,129 @@ def test_large_value_that_is_cut_off_never_appears(client: SyncClient, name: str
     monkeypatch.undo()
     asyncio.run(session.add_items(items("b")))
     assert held(session) == ["a", "b"]
+
+
+def test_session_settings_may_be_a_dict(client, name):
+    session = TrilogueSession(name, client, session_settings={"limit": 1})
+    asyncio.run(turn(session, "a"))
+    assert asyncio.run(turn(session, "b")) == [*"Ab"]
+    with pytest.raises(TypeError, match="limt"):
+        TrilogueSession(name, client, session_settings={"limt": 1})
+
+
+# ------------------------------------------------------------------ the Agents SDK: compaction
+
+
+class ReversingSession(TrilogueSession):
+    """A subclass that stores items in a form of its own."""
+
+    async def add_items(self, items):
+        await super().add_items([{"reversed": json.dumps(item)[::-1]} for item in items])
+
+    async def get_items(self, limit=None):
+        return [json.loads(item["reversed"][::-1]) for item in await super().get_items(limit)]
+
+
+def compacting(session, automatic, meanwhile=None, mode="input"):
+    """The summary is the input's texts in brackets. `meanwhile` is awaited while it is made."""
+    from agents.memory import OpenAIResponsesCompactionSession
+
+    async def compact(input=(), **_):
+        if meanwhile:
+            await meanwhile()
+        return SimpleNamespace(output=items(f"[{''.join(texts_of(input))}]"), usage=None)
+
+    api = SimpleNamespace(responses=SimpleNamespace(compact=compact))
+    return OpenAIResponsesCompactionSession(
+        "id", session, client=api, compaction_mode=mode, should_trigger_compaction=lambda _: automatic
+    )
+
+
+async def turn_and_compaction(session, automatic, meanwhile=None):
+    await turn(wrapper := compacting(session, automatic, meanwhile), "a")
+    if not automatic:
+        await wrapper.run_compaction({"force": True})
+
+
+COMPACTIONS = pytest.mark.parametrize(
+    ("kind", "automatic"), [(TrilogueSession, True), (TrilogueSession, False), (ReversingSession, True)]
+)
+
+
+@COMPACTIONS
+def test_compaction_keeps_the_turn_of_another_worker(client, name, kind, automatic):
+    asyncio.run(turn_and_compaction(kind(name, client), automatic, lambda: turn(kind(name, client), "b")))
+    assert "".join(held(kind(name, client))) == ("aAbB" if automatic and kind is TrilogueSession else "[aA]bB")
+
+
+@COMPACTIONS
+@pytest.mark.parametrize(("writes_before_crash", "left"), [(0, "aA"), (1, "[aA]")])
+def test_crash_during_compaction_leaves_the_items_or_their_summary(
+    client, name, monkeypatch, kind, automatic, writes_before_crash, left
+):
+    writes = [Client.write] * writes_before_crash
+
+    async def crashing(*arguments, **options):
+        if not writes:
+            raise OSError("crash")
+        return await writes.pop()(*arguments, **options)
+
+    async def arm():
+        monkeypatch.setattr(Client, "write", crashing)
+
+    with contextlib.suppress(OSError):
+        asyncio.run(turn_and_compaction(kind(name, client), automatic, arm))
+    assert "".join(held(kind(name, client))) == left
+
+
+def test_automatic_compaction_keeps_items_that_the_model_has_not_seen(client, name):
+    asyncio.run(TrilogueSession(name, client).add_items(items(*"wxyz")))
+    asyncio.run(turn_and_compaction(TrilogueSession(name, client, session_settings={"limit": 1}), True))
+    assert "".join(held(TrilogueSession(name, client))) == "wxy[zaA]"
+
+
+def test_manual_compaction_summarizes_the_earlier_turns_of_other_workers(client, name):
+    async def run():
+        wrapper = compacting(TrilogueSession(name, client), False)
+        for session, text in (wrapper, "a"), (TrilogueSession(name, client), "b"), (wrapper, "c"):
+            await turn(session, text)
+        await wrapper.run_compaction({"force": True})
+
+    asyncio.run(run())
+    assert held(TrilogueSession(name, client)) == ["[aAbBcC]"]
+
+
+def test_summary_of_a_response_never_replaces_later_turns(client, name):
+    async def run():
+        await turn(wrapper := compacting(TrilogueSession(name, client), False, mode="auto"), "a")
+        await turn(TrilogueSession(name, client), "b")
+        for _ in range(2):
+            await wrapper.run_compaction({"force": True, "response_id": "resp_1", "store": True})
+
+    asyncio.run(run())
+    assert held(TrilogueSession(name, client)) == ["[]", "b", "B"]
+
+
+def test_compaction_does_not_restore_a_session_that_was_cleared(client, name):
+    with pytest.raises(ConflictingRetry, match="the summary was not stored"):
+        asyncio.run(turn_and_compaction(TrilogueSession(name, client), False, TrilogueSession(name, client).clear_session))
+    assert held(TrilogueSession(name, client)) == []
+
+
+# ------------------------------------------------------------------ threads of an earlier release
+
+
+def test_threads_of_release_8c22d5b_load_and_continue(client):
+    from langgraph.graph import START, StateGraph
+
+    golden = Path(__file__).parents[1] / "compat" / "agent_threads" / "8c22d5b.msgpack"
+    for session, sender, n, body in msgpack.unpackb(golden.read_bytes()):
+        client.write(session, body, n=n, sender=sender)
+    builder = StateGraph(State).add_node("ask", lambda _: {"said": [ask()]}).add_edge(START, "ask")
+    graph, thread = builder.compile(checkpointer=saver_on(client)), {"configurable": {"thread_id": "golden"}}
+    assert graph.invoke(resume("two"), thread) == {"said": ["x" * 1100, "one", "next", "two"]}
+    assert [len(one.values["said"]) for one in graph.get_state_history(thread)] == [4, 3, 2, 2, 1, 0]
+    assert asyncio.run(turn(TrilogueSession("golden", client), "d")) == [*"abd"]
 
 
 # ------------------------------------------------------------------ the document

@@ -1,0 +1,109 @@
+"""Decides which channel values a LangGraph checkpoint stores, and which it shares with its parent. Rules:
+
+1. Small values are always part of the checkpoint.
+2. A large value is shared if its bytes are unchanged. Versions cannot tell that: a node may return an equal value, or change
+   one in place. Only if the serializer never gives the same bytes twice, as with encryption, do the versions decide.
+3. Retention removes a shared value before the checkpoints that refer to it. So a value is stored again once it has reached a
+   small part of the retention period, and whenever it is found to be trimmed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import secrets
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from time import monotonic, time
+from typing import Any
+
+from trilogue.actors.protocol.vocabulary import Say
+from trilogue.client import Client
+from trilogue.client.agents.entries import Entry, Reference
+from trilogue.client.agents.threads import Thread
+
+INLINE_BYTES_MAX = 1024
+CACHED_CHECKPOINTS_MAX = 4096
+SHARE_S_MAX = 24 * 3600.0  # This applies without retention, too: an operator may enable it later.
+SHARE_OF_RETENTION_PERIOD = 0.1
+SHARE_UNDER_SIZE_RETENTION_S_MAX = 10.0  # The lifetime of a message is unknown under retention by size.
+RETENTION_REFRESH_S = 60.0
+VERSION_DIGITS = 32
+
+
+def split(
+    checkpoint: Mapping[str, Any], changed: Mapping[str, Any], dump: Callable[[Any], tuple[str, bytes]]
+) -> tuple[Mapping[str, Any], dict[str, Reference], dict[bytes, Any], set[str]]:
+    """Return the checkpoint without its large values, the references, the values, and the channels that match by version."""
+    small, references, values, unchanged = {}, {}, {}, set()
+    for name, value in checkpoint.get("channel_values", {}).items():
+        kind, data = dump(value)
+        if len(data) <= INLINE_BYTES_MAX:
+            small[name] = value
+            continue
+        digest = hashlib.sha256(kind.encode() + b"\0" + data).digest()
+        version = checkpoint.get("channel_versions", {}).get(name)
+        references[name], values[digest] = Reference(digest, time(), version), (kind, data)
+        if name not in changed and version is not None and dump(None) != dump(None):
+            unchanged.add(name)
+    return ({**checkpoint, "channel_values": small} if references else checkpoint), references, values, unchanged
+
+
+class SharedValues:
+    """Remembers the references of the checkpoints that a saver has read or stored last. Use it in the client's event loop."""
+
+    def __init__(self) -> None:
+        self._references: OrderedDict[tuple[str, str, str | None], Mapping[str, Reference]] = OrderedDict()
+        self._age_s_max, self._refreshed_at = 0.0, -math.inf
+
+    def remember(self, thread: Thread, entry: Entry) -> None:
+        """Note a stored checkpoint, which may become a parent. Its references must have spans."""
+        if entry.references:
+            key = thread.session, entry.ns, entry.id
+            self._references[key] = entry.references
+            self._references.move_to_end(key)
+            if len(self._references) > CACHED_CHECKPOINTS_MAX:
+                self._references.popitem(last=False)
+
+    async def share(self, client: Client, thread: Thread, entry: Entry, unchanged: set[str]) -> Entry:
+        """Return the entry without the values that it can share with its parent."""
+        parent = self._references.get((thread.session, entry.ns, entry.parent), {})
+        by_digest = {one.digest: one for one in parent.values()}
+        shared = {}
+        for name, one in entry.references.items():
+            same_version = name in unchanged and name in parent and parent[name].version == one.version
+            if match := parent[name] if same_version else by_digest.get(one.digest):
+                shared[name] = match._replace(version=one.version)
+        if shared:
+            age_s_max = await self._age_limit_s(client)
+            shared = {name: one for name, one in shared.items() if abs(time() - one.stored_at_s) < age_s_max}
+        if not shared or not await thread.has(min(one.span.first for one in shared.values() if one.span)):
+            return entry
+        values = {one.digest: entry.values[one.digest] for name, one in entry.references.items() if name not in shared}
+        return entry._replace(references={**entry.references, **shared}, values=values)
+
+    async def _age_limit_s(self, client: Client) -> float:
+        if monotonic() - self._refreshed_at > RETENTION_REFRESH_S:
+            links = client._open_history().links
+            keep_s, keep_bytes = await links.ask(0, lambda status: (status["keep_s"], status["keep_bytes"]), Say.STATUS)
+            limit_s = SHARE_UNDER_SIZE_RETENTION_S_MAX if keep_bytes else SHARE_S_MAX
+            self._age_s_max, self._refreshed_at = min(limit_s, keep_s * SHARE_OF_RETENTION_PERIOD or math.inf), monotonic()
+        return self._age_s_max
+
+
+def next_text_version(current: str) -> str:
+    """Return a version that sorts after `current`. LangGraph's own savers use a padded counter, a dot and a random suffix."""
+    counter, suffix = current.partition(".")[0], secrets.randbelow(10**16)
+    if counter.isascii() and counter.isdigit() and counter.strip("9"):
+        return f"{int(counter) + 1:0{len(counter)}}.{suffix:016}"
+    stem, _, counter = current.rpartition("~")
+    if not (len(counter) == VERSION_DIGITS and counter.isascii() and counter.isdigit()):
+        stem, counter = current, "0"
+    return f"{stem}~{int(counter) + 1:0{VERSION_DIGITS}}"
+
+
+def unify_versions(checkpoint: Mapping[str, Any]) -> None:
+    """Convert integer versions to text if others are text: LangGraph requests a channel's first version without an example."""
+    if any(isinstance(version, str) for version in checkpoint.get("channel_versions", {}).values()):
+        for versions in checkpoint["channel_versions"], *checkpoint.get("versions_seen", {}).values():
+            versions.update({name: f"{one:0{VERSION_DIGITS}}" for name, one in versions.items() if isinstance(one, int)})

@@ -1,0 +1,128 @@
+"""The records of a LangGraph thread. Each is a list of `Entry`. Rules:
+
+1. The latest checkpoint is the one that was stored last, whatever the clocks say.
+2. A task's writes may be stored before their checkpoint. So a record is marked with the ids of the checkpoints that it is
+   about, and a reader goes back until the mark is below the id that it looks for.
+3. A large channel value is stored beside its checkpoint, which has a `Reference` to it. A later checkpoint may refer to the
+   same copy. A reference names the record that has the bytes, never another reference.
+4. A record without references has format 1: its entries end after `parent`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from trilogue.client.agents.threads import Record, Span, Thread, View
+
+
+class Reference(NamedTuple):
+    """The location of a channel's value."""
+
+    digest: bytes
+    stored_at_s: float
+    version: Any
+    span: Span | None = None  # None means the record of the checkpoint itself.
+
+
+class Entry(NamedTuple):
+    """A checkpoint, writes that are pending at it, or both. Values are as the serializer made them."""
+
+    ns: str
+    id: str
+    writes: Sequence[Any]  # each is (task_path, task_id, index, channel, value)
+    checkpoint: Any = None
+    metadata: Any = None
+    parent: str | None = None
+    references: Mapping[str, Reference] = MappingProxyType({})  # by channel
+    values: Mapping[bytes, Any] = MappingProxyType({})  # by digest
+
+
+async def append(
+    thread: Thread, entries: Sequence[Entry], view: View | None, *, mark: str = "", replaces: bool = False
+) -> Span:
+    """Store the entries as one record, in the lowest format that can hold them."""
+    rows = [(*one[:6], dict(one.references), [*one.values.items()]) if one.references else one[:6] for one in entries]
+    version = 2 if any(one.references for one in entries) else 1
+    return (await thread.append(rows, view, mark=mark, replaces=replaces, version=version)).span
+
+
+def entries_of(record: Record) -> list[Entry]:
+    """Decode a record."""
+    entries = []
+    for row in record.value:
+        references, values = row[6:] or ({}, ())
+        decoded = {name: Reference(*fields)._replace(span=span and Span(*span)) for name, (*fields, span) in references.items()}
+        entries.append(Entry(*row[:6])._replace(references=decoded, values=dict(values)))
+    return entries
+
+
+def values_of(record: Record) -> dict[bytes, Any]:
+    """Return the large values that a record has, by digest."""
+    return {digest: value for one in entries_of(record) for digest, value in one.values.items()}
+
+
+def located(references: Mapping[str, Reference], own: Span) -> dict[str, Reference]:
+    """Give a span to the references that point into their own record."""
+    return {name: one._replace(span=one.span or own) for name, one in references.items()}
+
+
+async def checkpoints(records: AsyncIterator[Record], ns: str | None, oldest: str = "") -> AsyncIterator[Entry]:
+    """The checkpoints of one namespace, or of all, each with all its writes: from the latest back to the id `oldest`."""
+    writes: defaultdict[tuple[str, str], list[Any]] = defaultdict(list)
+    waiting: deque[Entry] = deque()  # earlier records may have writes for these
+    seen = set()
+    async for record in records:
+        while waiting and record.mark < waiting[0].id:
+            one = waiting.popleft()
+            yield one._replace(writes=writes.pop((one.ns, one.id)))
+        if record.mark < oldest:
+            break
+        for one in reversed(entries_of(record)):
+            if ns in (None, one.ns):
+                writes[one.ns, one.id][:0] = one.writes
+                if one.checkpoint and (one.ns, one.id) not in seen:
+                    seen.add((one.ns, one.id))
+                    waiting.append(one._replace(references=located(one.references, record.span)))
+    for one in waiting:
+        yield one._replace(writes=writes[one.ns, one.id])
+
+
+class Resolver:
+    """Reads the values that checkpoints refer to. It reads each record once, and serves one call of the saver."""
+
+    def __init__(self, thread: Thread) -> None:
+        self._thread = thread
+        self._read: dict[Span, Mapping[bytes, Any]] = {}
+
+    async def complete(self, entry: Entry) -> Entry | None:
+        """Return an entry from `checkpoints` with all its values, or None if one of them was trimmed."""
+        values = {}
+        for digest, _, _, span in entry.references.values():
+            assert span is not None
+            if digest not in entry.values and span not in self._read:
+                record = await self._thread.record_at(span)
+                self._read[span] = values_of(record) if record else {}
+            values[digest] = entry.values.get(digest) or self._read[span].get(digest)
+        return entry._replace(values=values) if all(values.values()) else None
+
+
+def self_contained(entries: Sequence[Entry], now_s: float) -> list[Entry]:
+    """Prepare complete entries to be stored as one record, which then has each of their values once."""
+    result, stored = [], set[bytes]()
+    for one in entries:
+        references = {name: reference._replace(stored_at_s=now_s, span=None) for name, reference in one.references.items()}
+        values = {digest: value for digest, value in one.values.items() if digest not in stored}
+        stored.update(values)
+        result.append(one._replace(references=references, values=values))
+    return result
+
+
+def relocated(entry: Entry, copies: Mapping[Span, Span]) -> Entry:
+    """Point an entry's references to the copies of their records. A reference to a trimmed record stays unresolvable."""
+    references = {
+        name: one._replace(span=one.span and copies.get(one.span, Span(0, 0))) for name, one in entry.references.items()
+    }
+    return entry._replace(references=references)

@@ -1,0 +1,103 @@
+"""Lets a read of a LangGraph thread wait for the writes that this process still has to make to it.
+
+LangGraph yields an interrupt while the run's writes are still queued, and passes its checkpoints to the saver one at a time. A
+run that starts from an earlier read would miss the interrupt, and the late writes would make it conflict. The state is shared
+by all savers of the process, because programs often create one saver per request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from time import monotonic
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+Result = TypeVar("Result")
+
+POLL_S = 0.02  # This also covers the gap between the end of one queued write and the start of the next.
+STALL_S_MAX = 5.0  # The writer's event loop may be blocked by the reader itself.
+WAIT_S_MAX = 60.0
+READS_OF_ACTIVE_RUN_MAX = 2
+LOOP_ITERATIONS = 32
+
+
+class PendingWrites:
+    """The writes to one thread that are in flight in this process. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._in_flight: set[object] = set()
+        self._last_change = object()
+        self._newest_id = ""
+
+    @contextmanager
+    def writing(self, checkpoint_id: str) -> Iterator[Callable[[], None]]:
+        """Count a write as in flight until the block ends, or until the yielded function is called."""
+        token = object()
+
+        def finish() -> None:
+            self._last_change = object()
+            self._in_flight.discard(token)
+
+        self._in_flight.add(token)
+        self._last_change, self._newest_id = token, max(self._newest_id, checkpoint_id)
+        try:
+            yield finish
+        finally:
+            if token in self._in_flight:
+                finish()
+
+    async def read_after(self, read: Callable[[], Awaitable[Result]], id_of_now: Callable[[], str]) -> Result:
+        """Return the result of a `read` that no write overlapped.
+
+        A run that still creates checkpoints is not waited for: their ids are above `id_of_now()`.
+        """
+        deadline, reads_of_active_run = monotonic() + WAIT_S_MAX, 0
+        is_busy = bool(self._in_flight)
+        while True:
+            if is_busy and not await self._drained(id_of_now(), deadline):
+                reads_of_active_run += 1
+            before = self._last_change
+            result = await read()
+            is_busy = bool(self._in_flight) or before is not self._last_change
+            if not is_busy or reads_of_active_run >= READS_OF_ACTIVE_RUN_MAX or monotonic() > deadline:
+                return result
+
+    async def _drained(self, start_id: str, deadline: float) -> bool:
+        """Wait for the writes to end. Return False if they stall, or if their run is still active."""
+        changed_at = monotonic()
+        while self._newest_id <= start_id and monotonic() < min(deadline, changed_at + STALL_S_MAX):
+            before = self._last_change
+            await asyncio.sleep(POLL_S)
+            if before is not self._last_change:
+                changed_at = monotonic()
+            elif not self._in_flight:
+                return True
+        return False
+
+
+_by_session: WeakValueDictionary[str, PendingWrites] = WeakValueDictionary()
+_lock = threading.Lock()
+
+
+def pending_writes(session: str) -> PendingWrites:
+    """Return the object for this session. It exists only while a read or a write uses it."""
+    with _lock:
+        return _by_session.setdefault(session, PendingWrites())
+
+
+async def let_queued_writes_start() -> None:
+    """Yield to the event loop, so that LangGraph's scheduled tasks and the clean-up of an abandoned stream reach the saver."""
+    for _ in range(LOOP_ITERATIONS):
+        await asyncio.sleep(0)
+
+
+def _reset_after_fork() -> None:
+    global _by_session, _lock
+    _by_session, _lock = WeakValueDictionary(), threading.Lock()
+
+
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -6,16 +6,22 @@
 3. A large channel value is stored beside its checkpoint, which has a `Reference` to it. A later checkpoint may refer to the
    same copy. A reference names the record that has the bytes, never another reference.
 4. A record without references has format 1: its entries end after `parent`.
+5. LangGraph yields an interrupt before it stores it, so that write can cross the first writes of the run that answers it. It
+   changes no state, so the two do not conflict.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from trilogue.client import ConflictingRetry
 from trilogue.client.agents.threads import Record, Span, Thread, View
+
+INTERRUPT, RESUME = "__interrupt__", "__resume__"  # These are LangGraph's names of the two channels.
 
 
 class Reference(NamedTuple):
@@ -47,6 +53,37 @@ async def append(
     rows = [(*one[:6], dict(one.references), [*one.values.items()]) if one.references else one[:6] for one in entries]
     version = 2 if any(one.references for one in entries) else 1
     return (await thread.append(rows, view, mark=mark, replaces=replaces, version=version)).span
+
+
+async def append_for_run(thread: Thread, entry: Entry, view: View | None, mark: str) -> Span | None:
+    """Store one entry of a run, with the exception of rule 5. Return None for an interrupt that was already answered."""
+    try:
+        return await append(thread, [entry], view, mark=mark)
+    except ConflictingRetry:
+        assert view is not None
+        others, n = await thread.read(partial(_written_by_others, view))
+        if others is None:
+            raise
+        if all(map(_is_interrupt, others)):
+            return await append(thread, [entry], View(view.writer, n), mark=mark)
+        channels = {row[3] for one in others if (one.ns, one.id) == (entry.ns, entry.id) for row in one.writes}
+        if _is_interrupt(entry) and RESUME in channels:
+            return None
+        raise
+
+
+async def _written_by_others(view: View, records: AsyncIterator[Record]) -> list[Entry] | None:
+    """Return the entries that follow the run's read or its last write, or None if that point is no longer stored."""
+    others: list[Entry] = []
+    async for record in records:
+        if record.writer == view.writer or record.n == view.n:
+            return others
+        others += entries_of(record)
+    return None
+
+
+def _is_interrupt(entry: Entry) -> bool:
+    return not entry.checkpoint and {row[3] for row in entry.writes} == {INTERRUPT}
 
 
 def entries_of(record: Record) -> list[Entry]:

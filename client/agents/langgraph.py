@@ -16,7 +16,17 @@ from typing import Any
 
 from trilogue.client import Client, SyncClient, UsageError
 from trilogue.client.agents.channels import SharedValues, next_text_version, split, unify_versions
-from trilogue.client.agents.entries import Entry, Resolver, append, checkpoints, entries_of, located, relocated, self_contained
+from trilogue.client.agents.entries import (
+    Entry,
+    Resolver,
+    append,
+    append_for_run,
+    checkpoints,
+    entries_of,
+    located,
+    relocated,
+    self_contained,
+)
 from trilogue.client.agents.pending import let_queued_writes_start, pending_writes
 from trilogue.client.agents.threads import Record, Result, Span, Thread, View, new_id, run_on
 from trilogue.client.extras import install_advice
@@ -213,8 +223,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         mark = max([entry.id, *(config["configurable"].get("checkpoint_map") or {}).values()])
         thread = self._thread(client, thread_id)
         entry = await self._shared.share(client, thread, entry, unchanged)
-        span = await append(thread, [entry], View(*view) if view else None, mark=mark)
-        self._shared.remember(thread, entry._replace(references=located(entry.references, span)))
+        if span := await append_for_run(thread, entry, View(*view) if view else None, mark):
+            self._shared.remember(thread, entry._replace(references=located(entry.references, span)))
         return _config(thread_id, ns, entry.id)
 
     async def _list(

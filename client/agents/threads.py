@@ -62,6 +62,7 @@ class Record(NamedTuple):
 
     span: Span
     n: int  # of its last message
+    writer: str
     mark: str
     replaces: bool
     value: Any
@@ -123,7 +124,7 @@ class Thread:
                     break
         if replaces:
             await self._client.trim(self.session, before=seqs[0])
-        return Record(Span(seqs[0], seqs[-1]), end.n + len(seqs), part.mark, replaces, value)
+        return Record(Span(seqs[0], seqs[-1]), end.n + len(seqs), part.writer, part.mark, replaces, value)
 
     async def _end_for(self, view: View | None) -> End:
         def admits(end: End) -> bool:
@@ -165,7 +166,8 @@ class Thread:
                 record_id, pieces, last_n, last_seq = part.record_id, [], n, seq
             pieces.append(part.data)
             if len(pieces) == part.places:
-                yield Record(Span(seq, last_seq), last_n, part.mark, part.replaces, msgpack.unpackb(b"".join(reversed(pieces))))
+                value = msgpack.unpackb(b"".join(reversed(pieces)))
+                yield Record(Span(seq, last_seq), last_n, part.writer, part.mark, part.replaces, value)
                 if part.replaces:
                     return
 

@@ -304,6 +304,29 @@ def test_sync_run_resumes_inside_the_loop_over_its_stream(client, thread):
     assert ["".join(one["said"]) for one in results] == ["........yes"]
 
 
+@pytest.mark.parametrize("arrives", ["after the read", "after the run"])
+def test_late_write_of_an_interrupt_does_not_conflict_with_its_answer(client, thread, arrives):
+    first, second, late = saver_on(client), saver_on(client), []
+    put_writes, get_tuple = first.put_writes, second.get_tuple
+    first.put_writes = lambda *call: late.append(call) if call[1][0][0] == "__interrupt__" else put_writes(*call)
+    graph_of(first, ask).invoke({"said": []}, thread)
+    if arrives == "after the read":
+        second.get_tuple = lambda config: (get_tuple(config), put_writes(*late[0]))[0]
+    assert graph_of(second, ask).invoke(resume("yes"), thread) == {"said": ["yes"]}
+    if arrives == "after the run":
+        put_writes(*late[0])
+    assert graph_of(first, ask).get_state(thread).values == {"said": ["yes"]}
+
+
+def test_interrupt_of_a_run_that_was_overtaken_is_refused(client, thread):
+    def overtaken():
+        apart(graph_of(saver_on(client)).invoke, {"said": ["second"]}, thread)
+        return ask()
+
+    with pytest.raises(ConflictingRetry):
+        graph_of(saver_on(client), overtaken).invoke({"said": ["first"]}, thread, durability="sync")
+
+
 def test_async_calls_finish_while_the_default_thread_pool_is_full(client, thread, name):
     async def run():
         loop, release = asyncio.get_running_loop(), threading.Event()

@@ -9,12 +9,25 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from trilogue.actors.protocol.errors import TerminalError
     from trilogue.client.handlers.calls import Context, Event
+    from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
     from trilogue.cluster.app import App, Workers
     from trilogue.cluster.export.datasets import read_sessions
     from trilogue.cluster.launcher import Cluster, launch
 
-__all__ = ["Cluster", "launch", "read_sessions", "App", "Workers", "Event", "Context"]
+__all__ = [
+    "Cluster",
+    "launch",
+    "read_sessions",
+    "App",
+    "Workers",
+    "Event",
+    "Context",
+    "RetryPolicy",
+    "DeadLetter",
+    "TerminalError",
+]
 _HOMES = {
     "Cluster": "cluster.launcher",
     "launch": "cluster.launcher",
@@ -23,6 +36,9 @@ _HOMES = {
     "Workers": "cluster.app",
     "Event": "client.handlers.calls",
     "Context": "client.handlers.calls",
+    "RetryPolicy": "client.handlers.retries",
+    "DeadLetter": "client.handlers.retries",
+    "TerminalError": "actors.protocol.errors",
 }
 
 

@@ -16,11 +16,13 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.client import Client, SyncClient
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Function, Group
+from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.client.handlers.worker import WorkerThread
 from trilogue.client.history import SEQ_MAX, check_count
 from trilogue.client.sync import with_client
 from trilogue.cluster.asking import Known
 from trilogue.cluster.launcher import join_system
+from trilogue.cluster.local_workers import replace_older_code
 
 Handler = TypeVar("Handler", bound=Function)
 
@@ -37,18 +39,18 @@ class App:
             raise UsageError(f'begin={begin!r}: give "first" or "now"')
         self.group = Group(name, begins_now=begin == "now")
 
-    def on(self, pattern: str, *, state: type = dict) -> Callable[[Handler], Handler]:
+    def on(self, pattern: str, *, state: type = dict, retry: RetryPolicy = DEFAULT_RETRY) -> Callable[[Handler], Handler]:
         """``@app.on("order-*", state=Order)``: let a function ``(event, ctx)`` handle the sessions whose names match.
 
         The pattern is as a shell's; the first handler that matches has the session. `state` is the class of ``ctx.state``:
         dict, a dataclass or a pydantic model, with a default for each field. A plain function must not wait for anything, since
-        it holds up its worker; an async one holds up only its session.
+        it holds up its worker; an async one holds up only its session. `retry` says what happens when the function raises.
         """
         if not isinstance(pattern, str) or not pattern:
             raise UsageError('say which sessions the handler is for: @app.on("order-*")')
 
         def add(function: Handler) -> Handler:
-            self.group.add(pattern, state, function)
+            self.group.add(pattern, state, function, retry)
             return function
 
         return add
@@ -69,7 +71,8 @@ class App:
 
         With `workers=0` one thread of this program works. Otherwise so many Ray actors do, with these `ray_options`
         (`num_gpus`, `resources`, `runtime_env` …). They outlive this program, Ray restarts them, and they replace the group's
-        former actors one by one: so the same call brings new code, or another number.
+        former actors one by one: so the same call brings new code, or another number. A thread replaces this
+        program's threads that run other code under the same name, as after a notebook cell is run again.
 
         Raises `UsageError`, `Unavailable` if no system answers, and `LaunchError` if an actor cannot start.
         """
@@ -113,7 +116,7 @@ class Workers:
         self._running = running
 
     def stop(self) -> None:
-        """End them, and wait for that. Calls that have begun get ten seconds to commit; what they leave is handled again."""
+        """End them, and wait for that. Running calls get ten seconds to commit; no other worker repeats them meanwhile."""
         for one in self._running:
             one.stop()
         self.wait()
@@ -147,4 +150,5 @@ def start_workers(group: Group, known: Known | None, workers: int, ray_options: 
     except BaseException:
         thread.stop()
         raise
+    replace_older_code(group, thread)
     return Workers([thread])

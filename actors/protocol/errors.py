@@ -31,7 +31,8 @@ carries it between processes.
     ├── ProofOfLoss               the system forgot what it had acked: stop, and run `trilogue verify`
     ├── HistoryTrimmed            what was asked for is gone; `first_available` says where the session goes on
     ├── SessionClosed             the session was closed, and takes no more messages
-    ├── SessionParked             a handler has failed on this session, or it was paused: it waits for an operator
+    ├── SessionParked             a handler has failed on this session, or it was paused
+    ├── TerminalError             raised by a handler or a step: this event must not be retried
     ├── DataError                 something is wrong with the data directory
     │   ├── DirectoryInUse        another process holds it
     │   ├── WrongCluster          it belongs to another cluster
@@ -235,6 +236,10 @@ class SessionClosed(TrilogueError):
 
 class SessionParked(TrilogueError):
     """A handler has failed on this session again and again, or it was paused: `trilogue handlers status` says what to do."""
+
+
+class TerminalError(TrilogueError):
+    """Raise this in a handler or a step when a retry cannot help. The event is parked, or dead-lettered, at once."""
 
 
 class DataError(TrilogueError):

@@ -5,18 +5,31 @@ Each call raises `Unavailable` when the system has not answered for a while.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Sequence
+import logging
+import math
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
-from typing import Any
+from typing import Any, TypeVar
 
+from trilogue.actors.asking import ask_until
 from trilogue.actors.protocol.compaction import is_compacted, payload_of_records
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, Unavailable
 from trilogue.actors.protocol.feeds import in_feed
+from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import KEYED, RUN, Run, unpack_items
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.client.bulk import Bulk, Span, Stretch, each
 from trilogue.client.client import Client
-from trilogue.client.handlers.commits import Names
+from trilogue.client.handlers.commits import WRITER, Names
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+
+async def insist(once: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a request until the system answers it."""
+    return await ask_until(math.inf, once, lambda error: logger.info("a worker waits: %s", error))
 
 
 class Access:
@@ -93,6 +106,22 @@ class Access:
 
         last = min(upto, above + self.limits.page_messages_max)
         return await self._bulk.stores_of(self._partition).ask(read, Say.FRAMES, above + 1, last)
+
+    async def workers(self) -> dict[str, dict[str, bool]]:
+        """Return the workers that follow the partition, as {group: {worker: whether it has the partition}}."""
+        return await self.links.ask(self._partition, lambda status: dict(status.get("workers", {})), Say.STATUS)
+
+    async def write_next(self, session: str, number: int, body: bytes) -> bool:
+        """Write message `number` of a session of commits, checkpoints or counts; return whether it counts."""
+        try:
+            await self.writes.write(session, sender_of(WRITER), number, body)
+        except (ConflictingRetry, NumberTooHigh):
+            return False
+        return True
+
+    async def note(self, session: str, body: bytes) -> int:
+        """Append a message to a reserved session unconditionally, and return its seq."""
+        return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16))).seq
 
     async def named(self, prefix: str) -> AsyncIterator[Stretch]:
         """The reserved sessions whose names begin so."""

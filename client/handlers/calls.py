@@ -7,13 +7,14 @@ its `Host`. Rules:
    two events, and a state that cannot be kept fails at the event that has made it.
 2. Of an event that fails, only the steps count. The events before it count wholly.
 3. A step's result is stored before the handler sees it, together with all events before this one.
-4. A step does not begin if another worker has gone on with the session: that one may know its result.
+4. The first step claims the session. No step begins if another worker has continued the session: that one may know its result.
 5. A call takes no further message after `call_ms`, after a step, or when its commit is half full.
 """
 
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -26,11 +27,15 @@ from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.handlers.commits import Parked, Timers, check_group, pack
-from trilogue.client.handlers.dispatcher import Cell, Handle, Result
+from trilogue.client.handlers.effects import Cell, Claiming, Handle, Result
+from trilogue.client.handlers.patterns import covers
+from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy, attempts_allowed_by
 from trilogue.client.handlers.states import StateCodec, check_state_class
 from trilogue.client.handlers.steps import StepLog, in_step
 from trilogue.client.history import LIMIT_MAX, check_count
 from trilogue.client.outbox import as_bytes
+
+logger = logging.getLogger(__name__)
 
 SEND_OVERHEAD_BYTES: Final = 32
 LATER_S_MAX: Final = 100 * 365 * 86_400
@@ -56,29 +61,50 @@ Function = Callable[[Event, "Context"], Awaitable[None] | None]
 
 
 class Handler(NamedTuple):
-    """A function, the sessions that it handles, and the class of their state."""
+    """A function, the sessions that it handles, the class of their state, and what happens when it fails."""
 
     pattern: str
     state: type
     function: Function
     is_async: bool
+    retry: RetryPolicy = DEFAULT_RETRY
 
 
 class Group:
     """Handlers that share their workers. `begins_now`: at its first start it passes over the messages that are there."""
 
+    warnings: tuple[str, ...] = ()  # about its patterns. Ray may restore a pickled group that lacks this attribute
+
     def __init__(self, name: str, *, begins_now: bool = False) -> None:
         self.name, self.begins_now = check_group(name), begins_now
         self.handlers: list[Handler] = []
 
-    def add(self, pattern: str, state: type, function: Function) -> None:
+    def add(self, pattern: str, state: type, function: Function, retry: RetryPolicy = DEFAULT_RETRY) -> None:
         """Add a handler, in place of one with the same pattern. Raises `UsageError` for a state that cannot be kept."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(f"the handler of {pattern!r} has a `yield`, and so would never run: use ctx.send")
         check_state_class(state)
         is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
-        by_pattern = {one.pattern: one for one in (*self.handlers, Handler(pattern, state, function, is_async))}
+        if not isinstance(retry, RetryPolicy):
+            raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
+        if retry.timeout_s is not None and not is_async:
+            raise UsageError(f"the handler of {pattern!r} cannot be interrupted at timeout_s: write it as `async def`")
+        if (mistake := self._unreachable(pattern, function)) is not None:
+            self.warnings = (*self.warnings, mistake)
+            logger.warning("%s: %s", self.name, mistake)
+        by_pattern = {one.pattern: one for one in (*self.handlers, Handler(pattern, state, function, is_async, retry))}
         self.handlers = [*by_pattern.values()]
+
+    def _unreachable(self, pattern: str, function: Function) -> str | None:
+        """Describe the handler that will never be called once this one is added, if there is one."""
+        for one in self.handlers:
+            if one.pattern == pattern:
+                if _is_redefinition(one.function, function):
+                    return None
+                return f"two handlers have the pattern {pattern!r}: {_label(function)} replaces {_label(one.function)}"
+            if covers(one.pattern, pattern):
+                return f"the handler of {pattern!r} is never called, because {one.pattern!r} matches first: swap the two"
+        return None
 
     @property
     def patterns(self) -> list[str]:
@@ -88,6 +114,19 @@ class Group:
     def handler_of(self, session: str) -> Handler | None:
         """The first handler whose pattern matches."""
         return next((one for one in self.handlers if fnmatchcase(session, one.pattern)), None)
+
+
+def _label(function: Function) -> str:
+    return getattr(function, "__name__", type(function).__name__)
+
+
+def _is_redefinition(old: Function, new: Function) -> bool:
+    """Whether `new` is `old`, or comes from a notebook cell or a module that was run again."""
+    first, second = (getattr(inspect.unwrap(one), "__code__", None) for one in (old, new))
+    if old == new or first is None or second is None or first is second:
+        return old == new
+    is_elsewhere_in_file = first.co_filename == second.co_filename and first.co_firstlineno != second.co_firstlineno
+    return first.co_qualname == second.co_qualname and not is_elsewhere_in_file
 
 
 def state_of(handler: Handler, packed: bytes) -> Any:
@@ -154,12 +193,12 @@ class Context:
         self, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0, name: str, body: bytes = b""
     ) -> None:
         """Call this handler after that time, with ``event.timer == name`` and this body: never earlier by the workers' clocks,
-        and later after an outage. A timer that has this name already is moved."""
+        and later after an outage. A time in the past fires at once. A timer that has this name already is moved."""
         self._check_counts("later")
         total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
-        if not 0 <= total_s <= LATER_S_MAX:
-            raise InvalidRange(f"a timer in {total_s} s: give 0 or more, and 100 years at most")
-        timer = self._call.host.now_us() + math.ceil(1e6 * total_s), as_bytes(body)
+        if not total_s <= LATER_S_MAX:
+            raise InvalidRange(f"a timer in {total_s} s: give a number, and 100 years at most")
+        timer = self._call.host.now_us() + math.ceil(1e6 * max(0, total_s)), as_bytes(body)
         self._call.timers = {**self._call.timers, _check_name("timer", name): timer}
 
     def cancel(self, name: str) -> bool:
@@ -208,6 +247,7 @@ class Call:
     moment."""
 
     __slots__ = (
+        "_claimed_at",
         "_done_sends",
         "_done_state",
         "_done_timers",
@@ -219,6 +259,7 @@ class Call:
         "event",
         "host",
         "is_over",
+        "outcome",
         "sends",
         "sends_bytes",
         "timers",
@@ -233,13 +274,15 @@ class Call:
         self.sends_bytes = self._done_sends = 0
         self._steps: Mapping[str, bytes] = commit.steps
         self._log: StepLog | None = None
+        self._claimed_at = -1  # the cursor in its last claim
         self.is_over = False
+        self.outcome: Result | None = None  # what `run` has returned
 
     async def run(self) -> Result:
         """Handle the events; whatever the handler raises is in the result. It awaits nothing unless the handler is async."""
         handler, limits, now_us = self.cell.handler, self.host.limits, self.host.now_us
         function, context, codec = handler.function, Context(self), StateCodec(handler.state)
-        end_us, failure = now_us() + 1000 * limits.call_ms, None
+        end_us = now_us() + 1000 * limits.call_ms
         try:
             context.state = codec.load(self._done_state)
             if self._order.timer:
@@ -263,13 +306,38 @@ class Call:
                 if is_full or self._steps or self._log is not None or now_us() > end_us:
                     break
             self._steps = {}
-        except (GeneratorExit, InvariantBroken):
+        except InvariantBroken:
             raise
-        except BaseException as error:  # also `sys.exit`, or a cancelled task that the handler has awaited
-            timer = self._order.timer
-            failure = Parked(_traceback(error)[-limits.parked_text_max :], now_us(), self.cursor + (not timer), timer)
+        except BaseException as error:  # also `sys.exit`, `GeneratorExit`, or a cancelled task that the handler has awaited
+            self.outcome = self.end(_traceback(error), attempts_allowed_by(error))
+        else:
+            self.is_over = True
+            self.outcome = self._result()
+        return self.outcome
+
+    def end(self, reason: str | None = None, attempts_max: int | None = None) -> Result:
+        """End the call in the middle of an event, and return what counts of it. With a `reason`, that event has failed."""
         self.is_over = True
-        return self._result(failure)
+        if reason is None:
+            return self._result()
+        timer, text = self._order.timer, reason[-self.host.limits.parked_text_max :]
+        failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
+        return self._result(failure)._replace(attempts_max=attempts_max)
+
+    @property
+    def can_claim(self) -> bool:
+        """Whether the call is running without a claim for this event, and may take one."""
+        return not self.is_over and self._claimed_at != self.cursor and self._order.claiming is not Claiming.NEVER
+
+    async def claim(self) -> None:
+        """Commit the finished events with a claim on the session. If that commit does not count, the call is over."""
+        if not self.can_claim:
+            return
+        result = self._result()._replace(is_claim=True)
+        if await self.host.keep(self.cell, result):
+            self._claimed_at = result.cursor
+        else:
+            self.is_over = True
 
     def step_log(self) -> StepLog:
         """Return the steps of this event. A call has only one such log, because it takes no further event after a step."""
@@ -279,7 +347,11 @@ class Call:
 
     async def check_newest(self, event: Event) -> None:
         """See `StepHost`."""
-        if not await self.host.is_newest(self.cell):
+        self.check_current(event)
+        if self.can_claim:
+            await self.claim()
+            self.check_current(event)
+        elif not await self.host.is_newest(self.cell):
             await self.keep(event)  # this fails, and so tells the dispatcher
 
     async def work(self, function: Callable[[], Any]) -> Any:
@@ -308,7 +380,7 @@ class Call:
         return Result(self.cursor, self._done_state, self._done_timers, self._steps, self._order.timer, sends, failure)
 
     def _events(self) -> Iterator[Event]:
-        cell, commit, timer, runs = self._order
+        cell, commit, timer, runs, _, _ = self._order
         if timer:
             due_us, body = commit.timers[timer]
             yield Event(cell.session, 0, cell.sender, body, False, timer, due_us)

@@ -4,6 +4,8 @@
     $trilogue/checkpoints/GROUP~K        where the next worker of the partition begins to look
     $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: look at this session then. One for each ten minutes
     $trilogue/parked/GROUP~K             sessions that were parked, for `trilogue handlers status`
+    $trilogue/takeovers/GROUP~K          how many workers in a row took the partition and did not finish its backlog
+    $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
 
 K is the lowest number that leads the name to the partition of the sessions that it is about. So retention, which removes a
 partition's oldest frames, never removes a commit and keeps the messages that were handled before it.
@@ -29,6 +31,8 @@ from trilogue.actors.protocol.writes import SHARED_ID
 COMMITS: Final = f"{RESERVED}commits/"
 CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
 PARKED: Final = f"{RESERVED}parked/"
+TAKEOVERS: Final = f"{RESERVED}takeovers/"
+WORKERS: Final = f"{RESERVED}workers/"
 WRITER: Final = sender_id_of("$", SHARED_ID)
 SPAN_US: Final = 600_000_000
 AT_ONCE: Final = 0
@@ -51,8 +55,11 @@ def unpack(body: bytes) -> Any:
 
 
 class Parked(NamedTuple):
-    """Why a session waits for an operator. `skip` passes over the messages up to `seq`, the `timer`, and the `refused`
-    sends."""
+    """Why a session waits: for its next attempt at `retry_us`, or else for an operator.
+
+    `skip` passes over the messages up to `seq`, the `timer`, and the `refused` sends. A worker that does not know `retry_us`
+    leaves the session parked.
+    """
 
     reason: str
     since_us: int
@@ -60,6 +67,17 @@ class Parked(NamedTuple):
     timer: str = ""
     refused: Sequence[Send] = ()
     is_paused: bool = False
+    attempts: int = 0  # that have failed
+    retry_us: int = 0
+
+
+class Claim(NamedTuple):
+    """A worker is running a call of this session, so other workers wait for it."""
+
+    worker: str  # its name in the feed
+    token: bytes  # distinguishes workers that have the same name
+    since_us: int  # when the call began
+    deaths: int  # workers that died with a claim since the session last made progress
 
 
 class Commit(NamedTuple):
@@ -75,6 +93,12 @@ class Commit(NamedTuple):
     identity: int = 0  # under which the session sends now
     next_n: Mapping[str, int] = {}  # its next number for each target; empty: the next send takes a new identity
     parked: Parked | None = None
+    claim: Claim | None = None
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether the session is paused, or parked without a further attempt."""
+        return self.parked is not None and not self.parked.retry_us
 
     def sending(self, sends: Iterable[tuple[str, bytes]], number: int, targets_max: int) -> Commit:
         """This commit, which will have this `number`, with these sends in place of its own.
@@ -92,7 +116,7 @@ class Commit(NamedTuple):
     def retried(self) -> Commit:
         """The commit that lets a parked session go on where it has stopped."""
         assert self.parked is not None
-        return self._replace(parked=None, alarm_us=0, sends=[*self.sends, *self.parked.refused])
+        return self._replace(parked=None, claim=None, alarm_us=0, sends=[*self.sends, *self.parked.refused])
 
     def skipped(self) -> Commit:
         """The commit that lets a parked session go on behind what has failed."""
@@ -100,17 +124,24 @@ class Commit(NamedTuple):
         assert parked is not None
         timers = {name: timer for name, timer in self.timers.items() if name != parked.timer}
         steps = self.steps if parked.refused else {}
-        return self._replace(parked=None, alarm_us=0, cursor=parked.seq, timers=timers, steps=steps)
+        return self._replace(parked=None, claim=None, alarm_us=0, cursor=parked.seq, timers=timers, steps=steps)
 
     def paused(self, now_us: int) -> Commit:
         """The commit that holds a session. As all of an operator's, it keeps the sends: they may not be stored yet."""
-        return self._replace(parked=Parked("an operator has paused it", now_us, self.cursor, is_paused=True))
+        timer = self.parked.timer if self.parked else self.steps_timer if self.steps or self.claim else ""
+        return self._replace(parked=Parked("an operator has paused it", now_us, self.cursor, timer, is_paused=True), claim=None)
 
 
 def commit_of(body: bytes) -> Commit:
     """The commit in a message."""
-    commit = Commit._make(unpack(body)[: len(Commit._fields)])
-    return commit if commit.parked is None else commit._replace(parked=Parked._make(commit.parked[: len(Parked._fields)]))
+    items = unpack(body)[: len(Commit._fields)]
+    for at, kind in _NESTED:
+        if at < len(items) and items[at] is not None:
+            items[at] = kind(*items[at][: len(kind._fields)])
+    return Commit(*items)
+
+
+_NESTED: Final[list[tuple[int, Any]]] = [(Commit._fields.index("parked"), Parked), (Commit._fields.index("claim"), Claim)]
 
 
 class Checkpoint(NamedTuple):
@@ -147,6 +178,7 @@ class Names:
         self.group, self.partition, self.partitions = group, partition, partitions
         self.checkpoints = self._here(f"{CHECKPOINTS}{group}")
         self.parked = self._here(f"{PARKED}{group}")
+        self.takeovers, self.workers = self._here(f"{TAKEOVERS}{group}"), self._here(f"{WORKERS}{group}")
         self.all_commits, self.all_alarms = f"{COMMITS}{group}/", f"{ALARMS}{group}/"  # how these names begin
 
     def commits(self, session: str) -> str:

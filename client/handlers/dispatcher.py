@@ -11,7 +11,9 @@ partition is theirs, and any may stop at any point: work is then done twice, and
    the numbers that stand in it.
 4. The next message is the one after the cursor. News may come twice, or with a hole: then the messages are read.
 5. An event that has steps comes before all others. A timer that is due comes after the messages that were stored before it.
-6. A call that fails is tried again after 1 and 3 s; then the session is parked. So it is if its next message was trimmed.
+6. A failed event is retried as its handler's policy says. The first short delays pass in memory; later ones are committed, with
+   an alarm. After the last attempt the session is parked, or the event is dead-lettered in the commit that passes over it.
+   A session is also parked if its next message was trimmed.
 7. A session without a commit begins with its first message that is still there; in a group that began later, with the first one
    after that beginning.
 8. Only commits below the newest one are trimmed.
@@ -29,18 +31,30 @@ partition is theirs, and any may stop at any point: work is then done twice, and
 15. If the group has got a new pattern, all is looked through again from the group's beginning.
 16. While more sessions are busy than a checkpoint can name, none is written, and no alarm rings. News are taken until that
     checkpoint is overdue: the more messages wait, the fewer commits they need.
+
+*Claims* prevent duplicate work, and find events that kill workers. No guarantee of rules 1 to 16 depends on them.
+
+17. Each commit of a call that continues has a claim. The call's last commit has none.
+18. A session with another worker's claim waits until the commit changes, that worker is dead, or `feed_silent_ms` have passed.
+    So a worker that has lost the partition renews its claims.
+19. A claim of a dead worker counts as a death. The messages that its call may have had are then handled one per call, each
+    claimed first. After `DEATHS_MAX` deaths without progress the event has failed permanently.
+20. While the worker `is_careful`, every call claims first.
+21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check that.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from heapq import heappop, heappush
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+from zlib import crc32
 
 from trilogue.actors.protocol.backoff import retry_after_s
-from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of
+from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.vocabulary import Code
@@ -50,151 +64,56 @@ from trilogue.client.handlers.commits import (
     SPAN_US,
     WRITER,
     Checkpoint,
+    Claim,
     Commit,
     Names,
     Parked,
-    Send,
-    Timers,
     checkpoint_of,
     commit_of,
     pack,
     unpack,
 )
+from trilogue.client.handlers.effects import (
+    Cancel,
+    Cell,
+    Check,
+    Claiming,
+    Effect,
+    Handle,
+    Load,
+    LoadAlarms,
+    LoadCheckpoint,
+    Read,
+    Rest,
+    Result,
+    Resume,
+    Trim,
+    Waiting,
+    Warn,
+    Write,
+)
+from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
 
 NEVER: Final = 1 << 62
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
-
-
-class Waiting(NamedTuple):
-    """A run of messages that wait for their handler."""
-
-    first_seq: int
-    sender_id: str
-    stored_at_us: int
-    bodies: list[bytes]
-    size_bytes: int
-
-
-class Result(NamedTuple):
-    """What a call has done since its last result. With a `waiter` the call goes on, when it is told to (`Resume`)."""
-
-    cursor: int
-    state: bytes
-    timers: Timers
-    steps: Mapping[str, bytes]
-    steps_timer: str
-    sends: Sequence[tuple[str, bytes]]
-    failure: Parked | None = None
-    waiter: Any = None
-
-
-class Cell:
-    """One session in memory. Others only read it."""
-
-    __slots__ = (
-        "awaited", "begins_after", "commit", "commit_bytes", "handler", "head", "is_called", "is_new", "is_stale", "name",
-        "number", "rang_us", "refused", "rest_ms", "results", "sender", "session", "tries", "unsent", "waiting",
-        "waiting_bytes",
-    )  # fmt: skip
-
-    def __init__(self, session: str, name: str, sender: str, handler: Any) -> None:
-        self.session, self.name, self.sender, self.handler = session, name, sender, handler
-        self.number = self.commit_bytes = 0
-        self.commit: Commit | None = None  # number `number` of the session `name`; None: it must be loaded
-        self.is_new = False  # there is none, and `commit` only says where to begin
-        self.is_stale = False  # an alarm has rung since it was loaded
-        self.rang_us = 0  # the latest alarm that has rung
-        self.begins_after: int | None = None  # the seq before the first message that was seen
-        self.head = 0  # the last seq that is known
-        self.waiting: list[Waiting] = []  # without a hole
-        self.waiting_bytes = 0
-        self.awaited = 0  # answers: nothing happens before all have come
-        self.is_called = False
-        self.results: list[Result] = []
-        self.unsent: Sequence[Send] = ()
-        self.refused = False  # whether one of them was
-        self.tries = self.rest_ms = 0
-
-
-class Load(NamedTuple):
-    """Read the session's newest commit; `with_head`: and its last seq. Answered by `loaded`."""
-
-    cell: Cell
-    with_head: bool
-
-
-class Read(NamedTuple):
-    """Read the messages after `after`, up to `upto`, or the first of them. Answered by `read`."""
-
-    cell: Cell
-    after: int
-    upto: int
-
-
-class Handle(NamedTuple):
-    """Call the handler, from this commit on, with a timer or with these messages. Answered by `handled`."""
-
-    cell: Cell
-    commit: Commit
-    timer: str
-    runs: Sequence[Waiting]
-
-
-class Resume(NamedTuple):
-    """Tell a call that waits whether its step is stored. If not, it must end."""
-
-    waiter: Any
-    is_stored: bool
-
-
-class Write(NamedTuple):
-    """Write a run. Answered by `written`. `what` it is, is for the dispatcher alone."""
-
-    session: str
-    sender_id: str
-    first_n: int
-    bodies: list[bytes]
-    cell: Cell | None
-    what: Any
-    waiter: Any = None
-
-
-class Rest(NamedTuple):
-    """Wait. Answered by `rested`."""
-
-    cell: Cell
-    ms: int
-
-
-class Trim(NamedTuple):
-    """Trim a session. It may fail, and is not answered."""
-
-    session: str
-    before: int
-
-
-class LoadCheckpoint(NamedTuple):
-    """Read the newest message of this session. Answered by `checkpoint_loaded`."""
-
-    session: str
-
-
-class LoadAlarms(NamedTuple):
-    """Read the first of these spans that has alarms, or else the last one. Answered by `alarms_loaded`."""
-
-    first: int
-    last: int
-
-
-Effect = Load | Read | Handle | Resume | Write | Rest | Trim | LoadCheckpoint | LoadAlarms
+DEATHS_MAX: Final = 4
+CLAIMED_MESSAGES_MAX: Final = 256  # in a call that claims first
+CLAIM_POLL_MS: Final = 100
+REST_S_MAX: Final = 3  # a longer delay before a retry is committed
+ECHOES_MAX: Final = 100  # commits in a row in which a handler only feeds itself, before a warning
+DUE_AT_ONCE_US: Final = 50_000
 
 
 class Dispatcher:
     """Set `now_us` before an event; take `effects` away after it. Call `tick` when they are done, and at `due_us`."""
 
-    def __init__(self, names: Names, patterns: Sequence[str], handler_of: Callable[[str], Any], limits: Limits) -> None:
-        """`handler_of` returns None for a session that has no handler."""
+    def __init__(
+        self, names: Names, patterns: Sequence[str], handler_of: Callable[[str], Any], limits: Limits, worker: str, token: bytes
+    ) -> None:
+        """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims."""
+        self.is_careful = False  # set by the worker after a predecessor died with this partition's backlog
+        self._worker, self._token = worker, token
         self.now_us = 0
         self.effects: list[Effect] = []
         self.is_on = False
@@ -230,6 +149,10 @@ class Dispatcher:
         is_overdue = abs(self.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
         busy_max = limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
         return self._frame if len(self.busy) <= busy_max else None
+
+    def has_seen(self, frame: int) -> bool:
+        """Whether all sessions with messages up to this frame, or with alarms that are due, have been made busy."""
+        return self._frame is not None and self._frame >= frame and self._loading is None
 
     @property
     def _has_room(self) -> bool:
@@ -352,6 +275,7 @@ class Dispatcher:
     def _ring(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         if due_us == AT_ONCE and session in self.busy:  # or an operator's commit would always come second
             self.busy[session].rest_ms = self._limits.operator_ms
+            self.busy[session].must_check = True
         cell = self.busy.get(session) or self._wake(session)
         if cell is not None:
             cell.is_stale, cell.rang_us = True, max(cell.rang_us, due_us)
@@ -406,11 +330,12 @@ class Dispatcher:
             elif cell.results:
                 self._take_result(cell, cell.results.pop(0))
             elif cell.is_called:
+                self._watch_call(cell)
                 return
             elif self.is_on and (commit is None or cell.is_stale):
                 self._await(cell, Load(cell, cell.is_stale))
                 cell.is_stale = False
-            elif not self.is_on or commit is None or commit.parked is not None or not self._begin_next(cell, commit):
+            elif not self.is_on or commit is None or not self._begin_next(cell, commit):
                 self._make_idle(cell)
                 return
 
@@ -423,13 +348,23 @@ class Dispatcher:
         self._go_on(cell)
 
     def _begin_next(self, cell: Cell, commit: Commit) -> bool:
-        """Begin with the next event (rules 4, 5 and 10); False: there is nothing to do."""
+        """Begin with the next event (rules 4, 5, 6, 10 and 18); False: there is nothing to do."""
+        parked, claim = commit.parked, commit.claim
+        if parked is not None and not 0 < parked.retry_us <= self.now_us:
+            if parked.retry_us and not commit.alarm_us:
+                self._commit(cell, commit._replace(claim=None))
+            return cell.awaited > 0
+        if claim is not None and claim.token != self._token and cell.number not in (cell.dead_claim, cell.expired_claim):
+            self._await(cell, Check(cell, claim))
+            return True
         runs = _after(cell, commit.cursor) if cell.head > commit.cursor else []
         if not runs and cell.head > commit.cursor:
             self._await(cell, Read(cell, commit.cursor, min(cell.head, commit.cursor + self._limits.page_messages_max)))
             return True
         timer = ""
-        if commit.steps:
+        if parked is not None:
+            timer, runs = parked.timer, runs[:1]
+        elif commit.steps or (claim is not None and commit.steps_timer):
             timer, runs = commit.steps_timer, runs[:1]
         elif commit.timers:
             due_us, first = min((due_us, name) for name, (due_us, _) in commit.timers.items())
@@ -437,8 +372,14 @@ class Dispatcher:
                 runs = [*takewhile(lambda run: run.stored_at_us <= due_us, runs)]
                 timer = "" if runs else first
         if timer or runs:
-            cell.is_called = True
-            self.effects.append(Handle(cell, commit, timer, () if timer else runs))
+            order = Handle(cell, commit, timer, () if timer else runs)
+            if claim is not None or self.is_careful or commit.cursor < cell.singly_upto:
+                order = self._guarded(order)
+                if order.deaths >= DEATHS_MAX:
+                    self._give_up_on_killer(order)
+                    return True
+            cell.is_called, cell.called_us = True, self.now_us
+            self.effects.append(order)
         elif commit.timers and not commit.alarm_us:
             self._commit(cell, commit)
         else:
@@ -455,6 +396,8 @@ class Dispatcher:
             has_rung = 0 < commit.alarm_us <= max(cell.rang_us, self.now_us)
             cell.commit, cell.unsent = commit._replace(alarm_us=0) if has_rung else commit, commit.sends
             cell.head = max(cell.head, head, commit.cursor + bool(commit.steps and not commit.steps_timer))
+            if commit.parked is not None and commit.parked.retry_us:
+                cell.head = max(cell.head, commit.parked.seq)
         elif cell.begins_after is None:  # an alarm of a session that was removed
             cell.commit, cell.head = Commit(0), 0
         else:
@@ -480,7 +423,7 @@ class Dispatcher:
             cell.commit = Commit(last_gone)
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
-            self._commit(cell, commit._replace(parked=Parked(reason, self.now_us, last_gone)))
+            self._commit(cell, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
         self._answered(cell)
 
     def rested(self, cell: Cell) -> None:
@@ -488,10 +431,111 @@ class Dispatcher:
         cell.rest_ms = 0
         self._answered(cell)
 
+    # ------------------------------------------------------------------ claims
+
+    def still_running(self, cell: Cell) -> None:
+        """Call this periodically for a running call. It renews the claim (rule 18), or stands in for alarms (rules 16, 21)."""
+        if cell.is_called and not self._has_room:
+            cell.must_check, cell.must_renew = True, not self.is_on
+            self._go_on(cell)
+
+    def checked(self, asked: Check, number: int, is_alive: bool) -> None:
+        """The session's newest commit has this number; `is_alive` is about the worker of the claim that was asked for."""
+        cell = asked.cell
+        if number > cell.number:
+            cell.commit = None
+        elif asked.claim is not None and not is_alive:
+            assert cell.commit is not None
+            cell.dead_claim, cell.singly_upto = cell.number, min(cell.head, cell.commit.cursor + CLAIMED_MESSAGES_MAX)
+        elif asked.claim is not None:
+            if cell.watched is None or cell.watched[0] != cell.number:
+                cell.watched = cell.number, self.now_us
+            if abs(self.now_us - cell.watched[1]) >= 1000 * self._limits.feed_silent_ms:
+                cell.expired_claim = cell.number
+            else:
+                cell.rest_ms = CLAIM_POLL_MS
+        self._answered(cell)
+
+    def _watch_call(self, cell: Cell) -> None:
+        """Cancel, check or renew for a call that is running and has no result to commit (rules 18 and 21)."""
+        commit = cell.commit
+        if commit is None or commit.needs_operator:
+            self.effects.append(Cancel(cell))
+        elif cell.must_renew and self._holds(commit):
+            self._write(cell, commit._replace(sends=()))
+        elif cell.must_check:
+            self._await(cell, Check(cell, None))
+        cell.must_check = cell.must_renew = False
+
+    def _holds(self, commit: Commit) -> bool:
+        return commit.claim is not None and commit.claim.token == self._token
+
+    def _guarded(self, order: Handle) -> Handle:
+        """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
+        cell, cursor, deaths = order.cell, order.commit.cursor, _deaths(order.cell, order.commit)
+        if cell.expired_claim == cell.number:
+            return order._replace(claiming=Claiming.NEVER)
+        is_suspect = deaths > 0 or cursor < cell.singly_upto
+        if not is_suspect and not self.is_careful:
+            return order
+        runs = _up_to(order.runs, cursor + (1 if is_suspect else CLAIMED_MESSAGES_MAX))
+        return order._replace(runs=runs, claiming=Claiming.FIRST, deaths=deaths)
+
+    # ------------------------------------------------------------------ failures
+
+    def _fail(self, cell: Cell, last: Commit, commit: Commit, result: Result) -> None:
+        """Retry, park or dead-letter the event that has failed (rule 6). `commit` has what the call did before it."""
+        failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
+        assert failure is not None
+        policy: RetryPolicy = cell.handler.retry
+        if before is not None:
+            cell.tries, cell.failed_us = before.attempts, before.since_us
+        elif not cell.tries:
+            cell.failed_us = failure.since_us
+        cell.tries += 1
+        failure = failure._replace(since_us=cell.failed_us, attempts=cell.tries)
+        if any(most is not None and cell.tries >= most for most in (policy.attempts, result.attempts_max)):
+            self._give_up(cell, commit, failure, result.sends)
+            return
+        delay_s = policy.delay_s(cell.tries, crc32(f"{cell.name}{self.now_us}".encode()) / 2**32)
+        if before is not None or cell.tries >= self._limits.call_tries_max or delay_s > REST_S_MAX:
+            failure = failure._replace(retry_us=self.now_us + round(1e6 * delay_s))
+            self._commit(cell, commit._replace(parked=failure), result.sends)
+            return
+        cell.rest_ms = round(1000 * delay_s)
+        if commit.cursor > last.cursor or last.claim is not None or commit.steps != last.steps:
+            self._commit(cell, commit, result.sends)
+
+    def _give_up_on_killer(self, order: Handle) -> None:
+        cell, commit, timer = order.cell, order.commit, order.timer
+        reason = f"{order.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
+        failure = Parked(reason, self.now_us, commit.cursor + (not timer), timer, attempts=order.deaths)
+        self._give_up(cell, commit._replace(claim=None), failure, ())
+
+    def _give_up(self, cell: Cell, commit: Commit, failure: Parked, sends: Sequence[tuple[str, bytes]]) -> None:
+        """Park the session, or dead-letter the event. A dead-letter session parks instead of sending to itself."""
+        target, commit, cell.tries = cell.handler.retry.dead_letter, commit._replace(parked=failure), 0
+        if target is None or target == cell.session:
+            self._commit(cell, commit, sends)
+            return
+        if failure.timer:
+            seq, sender, body = 0, cell.sender, commit.timers[failure.timer][1]
+        else:
+            seq, run = failure.seq, _after(cell, commit.cursor)[0]
+            sender, body = sender_of(run.sender_id), run.bodies[seq - run.first_seq]
+        commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
+        letter = partial(
+            DeadLetter, self._names.group, cell.session, seq, failure.timer, sender, failure.attempts, failure.reason
+        )
+        encoded = letter(body).to_bytes()
+        if len(pack((commit, sends))) + len(encoded) > self._limits.commit_bytes_max:
+            encoded = letter(None).to_bytes()
+        self._commit(cell, commit, [*sends, (target, encoded)])
+
     # ------------------------------------------------------------------ commits and sends
 
     def handled(self, cell: Cell, result: Result | None) -> None:
-        """A call has ended, or wants a step to be kept. None: it has not begun, since the turn was over by then."""
+        """A call has ended, or wants a step to be kept. None: it was cancelled, or has not begun."""
         require(cell.is_called, "only a handler that was called has a result")
         cell.is_called = result is not None and result.waiter is not None
         if result is not None:
@@ -500,23 +544,44 @@ class Dispatcher:
 
     def _take_result(self, cell: Cell, result: Result) -> None:
         last = cell.commit
-        cursor, state, timers, steps, steps_timer, sends, failure, waiter = result
-        if last is None or last.parked is not None:
+        cursor, state, timers, steps, steps_timer, sends, failure, waiter, is_claim, _ = result
+        if last is None or (last.parked is not None and last.needs_operator):
             if waiter is not None:
                 self.effects.append(Resume(waiter, False))
             return
         require(last.cursor <= cursor <= cell.head, "a call goes on from the cursor, with messages that are there")
         if cursor > last.cursor or (failure is None and waiter is None):
             cell.tries = 0
-        if failure is not None and self._tries_again(cell):
-            if cursor == last.cursor:
-                return
-            failure = None
-        commit = Commit(cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n, failure)
-        self._commit(cell, commit, sends, waiter)
+        commit = Commit(cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n)
+        if failure is not None:
+            self._fail(cell, last, commit, result)
+        elif waiter is None:
+            if sends or steps_timer:
+                self._count_echo(cell, commit, sends)
+            self._commit(cell, commit, sends)
+        elif is_claim and cursor == last.cursor and self._holds(last):  # steps that begin together share one claim
+            self.effects.append(Resume(waiter, True))
+        else:
+            claim = Claim(self._worker, self._token, cell.called_us, _deaths(cell, last) if is_claim else 0)
+            self._commit(
+                cell, commit._replace(parked=last.parked if cursor == last.cursor else None, claim=claim), sends, waiter
+            )
+
+    def _count_echo(self, cell: Cell, commit: Commit, sends: Sequence[tuple[str, bytes]]) -> None:
+        """Warn about a handler that keeps causing its own next event, with no input from elsewhere."""
+        feeds_itself = any(target == cell.session for target, _ in sends) or any(
+            due_us <= self.now_us + DUE_AT_ONCE_US for due_us, _ in commit.timers.values()
+        )
+        if not feeds_itself or any(sender_of(run.sender_id) != cell.sender for run in cell.waiting):
+            cell.echoes = 0
+            return
+        cell.echoes += 1
+        if cell.echoes == ECHOES_MAX:
+            text = f"the handler of session {cell.session!r} has fed itself {ECHOES_MAX} times in a row, by sends or timers"
+            self.effects.append(Warn(f"echo {cell.handler.pattern}", f"{text}: if that is not intended, check `event.own`"))
 
     def _tries_again(self, cell: Cell) -> bool:
-        """Count a failure; whether the session rests and tries again (rule 6)."""
+        """Count a refused send; return whether the session rests and tries again."""
         cell.tries += 1
         if cell.tries >= self._limits.call_tries_max:
             return False
@@ -525,18 +590,25 @@ class Dispatcher:
 
     def _commit(self, cell: Cell, commit: Commit, sends: Sequence[tuple[str, bytes]] = (), waiter: Any = None) -> None:
         """Write the next commit, with these sends and those that it needs itself."""
-        if commit.parked is not None:
-            sends = [*sends, (self._names.parked, cell.session.encode())]
+        parked, due_us = commit.parked, None
+        if parked is not None:
+            if cell.commit is None or cell.commit.parked is None or not parked.retry_us:
+                sends = [*sends, (self._names.parked, cell.session.encode())]
+            due_us = parked.retry_us or None
         elif commit.timers:
             due_us = min(due_us for due_us, _ in commit.timers.values())
-            if not 0 < commit.alarm_us <= due_us:
-                sends = [*sends, (self._names.alarms(due_us // SPAN_US), pack((due_us, cell.session)))]
-                commit = commit._replace(alarm_us=due_us)
         elif commit.alarm_us:
             commit = commit._replace(alarm_us=0)
+        if due_us is not None and not 0 < commit.alarm_us <= due_us:
+            sends = [*sends, (self._names.alarms(due_us // SPAN_US), pack((due_us, cell.session)))]
+            commit = commit._replace(alarm_us=due_us)
         if sends or commit.sends:
             commit = commit.sending(sends, cell.number + 1, self._limits.commit_targets_max)
-        self._await(cell, Write(cell.name, WRITER, cell.number + 1, [pack(commit)], cell, commit, waiter))
+        self._write(cell, commit, waiter)
+
+    def _write(self, cell: Cell, commit: Commit, waiter: Any = None) -> None:
+        cell.awaited += 1
+        self.effects.append(Write(cell.name, WRITER, cell.number + 1, [pack(commit)], cell, commit, waiter))
 
     def _send(self, cell: Cell) -> None:
         sends, cell.unsent, cell.refused = cell.unsent, (), False
@@ -577,11 +649,21 @@ class Dispatcher:
             cell.unsent, cell.refused = [*cell.unsent, write.what], True
         if cell.awaited == 1 and cell.refused and not self._tries_again(cell):
             refused, cell.unsent, cell.refused = cell.unsent, (), False
-            if commit.parked is None:
+            if not commit.needs_operator:
                 reason = f"session {refused[0][0]!r} refuses what was sent to it: is it closed, or was a backup restored?"
                 parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
-                self._commit(cell, commit._replace(parked=parked, next_n={}))
+                self._commit(cell, commit._replace(parked=parked, next_n={}, claim=None))
         self._answered(cell)
+
+
+def _deaths(cell: Cell, commit: Commit) -> int:
+    """Return how many workers have died since the session last made progress. `commit` is the cell's."""
+    return 0 if commit.claim is None else commit.claim.deaths + (cell.dead_claim == cell.number)
+
+
+def _up_to(runs: Sequence[Waiting], seq: int) -> list[Waiting]:
+    """Return the runs without the messages after `seq`."""
+    return [run._replace(bodies=run.bodies[: seq + 1 - run.first_seq]) for run in runs if run.first_seq <= seq]
 
 
 def _after(cell: Cell, cursor: int) -> list[Waiting]:

@@ -8,21 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 from fnmatch import fnmatchcase
 from time import time_ns
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from trilogue.actors.asking import ask_until
 from trilogue.actors.protocol.errors import (
-    ConflictingRetry,
     HistoryTrimmed,
-    NumberTooHigh,
     SessionParked,
     Unavailable,
     UsageError,
 )
-from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of, sender_of
+from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.client.bulk import Span
 from trilogue.client.client import Client
@@ -33,7 +30,6 @@ from trilogue.client.handlers.commits import (
     CHECKPOINTS,
     REMOVED,
     SPAN_US,
-    WRITER,
     Checkpoint,
     Commit,
     Names,
@@ -43,8 +39,14 @@ from trilogue.client.handlers.commits import (
     commit_of,
     pack,
 )
+from trilogue.client.handlers.notices import pattern_conflict, read_notices
 
 Order = Literal["retry", "skip", "pause", "resume"]
+PATIENCE_US: Final = 4_000_000
+"""`state` waits for retries that are due within this time after an event's first failure."""
+HUNG_US: Final = 1_000_000
+"""`skip` applies to a call that has run this long."""
+OVERDUE_US: Final = 10_000_000
 
 
 def _now_us() -> int:
@@ -63,21 +65,8 @@ async def _place_of(client: Client, group: str, session: str) -> tuple[Access, N
     return Access(client, number), Names(check_group(group), number, count)
 
 
-async def _write(access: Access, session: str, number: int, body: bytes) -> bool:
-    """Write a commit or a checkpoint; whether it counts."""
-    try:
-        await access.writes.write(session, sender_of(WRITER), number, body)
-    except (ConflictingRetry, NumberTooHigh):
-        return False
-    return True
-
-
-async def _note(access: Access, session: str, body: bytes) -> None:
-    await access.writes.write(session, "operator", 1, body, secrets.token_hex(16))
-
-
 async def _wake(access: Access, names: Names, session: str) -> None:
-    await _note(access, names.alarms(AT_ONCE), pack((AT_ONCE, session)))
+    await access.note(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
 
 
 # ---------------------------------------------------------------------- a group's beginning and end
@@ -91,7 +80,7 @@ async def begin_group(client: Client, group: Group) -> None:
         if not number or body == REMOVED:
             frame = await access.committed() if group.begins_now else 0
             first = Checkpoint(frame, _now_us() // SPAN_US, {}, group.patterns, frame)
-            await _write(access, names.checkpoints, number + 1, pack(first))
+            await access.write_next(names.checkpoints, number + 1, pack(first))
 
     await asyncio.gather(*(begin(*place) for place in await _places(client, group.name)))
 
@@ -118,8 +107,8 @@ async def remove(client: Client, group: str) -> int:
     for access, names in reversed(places):  # `groups` names it until all is done
         removed += await _trim_all(access, names.all_commits)
         await _trim_all(access, names.all_alarms)
-        heads = await access.heads([names.checkpoints, names.parked])
-        if not await _write(access, names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
+        heads = await access.heads([names.checkpoints, names.parked, names.takeovers, names.workers])
+        if not await access.write_next(names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
             raise UsageError(f"a worker of {group} has begun meanwhile: stop it, and remove the group again")
         for session, head in heads.items():
             await access.history.trim(session, head + 1)
@@ -159,9 +148,19 @@ async def state(client: Client, group: Group, session: str, after: int, timeout_
         text = f"{group.name} has not handled message {after} of session {session!r} within {timeout_s:g} s"
         raise Unavailable(f"{text}: does a worker run? `trilogue handlers status` says") from None
     if commit.cursor < after and commit.parked is not None:
-        why = commit.parked.reason.splitlines()[-1]
-        raise SessionParked(f"{group.name} has parked session {session!r} ({why}): see `trilogue handlers status`")
+        parked = commit.parked
+        *traceback, why = parked.reason.splitlines() or [""]
+        what = "is retrying" if parked.retry_us else "has parked"
+        error = SessionParked(f"{group.name} {what} session {session!r} ({why}): see `trilogue handlers status`")
+        if traceback:
+            error.add_note(parked.reason)
+        raise error
     return state_of(handler, commit.state)
+
+
+def _is_stuck(commit: Commit) -> bool:
+    parked = commit.parked
+    return parked is not None and (not parked.retry_us or parked.retry_us - parked.since_us > PATIENCE_US)
 
 
 async def _commit_with(client: Client, access: Access, name: str, seq: int) -> Commit:
@@ -169,29 +168,29 @@ async def _commit_with(client: Client, access: Access, name: str, seq: int) -> C
     while True:
         [(number, body)] = await access.newest([name])
         commit = commit_of(body) if body is not None else Commit(0)
-        if commit.cursor >= seq or commit.parked is not None:
+        if commit.cursor >= seq or _is_stuck(commit):
             return commit
         with contextlib.suppress(HistoryTrimmed):
             async with client.subscribe(name, after=number) as messages:
                 async for message in messages:
                     commit = commit_of(message.body)
-                    if commit.cursor >= seq or commit.parked is not None:
+                    if commit.cursor >= seq or _is_stuck(commit):
                         return commit
 
 
 async def order(client: Client, group: str, session: str, what: Order) -> bool:
     """Retry, skip, pause or resume a session; return whether that has changed it. Raises `UsageError` if it cannot be done."""
     access, names = await _place_of(client, group, session)
-    name, seen = names.commits(session), list[Parked | None]()
+    name, seen = names.commits(session), list[tuple[object, ...]]()
 
     async def once() -> bool:
         [(number, body)] = await access.newest([name])
         commit = commit_of(body) if body is not None else await _beginning(access, names, session)
         head = (await access.heads([session]))[session]
-        seen.append(commit.parked)
-        is_same = what == "pause" or commit.parked == seen[0]  # a second try must not skip a second message
+        seen.append(_obstacle(commit))
+        is_same = what == "pause" or seen[-1] == seen[0]  # a second try must not skip a second message
         changed = _changed(commit, what, head) if is_same else None
-        counts = changed is None or await _write(access, name, number + 1, pack(changed))
+        counts = changed is None or await access.write_next(name, number + 1, pack(changed))
         await _wake(access, names, session)
         if not counts:
             raise Unavailable(f"a worker was faster each time with session {session!r}: try again")
@@ -199,7 +198,7 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
 
     has_changed = await ask_until(access.links.deadline(), once)
     if what == "pause":
-        await _note(access, names.parked, session.encode())
+        await access.note(names.parked, session.encode())
     return has_changed
 
 
@@ -211,11 +210,23 @@ async def _beginning(access: Access, names: Names, session: str) -> Commit:
     return Commit(begins_after)
 
 
+def _obstacle(commit: Commit) -> tuple[object, ...]:
+    """Identify what holds the session up. Further attempts at one event, and renewals of a claim, do not change the result."""
+    if commit.parked is not None:
+        return commit.cursor, commit.parked.since_us, commit.parked.is_paused
+    return commit.cursor, commit.claim and commit.claim.since_us
+
+
 def _changed(commit: Commit, what: Order, head: int) -> Commit | None:
+    now_us = _now_us()
+    if what == "pause":
+        return None if commit.needs_operator else commit.paused(now_us)
+    if what == "skip" and commit.parked is None and commit.claim is not None and now_us - commit.claim.since_us >= HUNG_US:
+        commit = commit.paused(now_us)
     parked = commit.parked
-    if what == "pause" or parked is None:
-        return commit.paused(_now_us()) if what == "pause" and parked is None else None
-    if what == "skip" and parked.is_paused:
+    if parked is None:
+        return None
+    if what == "skip" and parked.is_paused and not parked.timer:
         if head <= commit.cursor:
             raise UsageError("the session is paused, and no message waits that could be skipped: `resume` it")
         commit = commit._replace(parked=parked._replace(seq=commit.cursor + 1))
@@ -241,12 +252,18 @@ async def status(client: Client, group: str) -> dict[str, Any]:
         "exact": all(one["exact"] for one in parts),
     }
     parked = sorted((item for one in parts for item in one["parked"]), key=lambda item: -item["for_s"])
-    return {"group": group, "workers": workers, "behind": behind, "parked": parked}
+    notices = await read_notices(*places[0], workers)
+    conflict = pattern_conflict(notices)
+    warnings = [*[conflict] * (conflict is not None), *dict.fromkeys(text for one in notices.values() for text in one.warnings)]
+    return {
+        "group": group, "workers": workers, "behind": behind, "parked": parked,
+        "warnings": [f"{group}: {text}" for text in warnings], "patterns_differ": conflict is not None,
+    }  # fmt: skip
 
 
 async def workers_of(access: Access, names: Names) -> dict[str, bool]:
     """The group's workers that follow the partition, and whether each has the turn."""
-    return await access.links.ask(names.partition, lambda said: dict(said.get("workers", {}).get(names.group, {})), Say.STATUS)
+    return (await access.workers()).get(names.group, {})
 
 
 async def _behind(access: Access, names: Names) -> dict[str, Any]:
@@ -267,7 +284,8 @@ async def _behind(access: Access, names: Names) -> dict[str, Any]:
         {
             "session": session, "paused": one.is_paused, "seq": one.seq if one.seq > cursor else None,
             "timer": one.timer or None, "for_s": (now_us - one.since_us) / 1e6, "waiting": waiting.get(session, 0),
-            "reason": one.reason,
+            "reason": one.reason, "attempts": one.attempts,
+            "retry_in_s": max(0.0, (one.retry_us - now_us) / 1e6) if one.retry_us else None,
         }
         for session, (cursor, one) in found.items()
         if one is not None
@@ -309,11 +327,21 @@ async def _noted(access: Access, names: Names) -> dict[str, int]:
 
 
 async def forget_unparked(client: Client, group: str) -> None:
-    """Trim the oldest notes of each partition, up to the first one of a session that is still parked."""
-    for access, names in await _places(client, group):
-        if noted := await _noted(access, names):
-            needed = [noted[session] for session, (_, parked) in (await _cursors(access, names, [*noted])).items() if parked]
-            before = min(needed, default=max(noted.values()) + 1)
-            for session in [session for session, seq in noted.items() if seq < before]:
-                await _wake(access, names, session)  # an order may have been interrupted before its alarm
-            await access.history.trim(names.parked, before)
+    """Run `review_parked` in each partition."""
+    for place in await _places(client, group):
+        await review_parked(*place)
+
+
+async def review_parked(access: Access, names: Names) -> None:
+    """Trim the oldest notes, up to the first one of a session that is still parked, and wake sessions that may lack an alarm.
+
+    An order may have been interrupted before its alarm, and a worker that does not know retries may have used up a retry's.
+    """
+    if not (noted := await _noted(access, names)):
+        return
+    parked = {session: one for session, (_, one) in (await _cursors(access, names, [*noted])).items() if one is not None}
+    before = min((noted[session] for session in parked), default=max(noted.values()) + 1)
+    overdue = [session for session, one in parked.items() if 0 < one.retry_us < _now_us() - OVERDUE_US]
+    for session in [*overdue, *(session for session, seq in noted.items() if seq < before)]:
+        await _wake(access, names, session)
+    await access.history.trim(names.parked, before)

@@ -3,6 +3,7 @@
 1. Handlers run in the worker's event loop: plain ones at once, async ones as tasks.
 2. What it reads is asked for again until the system answers. Sessions that wait for the same kind of read share one.
 3. When it is stopped, it begins no call, and waits `worker_end_ms` for those that have begun, and for their commits and sends.
+   Its partitions move at once; only sessions that it has claimed wait. Calls that are still running then are abandoned.
 4. Any error of its own ends it: the next worker begins with what is stored.
 """
 
@@ -12,8 +13,8 @@ import asyncio
 import contextlib
 import inspect
 import logging
-import math
 import os
+import secrets
 import socket
 import threading
 from collections import deque
@@ -24,26 +25,28 @@ from functools import partial
 from itertools import chain
 from operator import itemgetter
 from time import time_ns
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
-from trilogue.actors.asking import ask_until
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavailable
 from trilogue.actors.protocol.feeds import Seat, Turn
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Message, unpack_items
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.actors.protocol.writes import Written
 from trilogue.actors.tasks import Tasks, Timer
 from trilogue.client.bulk import Span
 from trilogue.client.client import Client
-from trilogue.client.handlers.access import Access, partitions_of
+from trilogue.client.handlers.access import Access, insist, partitions_of
 from trilogue.client.handlers.calls import Call, Group
-from trilogue.client.handlers.commits import WRITER, Names
-from trilogue.client.handlers.dispatcher import (
-    NEVER,
+from trilogue.client.handlers.commits import WRITER, Claim, Names
+from trilogue.client.handlers.dispatcher import NEVER, Dispatcher
+from trilogue.client.handlers.effects import (
+    Cancel,
     Cell,
-    Dispatcher,
+    Check,
+    Claiming,
     Effect,
     Handle,
     Load,
@@ -54,13 +57,21 @@ from trilogue.client.handlers.dispatcher import (
     Result,
     Resume,
     Trim,
+    Warn,
     Write,
 )
-from trilogue.client.handlers.operating import begin_group, has_retention
+from trilogue.client.handlers.notices import Notices
+from trilogue.client.handlers.operating import begin_group, has_retention, review_parked
+from trilogue.client.handlers.recovery import recover
+from trilogue.client.handlers.running import Children, Isolation, RunningCalls, TaskWatcher, spawned
 from trilogue.client.sync import new_loop
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
+
+REVIEW_FIRST_S: Final = 15.0
+REVIEW_S: Final = 600.0
+_live_tokens: set[bytes] = set()  # of this process's workers
 
 
 class Worker:
@@ -70,6 +81,7 @@ class Worker:
         self.group, self.client, self.seat = group, client, seat
         self.tasks = Tasks(lambda _, error: self.stop(error))
         self.stopped = asyncio.Event()
+        self.token, self.isolation, self.notices = secrets.token_bytes(8), Isolation(), Notices(group, seat.worker)
         self._error: BaseException | None = None
 
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
@@ -81,12 +93,16 @@ class Worker:
             )
         count = await partitions_of(self.client)
         partitions = [_Partition(self, Names(self.group.name, number, count)) for number in range(count)]
+        TaskWatcher.install(asyncio.get_running_loop())
+        self.tasks.spawn(self.notices.publish(Access(self.client, 0), Names(self.group.name, 0, count)), "trilogue-notices")
+        _live_tokens.add(self.token)
         try:
             on_ready()
             await self.stopped.wait()
             if self._error is None:
                 await asyncio.gather(*(one.finish() for one in partitions))
         finally:
+            _live_tokens.discard(self.token)
             for one in partitions:
                 one.end()
             ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has ended")))
@@ -119,29 +135,31 @@ class _Together(Generic[T]):
         while count := len(self._waiting):
             items = [item for _, item in sorted(self._waiting, key=itemgetter(0))]
             while items:
-                del items[: await _insist(partial(self._work, items[: self._at_once_max]))]
+                del items[: await insist(partial(self._work, items[: self._at_once_max]))]
             del self._waiting[:count]
 
 
-async def _insist(once: Callable[[], Awaitable[T]]) -> T:
-    return await ask_until(math.inf, once, lambda error: logger.info("a worker waits: %s", error))
-
-
 class _Partition:
-    """One partition of a worker: the dispatcher's shell, and the `Host` of its calls."""
+    """One partition of a worker: the dispatcher's shell, and the `CallHost` of its calls."""
 
     def __init__(self, worker: Worker, names: Names) -> None:
         self._worker, self._names, self._tasks = worker, names, worker.tasks
         self._access = Access(worker.client, names.partition)
         self.limits = limits = self._access.limits
-        self._dispatcher = Dispatcher(names, worker.group.patterns, worker.group.handler_of, limits)
+        group, self.warn = worker.group, worker.notices.warn
+        self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.seat.worker, worker.token)
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # no call inherits the context variables of another one
+        self._context.run(spawned.set, self._plain_call_spawned)
+        self._plain_cell: Cell | None = None  # whose plain handler is running
         self._effects: deque[Effect] = deque()
-        self._is_due = self._has_ended = self._has_warned = False
+        self._is_due = self._has_ended = False
         self._progress = asyncio.Event()  # set whenever all effects are carried out
         self._timer = Timer(self._soon)
-        self._calls = asyncio.Semaphore(limits.calls_at_once_max)
+        self._calls = RunningCalls(self, self._tasks, worker.isolation)
+        self._owning: asyncio.Task[None] | None = None  # runs while this worker has the partition
+        self._counted = asyncio.Event()  # see `recover`
+        self._checks = _Together(self._tasks, self._check, limits.records_sessions_max)
         self._threads = asyncio.Semaphore(limits.step_threads_max)
         self._loads = _Together(self._tasks, self._load, limits.records_sessions_max)
         self._reads = _Together(self._tasks, self._read, limits.records_sessions_max)
@@ -151,14 +169,17 @@ class _Partition:
     async def finish(self) -> None:
         """Give the turn away, and wait for the calls that have begun."""
         leave = partial(self._access.links.ask, self._names.partition, lambda _: None, Say.DISMISS, self._names.group, True)
-        self._tasks.spawn(_insist(leave), "trilogue-leave")
-        self._now().turn(False)
+        self._tasks.spawn(insist(leave), "trilogue-leave")
+        self._turn(False, 0)
         await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
+        self._calls.abandon()
+        await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
 
     def end(self) -> None:
         """Carry nothing out any more."""
         self._has_ended = True
         self._timer.stop()
+        self._calls.close()
 
     async def _until(self, is_so: Callable[[], bool], ms: int) -> None:
         with contextlib.suppress(TimeoutError):
@@ -175,20 +196,39 @@ class _Partition:
             if dispatcher.is_on and dispatcher.wants_above is None:
                 await self._until(lambda: dispatcher.wants_above is not None, limits.feed_tick_ms)
             above = dispatcher.wants_above
-            turn, upto, pages = await _insist(partial(self._ask_feed, above))
+            turn, upto, pages = await insist(partial(self._ask_feed, above))
             if turn == Turn.END or self._worker.stopped.is_set():
                 self._worker.stop()
                 return
-            self._now().turn(turn == Turn.ON)
+            self._turn(turn == Turn.ON, upto)
             if above is None or turn == Turn.OFF:
                 continue
             if pages is None:
-                upto, runs = await _insist(partial(self._access.frames, above, upto))
+                upto, runs = await insist(partial(self._access.frames, above, upto))
                 self._now().news(above, upto, runs, are_old=True)
             else:
                 dispatcher.news(above, upto, chain.from_iterable(map(unpack_items, pages)))
                 self._carry_out()
                 await asyncio.sleep(0)  # the commits leave first
+
+    def _turn(self, is_on: bool, upto: int) -> None:
+        if is_on != self._dispatcher.is_on:
+            if self._owning is not None:
+                self._owning.cancel()
+            if is_on:
+                self._counted.clear()
+                self._owning = self._tasks.spawn(self._own(upto), "trilogue-partition")
+            else:
+                self._counted.set()
+        self._now().turn(is_on)
+
+    async def _own(self, backlog_upto: int) -> None:
+        await recover(self._access, self._names, self._dispatcher, backlog_upto, self._counted)
+        await asyncio.sleep(REVIEW_FIRST_S)
+        while True:
+            with contextlib.suppress(TrilogueError):  # the next review catches up
+                await review_parked(self._access, self._names)
+            await asyncio.sleep(REVIEW_S)
 
     async def _ask_feed(self, above: int | None) -> Any:
         link, seat = self._access.links.link(self._names.partition), self._worker.seat
@@ -237,8 +277,8 @@ class _Partition:
             partition = names.partition if effect.sender_id == WRITER else partition_of(session, names.partitions)
             self._access.writes.post(partition, *effect[:4], partial(self._written, effect))
         elif isinstance(effect, Handle):
-            if effect.cell.handler.is_async:
-                self._tasks.spawn(self._call(effect), "trilogue-handler")
+            if effect.cell.handler.is_async or effect.claiming is Claiming.FIRST:
+                self._calls.start(effect)
             else:
                 self._call_at_once(effect)
         elif isinstance(effect, Load):
@@ -250,6 +290,12 @@ class _Partition:
         elif isinstance(effect, Resume):
             if not effect.waiter.done():
                 effect.waiter.set_result(effect.is_stored)
+        elif isinstance(effect, Cancel):
+            self._calls.cancel(effect.cell)
+        elif isinstance(effect, Check):
+            self._checks.add(effect.cell.session, effect)
+        elif isinstance(effect, Warn):
+            self.warn(*effect)
         else:
             self._tasks.spawn(self._answer(effect), "trilogue-answer")
 
@@ -266,18 +312,32 @@ class _Partition:
             await asyncio.sleep(effect.ms / 1000)
             self._now().rested(effect.cell)
         elif isinstance(effect, LoadCheckpoint):
-            [newest] = await _insist(partial(self._access.newest, [effect.session]))
+            [newest] = await insist(partial(self._access.newest, [effect.session]))
             self._now().checkpoint_loaded(effect, *newest)
         else:
-            found = await _insist(partial(self._access.alarms, self._names, *effect))
+            found = await insist(partial(self._access.alarms, self._names, *effect))
             self._now().alarms_loaded(effect, *found)
 
     async def _load(self, loads: list[Load]) -> int:
         heads = await self._access.heads(one.cell.session for one in loads if one.with_head)
         newest = await self._access.newest([one.cell.name for one in loads])
+        await self._counted.wait()  # no handler runs before the takeover is counted
         for (cell, _), (number, body) in zip(loads, newest, strict=True):
             self._now().loaded(cell, number, body, heads.get(cell.session, 0))
         return len(loads)
+
+    async def _check(self, checks: list[Check]) -> int:
+        groups = await self._access.workers() if any(one.claim for one in checks) else {}
+        connected = {worker for workers in groups.values() for worker in workers}
+        heads = await self._access.heads(one.cell.name for one in checks)
+        for one in checks:
+            self._now().checked(one, heads[one.cell.name], one.claim is not None and self._is_alive(one.claim, connected))
+        return len(checks)
+
+    def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
+        if claim.worker == self._worker.seat.worker:  # a restarted container has its predecessor's host name and process id
+            return claim.token in _live_tokens
+        return claim.worker in connected
 
     async def _read(self, reads: list[Read]) -> int:
         found = await self._access.read([Span(one.cell.session, one.after, one.upto) for one in reads])
@@ -291,25 +351,39 @@ class _Partition:
 
     # ------------------------------------------------------------------ calls
 
-    async def _call(self, order: Handle) -> None:
-        async with self._calls:
-            result = await Call(order, self).run() if self._dispatcher.is_on else None
-        if not self._has_ended:
-            self._handled(self._now(), order.cell, result)
+    @property
+    def is_on(self) -> bool:
+        return self._dispatcher.is_on
+
+    def report(self, cell: Cell, result: Result | None) -> None:
+        self._handled(self._now(), cell, result)
+
+    def still_running(self, cell: Cell) -> None:
+        self._now().still_running(cell)
+
+    async def committed(self, cell: Cell) -> None:
+        number = cell.number
+        await self._until(lambda: cell.number != number or not cell.awaited, self.limits.settle_ms)
 
     def _call_at_once(self, order: Handle) -> None:
         """Without a task, which would take as long as all the rest of a commit."""
-        began_s = self._loop.time()
+        began_s, self._plain_cell = self._loop.time(), order.cell
         try:
             Call(order, self).run().send(None)
         except StopIteration as end:
+            self._plain_cell = None
             self._handled(self._dispatcher, order.cell, end.value)
         else:
             violated("the call of a plain handler has waited for something")
-        if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000 and not self._has_warned:
-            self._has_warned = True
-            text = "%s has held up its worker for %.1f s: make the handler async, and do slow work in ctx.once"
-            logger.warning(text, order.cell.sender, took_s)
+        if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
+            text = f"the handler of session {order.cell.session!r} has held up its worker for {took_s:.1f} s"
+            self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")
+
+    def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> None:
+        if self._plain_cell is not None:
+            children = Children(self, self._plain_cell)
+            children.add(task, module)
+            children.check_soon()
 
     def _handled(self, dispatcher: Dispatcher, cell: Cell, result: Result | None) -> None:
         if result is not None and (failure := result.failure) is not None and cell.commit is not None:
@@ -321,7 +395,7 @@ class _Partition:
         return time_ns() // 1000
 
     async def is_newest(self, cell: Cell) -> bool:
-        return (await _insist(partial(self._access.heads, [cell.name])))[cell.name] <= cell.number
+        return (await insist(partial(self._access.heads, [cell.name])))[cell.name] <= cell.number
 
     async def work(self, function: Callable[[], Any]) -> Any:
         result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function)
@@ -347,11 +421,13 @@ class _Partition:
 
     async def keep(self, cell: Cell, result: Result) -> bool:
         stored: asyncio.Future[bool] = self._loop.create_future()
+        if self._has_ended:
+            return False
         self._now().handled(cell, result._replace(waiter=stored))
         return await stored
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
-        return await _insist(partial(self._access.history.left, session, after, upto))
+        return await insist(partial(self._access.history.left, session, after, upto))
 
 
 class WorkerThread:
@@ -363,6 +439,7 @@ class WorkerThread:
         self.ready: Future[None] = Future()
         self.ended: Future[None] = Future()
         self._loop = new_loop()
+        self._cluster: str | None = None
         self._worker = Worker(group, client, Seat(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places))
         threading.Thread(target=self._run, name="trilogue-worker", daemon=True).start()
 
@@ -370,6 +447,24 @@ class WorkerThread:
         """Let it end after its commits. Returns at once."""
         with contextlib.suppress(RuntimeError):  # it has ended
             self._loop.call_soon_threadsafe(self._worker.stop)
+
+    def retire(self, timeout_s: float) -> None:
+        """Stop it, and wait until it begins no more calls. It finishes the running ones in the background."""
+        retired = threading.Event()
+        self.ended.add_done_callback(lambda _: retired.set())
+
+        def stop() -> None:
+            self._worker.stop()
+            self._loop.call_later(DEFAULT_LIMITS.wait_look_ms / 1000, retired.set)
+
+        with contextlib.suppress(RuntimeError):  # it has ended
+            self._loop.call_soon_threadsafe(stop)
+            retired.wait(timeout_s)
+
+    @property
+    def cluster(self) -> str | None:
+        """The id of the system that it works for, once it is ready."""
+        return self._cluster
 
     def wait(self) -> None:
         """Wait until it has ended. Raises its error."""
@@ -393,4 +488,8 @@ class WorkerThread:
 
     async def _work(self) -> None:
         async with self._worker.client:
-            await self._worker.run(partial(self.ready.set_result, None))
+            await self._worker.run(self._on_ready)
+
+    def _on_ready(self) -> None:
+        self._cluster = Access(self._worker.client, 0).links.routes.cluster
+        self.ready.set_result(None)

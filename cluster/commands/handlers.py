@@ -30,8 +30,8 @@ app = typer.Typer(help="Run a group of handlers, see how it is, and help its ses
 
 GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name that its App has.")]
 ORDERS: Final[dict[operating.Order, tuple[str, str, str]]] = {
-    "retry": ("Let parked sessions try again.", "tries again", "is not parked"),
-    "skip": ("Let parked sessions go on without what has failed.", "goes on", "is not parked"),
+    "retry": ("Let parked or retrying sessions try again now.", "tries again", "is not parked"),
+    "skip": ("Let sessions continue without the event that has failed, or that hangs.", "goes on", "is not parked"),
     "pause": ("Handle nothing of these sessions until `resume`. Messages are still stored.", "is paused", "waits already"),
     "resume": ("Let paused sessions go on.", "goes on", "is not paused"),
 }
@@ -73,7 +73,8 @@ def _group_in(target: str) -> Group:
 
 
 @app.command(
-    help="Show what is behind, and what is parked and why. Exit code 1: a handler has failed, or a group has no worker."
+    help="Show what is behind, and what is parked and why. Exit code 1: a handler has failed, a group has no worker, "
+    "or its workers have different patterns."
 )
 def status(
     group: Annotated[str | None, typer.Argument(metavar="[GROUP]", help="Only this group.")] = None,
@@ -87,7 +88,9 @@ def status(
 
     with says("asking how the handlers are"):
         groups = finish(gather())
-    is_fine = all(one["workers"] and all(parked["paused"] for parked in one["parked"]) for one in groups)
+    is_fine = all(
+        one["workers"] and not one["patterns_differ"] and all(parked["paused"] for parked in one["parked"]) for one in groups
+    )
     end_with({"groups": groups}, json, lambda _: _show(groups, named_by(address, data)), is_fine)
 
 
@@ -184,6 +187,8 @@ def _show(groups: list[dict[str, Any]], named: Named) -> None:
         if not one["workers"]:
             say(f"  worker  none: start some with `{to_paste('handlers', 'run', *named)} MODULE:APP`", "red")
         say(f"  behind  {_behind_in_words(one['behind'])}")
+        for warning in one["warnings"]:
+            say(f"  warning {warning}", "yellow")
         for parked in one["parked"][:PROBLEMS_SHOWN]:
             for line, style in _parked_in_words(one["group"], parked, named):
                 say(line, style)
@@ -206,10 +211,19 @@ def _parked_in_words(group: str, parked: dict[str, Any], named: Named) -> list[t
     if parked["paused"]:
         return [(f"  paused  {session} {since}: `{resume}`", "yellow")]
     at = f" at timer {parked['timer']!r}" if parked["timer"] else f" at message {parked['seq']}" if parked["seq"] else ""
+    if parked["retry_in_s"] is not None:
+        next_attempt = f"attempt {parked['attempts'] + 1} " + (
+            f"is in {_duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
+        )
+        return [
+            (f"  retrying {session}{at}, {since}; {next_attempt}", "yellow"),
+            (textwrap.indent(parked["reason"], " " * 12), "dim"),
+            (f"          to try now, `{retry}`; or `{skip}`", None),
+        ]
     return [
         (f"  parked  {session}{at}, {since}", "red"),
         (textwrap.indent(parked["reason"], " " * 12), "dim"),
-        (f"          mend it, then `{retry}`; or `{skip}`", None),
+        (f"          fix it, then `{retry}`; or `{skip}`", None),
     ]
 
 

@@ -7,7 +7,7 @@ from handled.bugs import BUGS, first_anomaly
 from handled.story import FAULTS, play
 from soak import play_handlers_chunk
 
-MET = ["Read", "Rest", "Trim", "Resume", "written: code 20", "written: code 0, duplicate"]
+MET = ["Read", "Rest", "Trim", "Resume", "Check", "Cancel", "written: code 20", "written: code 0, duplicate"]
 
 
 def test_each_message_timer_and_send_counts_once_and_no_step_changes() -> None:

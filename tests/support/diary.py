@@ -6,13 +6,15 @@ stored messages, and which results of steps the handler has seen.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any
 
 DOINGS = (b"plain", b"send", b"self", b"timer", b"cancel", b"steps", b"flaky")
 """What a message may ask for. One that says b"poison" always fails."""
+HOPELESS = (b"poison", b"deadly", b"hang")
+"""Messages that are never handled."""
 TARGETS = ("out-1", "out-2", "out-3")
 
 
@@ -22,6 +24,7 @@ class Diary:
     def __init__(self, dice: Random, longest_s: float) -> None:
         self._dice, self._longest_s = dice, longest_s
         self.steps: list[tuple[str, str]] = []
+        self.runs: Counter[str] = Counter()
 
     def saw(self, step: str, result: str) -> None:
         self.steps.append((step, result))
@@ -29,7 +32,8 @@ class Diary:
     def _mark(self) -> str:
         return f"{self._dice.getrandbits(40):x}"
 
-    async def _work(self) -> str:
+    async def _work(self, step: str) -> str:
+        self.runs[step] += 1
         return self._mark()
 
     async def handle(self, event: Any, ctx: Any) -> None:
@@ -50,7 +54,7 @@ class Diary:
         for target, text in sends:
             ctx.send(target, text.encode())
         for name in "ab" if doing == b"steps" else ():
-            self.saw(f"{ctx.key} {name}", await ctx.once(name, self._work))
+            self.saw(f"{ctx.key} {name}", await ctx.once(name, self._work, f"{ctx.key} {name}"))
         if doing == b"poison" or (doing == b"flaky" and dice.random() < 0.3):
             raise ValueError(doing.decode())
 
@@ -61,13 +65,18 @@ def anomalies_of(
     messages: Mapping[str, Sequence[Any]],
     steps: Iterable[Sequence[str]],
     begins: Mapping[str, int] | None = None,
+    given_up: Collection[tuple[str, int]] = (),
 ) -> list[str]:
-    """What is wrong when all should be handled. `begins`: so many messages of a session came before the group."""
+    """What is wrong when all should be handled. `begins`: so many messages of a session came before the group.
+
+    `given_up`: the sessions and seqs of dead letters.
+    """
     found: list[str] = []
     sent, arrived = defaultdict(list), defaultdict(list)
     for session, entries in diaries.items():
         seqs = [entry[0] for entry in entries if isinstance(entry[0], int)]
-        wanted = [one.seq for one in messages.get(session, ())[(begins or {}).get(session, 0) :] if one.body != b"poison"]
+        stored = messages.get(session, ())[(begins or {}).get(session, 0) :]
+        wanted = [one.seq for one in stored if one.body not in HOPELESS and (session, one.seq) not in given_up]
         if seqs != wanted:
             found.append(f"state: {session} has the messages {wanted}, and has handled {seqs}")
         waiting: dict[str, str | None] = {}

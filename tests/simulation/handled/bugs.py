@@ -35,7 +35,7 @@ BUGS = {
     "after a conflict it takes the next number": Bug(0, Dispatcher, "written", "cell.commit = None", "cell.number += 1"),
     "the newest commit is trimmed": Bug(0, Dispatcher, "written", "session, write.first_n)", "session, write.first_n + 1)"),
     "sends leave before their commit": Bug(
-        2, Dispatcher, "_commit", "self._await(", "cell.unsent = commit.sends; self._send(cell); self._await("
+        2, Dispatcher, "_commit", "self._write(", "cell.unsent = commit.sends; self._send(cell); self._write("
     ),
     "the next commit does not wait for sends": Bug(
         0, Dispatcher, "_go_on", "elif cell.unsent:", "elif cell.unsent and commit and cell.head <= commit.cursor:"
@@ -65,10 +65,25 @@ BUGS = {
         "self._take_alarms(run); self.effects.append(Trim(run[1], run[4] + 1))",
     ),
     "a timer stays when it has rung": Bug(2, Call, "run", "context.cancel(self._order.timer)", "pass"),
-    "a timer comes before a message with steps": Bug(1589, Dispatcher, "_begin_next", "if commit.steps:", "if False:"),
+    "a timer comes before a message with steps": Bug(1589, Dispatcher, "_begin_next", "elif commit.steps or", "elif"),
     "a step is not stored": Bug(37, Call, "keep", "not await self.host.keep(self.cell, self._result())", "False"),
     "sends of a failed event leave": Bug(0, Call, "_result", "self.sends[: self._done_sends]", "self.sends"),
     "the feed forgets what it has dropped": Bug(40, Feeds, "_above", "max(one.came_at, self._dropped)", "one.came_at"),
+    "a claim is ignored": Bug(0, Dispatcher, "_begin_next", "claim.token != self._token", "False"),
+    "a step begins without a claim": Bug(0, Call, "check_newest", "if self.can_claim:", "if False:"),
+    "a stored step ends the claim": Bug(0, Dispatcher, "_take_result", "claim=claim)", "claim=claim if is_claim else None)"),
+    "a claim never expires": Bug(0, Dispatcher, "checked", "cell.expired_claim = cell.number", "pass"),
+    "a changed commit is not loaded": Bug(0, Dispatcher, "checked", "cell.commit = None", "pass"),
+    "deaths are not counted": Bug(0, Dispatcher, "_take_result", "_deaths(cell, last) if is_claim else 0", "0"),
+    "suspect messages share a call": Bug(0, Dispatcher, "_guarded", "1 if is_suspect else ", ""),
+    "a careful worker does not claim": Bug(0, Dispatcher, "_guarded", " and not self.is_careful", ""),
+    "a hung call is not cancelled": Bug(0, Dispatcher, "_watch_call", "self.effects.append(Cancel(cell))", "pass"),
+    "an operator's alarm checks no call": Bug(0, Dispatcher, "_ring", "must_check = True", "must_check = False"),
+    "a full worker checks no call": Bug(0, Dispatcher, "still_running", "not self._has_room", "not self.is_on"),
+    "a retry never becomes due": Bug(0, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
+    "stored attempts are forgotten": Bug(0, Dispatcher, "_fail", "before.attempts,", "0,"),
+    "a dead letter is not sent": Bug(0, Dispatcher, "_give_up", "[*sends, (target, encoded)]", "sends"),
+    "a dead letter's event is not passed": Bug(0, Dispatcher, "_give_up", "skipped()", "retried()"),
     "a silent worker keeps its turn": Bug(65, Feeds, "_first", "one.since_ms <= silent_ms", "False"),
 }  # fmt: skip
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Iterator
 from random import Random
@@ -9,14 +10,15 @@ from typing import Any
 
 import msgpack
 
-from diary import DOINGS, Diary, anomalies_of
-from handled.world import BEGIN_US, Worker, World
+from diary import DOINGS, HOPELESS, Diary, anomalies_of
+from handled.world import BEGIN_US, Answer, Worker, World
 from trilogue.actors.protocol.feeds import Seat
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import FLOOR, RUN, Floor, Run, messages_of
 from trilogue.client.handlers.calls import Group
 from trilogue.client.handlers.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, Names, commit_of, pack
+from trilogue.client.handlers.retries import RetryPolicy
 
 GROUP = "g"
 SESSIONS = ("a-1", "a-1", "a-1", "a-2", "b-1")
@@ -24,8 +26,15 @@ STEPS_MAX = 20_000
 LONGEST_S = 1_500
 FAULTS = {
     "message": 22, "kill": 5, "rival": 2, "stand_still": 3, "go_on": 3, "take_over": 2, "wait": 10, "wrong_clock": 1,
-    "pause": 1, "unpark": 1, "expire": 1, "die_at_work": 4,
+    "pause": 1, "unpark": 1, "expire": 1, "die_at_work": 4, "deploy": 4,
 }  # fmt: skip
+CALM = {"message": 3, "deploy": 2}
+"""The only events of some stories, in which no step may run twice."""
+DEATHS_MAX = 12  # that one message may cause, on average
+POLICIES = (
+    RetryPolicy(2), RetryPolicy(2), RetryPolicy(4, first_delay_s=2, backoff=20),
+    RetryPolicy(3, first_delay_s=5, dead_letter="dead"),
+)  # fmt: skip
 ROOMY = Limits(commits_kept_max=3, call_tries_max=2)
 TIGHT = Limits(
     commits_kept_max=1, commit_targets_max=2, busy_sessions_max=2, busy_bytes_max=600, idle_sessions_max=1, feed_bytes_max=600,
@@ -45,6 +54,13 @@ class Story:
         self.world = World(dice, dice.choice((ROOMY, TIGHT)), dice.choice((1, 1, 1, 2)))
         self._diary = Diary(dice, longest_s=LONGEST_S)
         self._doings = dice.sample([*DOINGS, b"poison", b"timer", b"send"], dice.randint(1, 4))
+        self._is_calm, self._policy = dice.random() < 0.15, dice.choice(POLICIES)
+        if self._is_calm:
+            self._doings = [b"steps", b"plain"]
+            self.world.is_reliable = True
+        elif dice.random() < 0.15:
+            self._doings.append(dice.choice((b"deadly", b"hang")))
+        self._deaths = 0
         self._workers: list[Worker] = []
         self._patterns = ["a-*"] if dice.random() < 0.1 else ["a-*", "b-*"]  # the code may get its second handler later
         self._count = 0
@@ -56,7 +72,8 @@ class Story:
         world, dice = self.world, self.dice
         try:
             self._begin()
-            for what in dice.choices([*FAULTS], [*FAULTS.values()], k=dice.randint(5, 20)):
+            faults = CALM if self._is_calm else FAULTS
+            for what in dice.choices([*faults], [*faults.values()], k=dice.randint(5, 20)):
                 world.covered[f"fault: {what}"] += 1
                 self._happened.append(f"after frames {[len(one.records) for one in world.partitions]}: {what}")
                 getattr(self, what)()
@@ -100,10 +117,19 @@ class Story:
     def _start(self, group_in_feed: str) -> None:
         group = Group(GROUP)
         for pattern in self._patterns:
-            group.add(pattern, dict, self._diary.handle)
+            group.add(pattern, dict, self._handle, self._policy)
         self._count += 1
-        self._workers.append(Worker(self.world, group, Seat(group_in_feed, f"w{self._count}", self._count % 2, 2)))
+        seat = Seat(group_in_feed, f"w{self._count}", self._count % 2, 2)
+        self._workers.append(Worker(self.world, group, seat, is_careful=self._deaths > 0 or self.dice.random() < 0.1))
         self._workers[-1].wrong_us = self.dice.choice((0, 0, 0, -2_000_000))
+
+    async def _handle(self, event: Any, ctx: Any) -> None:
+        if event.body == b"deadly":
+            self._deaths += 1
+            self.kill(self.world.stepping)
+        if event.body in (b"deadly", b"hang"):
+            await Answer()
+        await self._diary.handle(event, ctx)
 
     def _names(self, number: int) -> Names:
         return Names(GROUP, number, len(self.world.partitions))
@@ -126,10 +152,19 @@ class Story:
         worker = worker or self.dice.choice(self._workers)
         self._workers.remove(worker)
         worker.held = []
+        del self.world.alive[worker.seat.worker]
         for one in self.world.partitions:
             one.tell(one.feeds.lost(worker.seat.worker, self.world.now_us // 1000))
-        if all(one.held is not None for one in self._workers):
+        if all(one.held is not None or one.is_leaving for one in self._workers):
             self._start(GROUP)
+
+    def deploy(self) -> None:
+        """A new worker starts, and an old one leaves gracefully."""
+        leaving = self.dice.choice([one for one in self._workers if one.held is None and not one.is_leaving])
+        self._start(GROUP)
+        self._steps(self.dice.choice((0, 8)))
+        if leaving in self._workers:
+            leaving.leave()
 
     def die_at_work(self) -> None:
         """A checkpoint falls due while a message is handled, and the worker dies soon after."""
@@ -162,6 +197,7 @@ class Story:
         for worker in self._workers:
             for shell in worker.shells if worker.held is None else ():
                 shell.happen()
+                shell.sweep()
 
     def wrong_clock(self) -> None:
         self.dice.choice(self._workers).wrong_us = self.dice.choice((-700, 0, 700)) * 1_000_000
@@ -180,13 +216,31 @@ class Story:
         names = self._names_of(session)
         name = names.commits(session)
         [(number, body)] = await self.world.home_of(name).newest([name])
-        if body is None or ((commit := commit_of(body)).parked is None) != pauses:
+        if body is None or (commit := commit_of(body)).needs_operator == pauses:
             return
-        changed = commit.paused(0) if pauses else commit.skipped() if "poison" in commit.parked.reason else commit.retried()
+        if pauses:
+            changed = commit.paused(0)
+        elif self._is_hopeless(session, commit):
+            changed = commit._replace(parked=commit.parked._replace(seq=commit.cursor + 1)).skipped()
+        else:
+            changed = commit.retried()
         await self.world.write(name, WRITER, number + 1, [pack(changed)])
         await self._insist(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
         if pauses:
             await self._insist(names.parked, session.encode())
+
+    def _is_hopeless(self, session: str, commit: Any) -> bool:
+        """Whether the parked event is a message that can never be handled."""
+        waiting = self._messages().get(session, [])[commit.cursor :]
+        return not (commit.parked.timer or commit.parked.refused) and bool(waiting) and waiting[0].body in HOPELESS
+
+    def _pause_hung_calls(self) -> bool:
+        workers = [worker for worker in self._workers if worker.held is None]
+        hung = sorted({cell.session for worker in workers for shell in worker.shells for cell in shell.calls})
+        for session in hung:
+            self.world.spawn(self._operate(session, pauses=True))
+        self._drain()
+        return bool(hung)
 
     def expire(self) -> None:
         """Retention removes old frames, long after all in them was handled. Workers that stand still have seen nothing."""
@@ -217,9 +271,11 @@ class Story:
             for seconds in (*[6, 6] * is_still, LONGEST_S + 1_400):
                 self._drain()
                 self.wait(seconds)
+            self._drain()
+            has_hung = self._pause_hung_calls()
             self.unpark()
             self._drain()
-            if before == self.world.covered["Handle"] + self.world.covered["Load"]:
+            if not has_hung and before == self.world.covered["Handle"] + self.world.covered["Load"]:
                 return
         raise Endless("sessions are parked again and again")
 
@@ -249,7 +305,28 @@ class Story:
                 whole += entries[len(last) * goes_on :]
                 last = entries
             diaries[session] = whole
-        return found + anomalies_of(GROUP, diaries, messages, self._diary.steps, self._begins)
+        letters = [json.loads(one.body) for one in messages.get("dead", ())]
+        found += self._judge_failures(messages, letters)
+        given_up = {(one["session"], one["seq"]) for one in letters}
+        return found + anomalies_of(GROUP, diaries, messages, self._diary.steps, self._begins, given_up)
+
+    def _judge_failures(self, messages: dict[str, list[Any]], letters: list[dict[str, Any]]) -> list[str]:
+        found = [f"steps: {step} has run {n} times without a crash" for step, n in self._diary.runs.items() if n > 1]
+        found = found if self._is_calm else []
+        counts = Counter((one["session"], one["seq"]) for one in letters if one["seq"])
+        found += [f"dead letters: {event} is there {n} times" for event, n in counts.items() if n > 1]
+        for session in dict.fromkeys(SESSIONS):
+            stored = messages.get(self._names_of(session).commits(session), ())
+            for parked in (commit_of(one.body).parked for one in stored):
+                if parked is not None and parked.attempts > self._policy.attempts and "died" not in parked.reason:
+                    found.append(f"retries: {session} was attempted {parked.attempts} times")
+            if self._policy.dead_letter and not self.world.covered["fault: pause"] and b"hang" not in self._doings:
+                waiting = messages.get(session, [])[self._begins.get(session, 0) :]
+                lost = [one.seq for one in waiting if one.body in HOPELESS and (session, one.seq) not in counts]
+                found += [f"dead letters: message {seq} of {session} is missing" for seq in lost]
+        if self._deaths > DEATHS_MAX * sum(one.body == b"deadly" for some in messages.values() for one in some):
+            found.append(f"deaths: {self._deaths} workers were killed")
+        return found
 
 
 def play(seed: int) -> tuple[list[str], Counter[str]]:

@@ -22,10 +22,11 @@ from trilogue.actors.protocol.messages import GONE, RUN, TRIM, Gone, Run, Trim, 
 from trilogue.actors.protocol.sequencer import Sequencer
 from trilogue.actors.protocol.writes import PendingWrite, Written
 from trilogue.client.bulk import Span
-from trilogue.client.handlers import dispatcher as rules
+from trilogue.client.handlers import effects as rules
 from trilogue.client.handlers.access import Access
 from trilogue.client.handlers.calls import Call, Group
 from trilogue.client.handlers.commits import Names
+from trilogue.client.handlers.dispatcher import Dispatcher
 
 BEGIN_US = 1_766_000_000_000_000
 
@@ -54,6 +55,9 @@ class World:
         self.pool: list[tuple[Worker | None, Coroutine[Any, Any, Any]]] = []
         self._all: dict[Coroutine[Any, Any, Any], Context] = {}
         self.covered: Counter[str] = Counter()
+        self.alive: dict[str, Worker] = {}
+        self.stepping: Worker | None = None
+        self.is_reliable = False  # no answer is lost
         self.partitions = [Partition(self, number, partitions) for number in range(partitions)]
 
     def spawn(self, work: Coroutine[Any, Any, Any], owner: Worker | None = None) -> None:
@@ -71,6 +75,7 @@ class World:
         if owner is not None and owner.held is not None:
             owner.held.append(one)
             return
+        self.stepping = owner
         try:
             answer = self._all[work].run(work.send, None)
         except StopIteration:
@@ -84,11 +89,11 @@ class World:
 
     async def write(self, session: str, sender_id: str, n: int, bodies: list[bytes]) -> Written | None:
         """As a client: it is sent again when no answer comes, or it gives up. What it has sent arrives also after its death."""
-        while self.dice.random() < 0.98:
+        while self.is_reliable or self.dice.random() < 0.98:
             answer = Answer()
             self.spawn(self.home_of(session).write([session, sender_id, n, [0] * len(bodies), bodies], answer))
             outcome = await answer
-            if outcome is not None and self.dice.random() < 0.97:
+            if outcome is not None and (self.is_reliable or self.dice.random() < 0.97):
                 self.covered[f"written: code {int(outcome[0])}{', duplicate' * outcome[2]}"] += 1
                 return Written(*outcome)
             if self.dice.random() < 0.3:
@@ -186,10 +191,19 @@ class Partition(Access):
 class Worker:
     """A worker's process. While it stands still, and when it is dead, its steps gather in `held`."""
 
-    def __init__(self, world: World, group: Group, seat: Seat) -> None:
-        self.world, self.seat, self.wrong_us = world, seat, 0
+    def __init__(self, world: World, group: Group, seat: Seat, *, is_careful: bool) -> None:
+        self.world, self.seat, self.wrong_us, self.is_careful = world, seat, 0, is_careful
         self.held: list[Any] | None = None
+        self.is_leaving = False
+        world.alive[seat.worker] = self
         self.shells = [Shell(self, group, number) for number in range(len(world.partitions))]
+
+    def leave(self) -> None:
+        """Give all partitions away, and finish the running calls."""
+        self.is_leaving = True
+        for shell, one in zip(self.shells, self.world.partitions, strict=True):
+            shell.happen(shell.dispatcher.turn, False)
+            one.tell(one.feeds.dismiss(self.seat.group, self.seat.worker, self.world.now_us // 1000))
 
 
 class Shell:
@@ -198,24 +212,30 @@ class Shell:
     def __init__(self, worker: Worker, group: Group, number: int) -> None:
         self._worker, self._world, self.limits = worker, worker.world, worker.world.limits
         self._home, self._names = self._world.partitions[number], Names(group.name, number, len(self._world.partitions))
-        self._dispatcher = rules.Dispatcher(self._names, group.patterns, group.handler_of, self.limits)
+        name = worker.seat.worker
+        self.dispatcher = Dispatcher(self._names, group.patterns, group.handler_of, self.limits, name, name.encode())
+        self.dispatcher.is_careful = worker.is_careful
+        self.calls: dict[rules.Cell, Call] = {}
         self._room = Answer()
         self._world.spawn(self._follow(), worker)
 
     def happen(self, event: Callable[..., None] = lambda: None, *arguments: Any, **options: Any) -> None:
-        dispatcher = self._dispatcher
+        dispatcher = self.dispatcher
         dispatcher.now_us = self.now_us()
         event(*arguments, **options)
         dispatcher.tick()
         for effect in dispatcher.effects:
             self._world.covered[type(effect).__name__] += 1
-            self._world.spawn(self._do(effect), self._worker)
+            if isinstance(effect, rules.Handle):
+                self.calls[effect.cell] = Call(effect, self)
+            call = self.calls.get(effect.cell) if isinstance(effect, (rules.Handle, rules.Cancel)) else None
+            self._world.spawn(self._do(effect, call), self._worker)
         dispatcher.effects.clear()
         if dispatcher.wants_above is not None:
             self._room.set(None)
 
     async def _follow(self) -> None:
-        dispatcher = self._dispatcher
+        dispatcher = self.dispatcher
         while True:
             while dispatcher.is_on and dispatcher.wants_above is None:
                 self._room = Answer()
@@ -223,19 +243,50 @@ class Shell:
             above = dispatcher.wants_above
             if (fed := await self._home.feed(self._worker.seat, above)) is None:
                 continue
+            if self._worker.is_leaving:
+                self._worker.leave()
+                return
             self.happen(dispatcher.turn, fed.turn == Turn.ON)
             if above is not None and fed.pages is None:
                 self.happen(dispatcher.news, above, *await self._home.frames(above, fed.upto), are_old=True)
             elif above is not None and fed.turn == Turn.ON:
                 self.happen(dispatcher.news, above, fed.upto, [run for page in fed.pages for run in unpack_items(page)])
 
-    async def _do(self, effect: rules.Effect) -> None:
-        dispatcher, home = self._dispatcher, self._home
+    def _end(self, call: Call | None, result: rules.Result | None) -> None:
+        if call is not None and self.calls.get(call.cell) is call:
+            del self.calls[call.cell]
+            call.is_over = True
+            self.happen(self.dispatcher.handled, call.cell, result)
+
+    def sweep(self) -> None:
+        """Time has passed: slow calls claim their sessions, and a worker without the partition renews its claims."""
+        for cell, call in [*self.calls.items()]:
+            if call.can_claim:
+                self._world.spawn(call.claim(), self._worker)
+            else:
+                self.happen(self.dispatcher.still_running, cell)
+
+    async def _check(self, effect: rules.Check) -> None:
+        holder = self._world.alive.get(effect.claim.worker) if effect.claim else None
+        if holder is not None:  # polling takes time, and much of it if nothing else can end the wait
+            calls = holder.shells[self._names.partition].calls if holder.held is None else ()
+            self._world.now_us += 10_000 if any(cell.session == effect.cell.session for cell in calls) else 200_000
+        head = (await self._home.heads([effect.cell.name]))[effect.cell.name]
+        self.happen(self.dispatcher.checked, effect, head, holder is not None)
+
+    async def _do(self, effect: rules.Effect, call: Call | None) -> None:
+        dispatcher, home = self.dispatcher, self._home
         match effect:
             case rules.Write():
                 self.happen(dispatcher.written, effect, await self._world.write(*effect[:4]))
             case rules.Handle():
-                self.happen(dispatcher.handled, effect.cell, await Call(effect, self).run())
+                if effect.claiming is rules.Claiming.FIRST:
+                    await call.claim()
+                self._end(call, None if call.is_over else await call.run())
+            case rules.Cancel():
+                self._end(call, None)
+            case rules.Check():
+                await self._check(effect)
             case rules.Load(cell, with_head):
                 head = (await home.heads([cell.session]))[cell.session] if with_head else 0
                 self.happen(dispatcher.loaded, cell, *(await self._world.home_of(cell.name).newest([cell.name]))[0], head)
@@ -267,5 +318,5 @@ class Shell:
         return await Answer(await function())
 
     async def keep(self, cell: rules.Cell, result: rules.Result) -> bool:
-        self.happen(self._dispatcher.handled, cell, result._replace(waiter=(stored := Answer())))
+        self.happen(self.dispatcher.handled, cell, result._replace(waiter=(stored := Answer())))
         return await stored

@@ -14,6 +14,7 @@ from trilogue.actors.protocol.feeds import Seat
 from trilogue.client import Client, Limits
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.retries import RetryPolicy
 from trilogue.client.handlers.worker import Worker
 from trilogue.cluster.files import SUPERVISOR
 
@@ -26,11 +27,11 @@ class HandlersSystem(System):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.diary, self.group = Diary(self.world.dice, longest_s=2), Group("g")
-        self.group.add("room-*", dict, self.diary.handle)
+        self.group.add("room-*", dict, self.diary.handle, RetryPolicy(None, first_delay_s=0.1, max_delay_s=1))
         self._are_rivals = self.world.dice.random() < 0.5
 
     def client(self) -> Client:
-        limits = Limits(commits_kept_max=3, call_tries_max=100)
+        limits = Limits(commits_kept_max=3, call_tries_max=100 if self._are_rivals else 2)
         return Client("user", address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=limits, connect_timeout_s=100)
 
     async def _run_program(self, name: str) -> None:
@@ -54,7 +55,7 @@ class HandlersStory(Story):
         system, dice = self.system, self.world.dice
         async with system.client() as client:
             for _ in range(round(FAULTS_END_S / GAP_S)):
-                client.post(dice.choice(SESSIONS), dice.choice([one for one in DOINGS if one != b"flaky"]))
+                client.post(dice.choice(SESSIONS), dice.choice(DOINGS))
                 await asyncio.sleep(GAP_S)
             await client.flush()
             deadline = self.world.now + PATIENCE_S

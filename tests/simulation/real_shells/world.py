@@ -280,6 +280,12 @@ class Process(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
+    def get_task_factory(self) -> None:
+        return None
+
+    def set_task_factory(self, factory: Any) -> None:
+        """Ignored: a process must know its tasks, and no simulated handler creates any."""
+
     def create_task(self, coro: Any, *, name: str | None = None, context: Any = None) -> Task:
         task = Task(coro, loop=self, name=name, context=context)
         self._kept.append(task)

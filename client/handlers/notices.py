@@ -1,0 +1,90 @@
+"""Warnings about probable mistakes. A worker logs them, and publishes them with its patterns for `trilogue handlers status`.
+
+Each notice is complete, so only a worker's newest one counts, and only while that worker is connected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.client.handlers.access import Access, insist
+from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.commits import Names, pack, unpack
+
+logger = logging.getLogger(__name__)
+
+WARNINGS_MAX: Final = 32  # of one worker
+NOTICES_KEPT_MAX: Final = 1_024
+REFRESH_S: Final = 600.0
+COMPARE_AFTER_S: Final = 1.0
+
+
+class Notice(NamedTuple):
+    """What a worker says about itself. A later version may add items."""
+
+    worker: str
+    patterns: Sequence[str]
+    warnings: Sequence[str]
+
+
+async def read_notices(access: Access, names: Names, workers: Collection[str]) -> dict[str, Notice]:
+    """Return the newest notice of each of these workers that has published one."""
+    runs = await access.whole(names.workers, (await access.heads([names.workers]))[names.workers])
+    notices = (Notice(*unpack(body)[: len(Notice._fields)]) for run in runs for body in run.bodies)
+    return {notice.worker: notice for notice in notices if notice.worker in workers}
+
+
+def pattern_conflict(notices: Mapping[str, Notice]) -> str | None:
+    """Describe how the workers' patterns differ, if they do."""
+    kinds = {tuple(sorted(notice.patterns)): worker for worker, notice in notices.items()}
+    if len(kinds) < 2:
+        return None
+    each = "; ".join(f"{worker} has {', '.join(patterns)}" for patterns, worker in kinds.items())
+    return (
+        f"its workers have different patterns ({each}), so some messages are not handled: "
+        "unless a deploy is in progress, give each App its own name"
+    )
+
+
+class Notices:
+    """The warnings of one worker."""
+
+    def __init__(self, group: Group, worker: str) -> None:
+        self._group, self._worker = group, worker
+        self._warnings = {text: text for text in group.warnings[:WARNINGS_MAX]}
+        self._changed = asyncio.Event()
+
+    def warn(self, key: str, text: str) -> None:
+        """Log and publish a warning, once for each key."""
+        if key not in self._warnings and len(self._warnings) < WARNINGS_MAX:
+            logger.warning("%s: %s", self._group.name, text)
+            self._warnings[key] = text
+            self._changed.set()
+
+    async def publish(self, access: Access, names: Names) -> None:
+        """Keep this worker's notice stored, until cancelled. `access` and `names` are those of partition 0."""
+        await self._write(access, names)
+        await asyncio.sleep(COMPARE_AFTER_S)
+        workers = (await insist(access.workers)).get(names.group, {})
+        if (conflict := pattern_conflict(await insist(partial(read_notices, access, names, workers)))) is not None:
+            logger.warning("%s: %s", self._group.name, conflict)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REFRESH_S):
+                    await self._changed.wait()
+            if self._changed.is_set() or not await insist(partial(read_notices, access, names, [self._worker])):
+                await self._write(access, names)
+
+    async def _write(self, access: Access, names: Names) -> None:
+        self._changed.clear()
+        body = pack(Notice(self._worker, self._group.patterns, [*self._warnings.values()]))
+        seq = await insist(partial(access.note, names.workers, body))
+        if seq > NOTICES_KEPT_MAX:
+            with contextlib.suppress(TrilogueError):
+                await access.history.trim(names.workers, seq - NOTICES_KEPT_MAX)

@@ -1,0 +1,28 @@
+"""Compares the shell-style patterns with which handlers select their sessions."""
+
+from __future__ import annotations
+
+import re
+from fnmatch import fnmatchcase
+
+_TOKEN = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)
+
+
+def covers(wide: str, narrow: str) -> bool:
+    """Return whether `wide` matches every name that `narrow` matches. It may miss an exotic case, but True is always right."""
+    tokens = _TOKEN.findall(narrow)
+    reached = {0}  # the lengths of the prefixes of `tokens` that the part of `wide` seen so far covers
+    for token in _TOKEN.findall(wide):
+        if token == "*":
+            reached = {*range(min(reached), len(tokens) + 1)}
+        else:
+            reached = {at + 1 for at in reached if at < len(tokens) and _covers_character(token, tokens[at])}
+        if not reached:
+            return False
+    return len(tokens) in reached
+
+
+def _covers_character(wide: str, narrow: str) -> bool:
+    if narrow == "*":
+        return False
+    return wide in ("?", narrow) or (len(narrow) == 1 and narrow != "?" and fnmatchcase(narrow, wide))

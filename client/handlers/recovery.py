@@ -1,0 +1,48 @@
+"""Notices that workers keep dying with a partition's backlog, at no cost per message.
+
+A worker that takes a partition increments a stored counter before it calls a handler, and resets it once the backlog is
+handled. A worker that finds it above zero is *careful*: its calls claim first, so the next death is attributed to a session.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.client.handlers.access import Access, insist
+from trilogue.client.handlers.commits import Names, pack, unpack
+from trilogue.client.handlers.dispatcher import Dispatcher
+from trilogue.client.handlers.effects import Cell
+
+POLL_S: Final = 0.1
+
+
+async def recover(access: Access, names: Names, dispatcher: Dispatcher, backlog_upto: int, counted: asyncio.Event) -> None:
+    """Count a takeover, set `counted`, and reset the count when the messages up to the frame `backlog_upto` are handled."""
+    [(number, body)] = await insist(partial(access.newest, [names.takeovers]))
+    unfinished = unpack(body)[0] if body else 0
+    dispatcher.is_careful = unfinished > 0
+    await insist(partial(access.write_next, names.takeovers, number + 1, pack([unfinished + 1])))
+    counted.set()
+    await asyncio.sleep(POLL_S)
+    while not dispatcher.has_seen(backlog_upto):  # noqa: ASYNC110  # polling keeps this off the path of each message
+        await asyncio.sleep(POLL_S)
+    backlog = [(cell, cell.head) for cell in dispatcher.busy.values()]
+    while backlog := [(cell, head) for cell, head in backlog if _may_kill_unnoticed(dispatcher, cell, head)]:  # noqa: ASYNC110
+        await asyncio.sleep(POLL_S)
+    dispatcher.is_careful = False
+    if await insist(partial(access.write_next, names.takeovers, number + 2, pack([0]))):
+        with contextlib.suppress(TrilogueError):
+            await access.history.trim(names.takeovers, number + 2)
+
+
+def _may_kill_unnoticed(dispatcher: Dispatcher, cell: Cell, head: int) -> bool:
+    commit = cell.commit
+    if dispatcher.busy.get(cell.session) is not cell:
+        return False
+    if commit is None:
+        return True
+    return commit.claim is None and (commit.cursor < head or any(due <= dispatcher.now_us for due, _ in commit.timers.values()))

@@ -1,0 +1,119 @@
+"""What happens when an event fails: the retry policy, and the message that a dead-letter session receives."""
+
+from __future__ import annotations
+
+import json
+import math
+from base64 import b64decode, b64encode
+from dataclasses import KW_ONLY, asdict, dataclass
+from typing import Final
+
+from trilogue.actors.protocol.errors import InvalidRange, TerminalError, UsageError
+from trilogue.actors.protocol.ids import check_writable
+
+SECONDS_MAX: Final = 365 * 86_400
+MISTAKE_ATTEMPTS_MAX: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class RetryPolicy:
+    """How often a failing event is attempted, and what happens afterwards. The default retries for about an hour, then parks.
+
+    `attempts` includes the first one; None means no limit. The delay starts at `first_delay_s` and is multiplied by `backoff`
+    after each failure, up to `max_delay_s`. Each delay is shortened by a random fraction of at most `jitter`. An attempt of an
+    async handler that takes longer than `timeout_s` is cancelled and counts as failed.
+
+    After the last attempt the session is parked. With `dead_letter`, that session receives a `DeadLetter` instead, exactly
+    once, and the failing session continues with its next event.
+
+    Raises `InvalidRange` for a number out of bounds, and `InvalidSession` for a `dead_letter` that cannot name a session.
+    """
+
+    attempts: int | None = 40
+    _: KW_ONLY
+    first_delay_s: float = 1.0
+    max_delay_s: float = 120.0
+    backoff: float = 2.0
+    jitter: float = 0.25
+    timeout_s: float | None = None
+    dead_letter: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.attempts is not None and (type(self.attempts) is not int or self.attempts < 1):
+            raise InvalidRange(f"attempts={self.attempts!r}: pass an integer of at least 1, or None for no limit")
+        _check_number("first_delay_s", self.first_delay_s, 0, SECONDS_MAX)
+        _check_number("max_delay_s", self.max_delay_s, 0, SECONDS_MAX)
+        _check_number("backoff", self.backoff, 1, 1_000)
+        _check_number("jitter", self.jitter, 0, 1)
+        if self.timeout_s is not None:
+            _check_number("timeout_s", self.timeout_s, 0.001, SECONDS_MAX)
+        if self.dead_letter is not None:
+            check_writable(self.dead_letter)
+
+    def delay_s(self, failures: int, chance: float = 0.0) -> float:
+        """Return the delay after failure number `failures`, counted from 1. `chance` is a random number in [0, 1).
+
+        A `first_delay_s` above `max_delay_s` is used as it is, and does not grow.
+        """
+        exponent = min(failures - 1, 100 / math.log(self.backoff)) if self.backoff > 1 else 0  # avoids an overflow
+        longest_s = max(self.max_delay_s, self.first_delay_s)
+        return min(longest_s, self.first_delay_s * math.pow(self.backoff, exponent)) * (1 - self.jitter * chance)
+
+
+def _check_number(name: str, value: object, least: float, most: float) -> None:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= most:
+        raise InvalidRange(f"{name}={value!r}: pass a number from {least:,} to {most:,}")
+
+
+DEFAULT_RETRY: Final = RetryPolicy()
+
+
+def attempts_allowed_by(error: BaseException) -> int | None:
+    """Return the limit that this error puts on the policy's attempts, if any.
+
+    A `UsageError` is a mistake in the handler, which waiting does not fix. It still gets a few attempts, because it may come
+    from a value that differs each time, such as a model's answer.
+    """
+    if isinstance(error, TerminalError) or (isinstance(error, BaseExceptionGroup) and error.subgroup(TerminalError)):
+        return 1
+    return MISTAKE_ATTEMPTS_MAX if isinstance(error, UsageError) else None
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """An event that a handler gave up on: message `seq` of `session`, or its timer `timer` (then `seq` is 0).
+
+    `error` is the last attempt's traceback. `body` is None if it did not fit into a commit; a message is still in its session.
+    """
+
+    app: str
+    session: str
+    seq: int
+    timer: str
+    sender: str
+    attempts: int
+    error: str
+    body: bytes | None
+
+    def to_bytes(self) -> bytes:
+        """Encode it as a JSON object. A body that is not UTF-8 is stored under "body_base64"."""
+        fields = asdict(self)
+        if self.body is not None:
+            try:
+                fields["body"] = self.body.decode()
+            except UnicodeDecodeError:
+                fields |= {"body": None, "body_base64": b64encode(self.body).decode()}
+        return json.dumps(fields, ensure_ascii=False).encode()
+
+    @classmethod
+    def from_bytes(cls, encoded: bytes) -> DeadLetter:
+        """Decode the body of a message in a dead-letter session. Raises `UsageError` if it is something else."""
+        try:
+            fields = json.loads(encoded)
+            if "body_base64" in fields:
+                fields["body"] = b64decode(fields["body_base64"])
+            elif fields["body"] is not None:
+                fields["body"] = fields["body"].encode()
+            return cls(**{name: fields[name] for name in cls.__dataclass_fields__})
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
+            raise UsageError(f"this message is not a dead letter ({error!r}): it begins with {encoded[:40]!r}") from None

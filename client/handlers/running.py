@@ -1,0 +1,241 @@
+"""Runs the calls of one partition that need a task, and watches them: time-outs, cancellation, claims and stray tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import traceback
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final, Protocol
+
+from trilogue.actors.tasks import Tasks, Timer
+from trilogue.client.handlers.calls import Call, Host
+from trilogue.client.handlers.dispatcher import DEATHS_MAX
+from trilogue.client.handlers.effects import Cell, Claiming, Handle, Result
+
+SWEEP_S: Final = 0.5
+"""A call that has run this long claims its session, and a worker that has lost the partition renews its claims this often."""
+SUSPECTS_AT_ONCE_MAX: Final = {DEATHS_MAX - 2: 32, DEATHS_MAX - 1: 1}
+"""{deaths: calls of a worker}. Suspects are separated step by step, so that bystanders do not share the last death."""
+ISOLATION_S_MAX: Final = 30.0
+STRAY_GRACE_S: Final = 0.1  # for a task that its handler has cancelled, but not awaited
+
+spawned: ContextVar[Callable[[asyncio.Task[Any], str], None] | None] = ContextVar("spawned", default=None)
+"""Receives each task that is created in this context, with the module that creates it."""
+
+
+class CallHost(Host, Protocol):
+    """The partition, as its running calls see it."""
+
+    @property
+    def is_on(self) -> bool:
+        """Whether this worker has the partition."""
+
+    def report(self, cell: Cell, result: Result | None) -> None:
+        """Pass the end of a call to the dispatcher."""
+
+    def still_running(self, cell: Cell) -> None:
+        """Tell the dispatcher that the session's call has not ended."""
+
+    async def committed(self, cell: Cell) -> None:
+        """Wait until the result that was reported last has been written."""
+
+    def warn(self, key: str, text: str) -> None:
+        """Report a probable mistake, once for each key."""
+
+
+class Isolation:
+    """Limits how many calls run at once whose events were present when workers died. One for a whole worker."""
+
+    def __init__(self) -> None:
+        self._slots = {deaths: asyncio.Semaphore(count) for deaths, count in SUSPECTS_AT_ONCE_MAX.items()}
+
+    @contextlib.asynccontextmanager
+    async def slot(self, deaths: int) -> AsyncIterator[None]:
+        """Hold a slot during the block, but for no longer than `ISOLATION_S_MAX`: a hung call must not block the others."""
+        with contextlib.ExitStack() as held:
+            if (slots := self._slots.get(deaths)) is not None:
+                await slots.acquire()
+                held.callback(slots.release)
+                held.callback(asyncio.get_running_loop().call_later(ISOLATION_S_MAX, held.close).cancel)
+            yield
+
+
+@dataclass(slots=True, eq=False)
+class _Running:
+    call: Call
+    task: asyncio.Task[None] = field(init=False)
+    began_s: float | None = None  # None while it waits for a slot
+    timeout: asyncio.TimerHandle | None = None
+
+
+class RunningCalls:
+    """Each call that is started is reported exactly once, even if its handler ignores a cancellation."""
+
+    def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation) -> None:
+        self._host, self._tasks, self._isolation = host, tasks, isolation
+        self._loop = asyncio.get_running_loop()
+        self._running: dict[Cell, _Running] = {}
+        self._slots = asyncio.Semaphore(host.limits.calls_at_once_max)
+        self._sweep_timer = Timer(self._sweep)
+
+    def start(self, order: Handle) -> None:
+        """Start a call in a task."""
+        one = self._running[order.cell] = _Running(Call(order, self._host))
+        work = self._run_claimed(order, one) if order.claiming is Claiming.FIRST else self._run(one)
+        one.task = self._tasks.spawn(work, "trilogue-handler")
+        if not self._sweep_timer.is_set:
+            self._sweep_timer.after(SWEEP_S)
+
+    def cancel(self, cell: Cell) -> None:
+        """End the session's call, if it still runs, and discard what it has done."""
+        if (one := self._running.get(cell)) is not None:
+            one.call.end()
+            self._interrupt(one, None)
+
+    def abandon(self) -> None:
+        """End all calls. Their finished events and steps are committed, without a claim."""
+        for one in [*self._running.values()]:
+            self._interrupt(one, None if one.began_s is None else one.call.end())
+
+    def close(self) -> None:
+        """Report nothing more."""
+        self._sweep_timer.stop()
+        for one in [*self._running.values()]:
+            self._forget(one)
+
+    async def _run_claimed(self, order: Handle, one: _Running) -> None:
+        async with self._isolation.slot(order.deaths):
+            await self._run(one, claims_first=True)
+            await self._host.committed(order.cell)
+
+    async def _run(self, one: _Running, *, claims_first: bool = False) -> None:
+        call, handler = one.call, one.call.cell.handler
+        async with self._slots:
+            if self._host.is_on:
+                one.began_s = self._loop.time()
+                if claims_first:
+                    await call.claim()
+            if one.began_s is None or call.is_over:
+                self._finish(one, None)
+                return
+            if handler.retry.timeout_s is not None:
+                one.timeout = self._loop.call_later(handler.retry.timeout_s, self._time_out, one)
+            children = Children(self._host, call.cell)
+            spawned.set(children.add)
+            try:
+                await call.run()
+            except GeneratorExit:
+                # When an awaited task raises this, Python closes the whole chain of coroutines, and `run` cannot return.
+                if call.outcome is None or not self._loop.is_running() or asyncio.current_task(self._loop) is not one.task:
+                    raise
+        if self._finish(one, call.outcome) and call.outcome is not None and call.outcome.failure is None:
+            children.check_soon()
+
+    def _time_out(self, one: _Running) -> None:
+        timeout_s = one.call.cell.handler.retry.timeout_s
+        where = "".join(_stack_of(one.task.get_coro()).format())
+        text = f"Traceback (most recent call last):\n{where}TimeoutError: the attempt took longer than {timeout_s:g} s"
+        self._interrupt(one, one.call.end(text))
+
+    def _interrupt(self, one: _Running, result: Result | None) -> None:
+        self._finish(one, result)
+        one.task.cancel()
+
+    def _finish(self, one: _Running, result: Result | None) -> bool:
+        """Report the call's end, and return True, unless that was done before."""
+        if self._running.get(one.call.cell) is not one:
+            return False
+        self._forget(one)
+        self._host.report(one.call.cell, result)
+        return True
+
+    def _forget(self, one: _Running) -> None:
+        del self._running[one.call.cell]
+        one.call.is_over = True
+        if one.timeout is not None:
+            one.timeout.cancel()
+
+    def _sweep(self) -> None:
+        """A claim lets a slow call finish during a handover, shows operators which event hangs, and counts deaths."""
+        slow_s = self._loop.time() - SWEEP_S
+        for cell, one in [*self._running.items()]:
+            if one.began_s is not None and one.began_s <= slow_s and one.call.can_claim:
+                self._tasks.spawn(one.call.claim(), "trilogue-claim")
+            else:
+                self._host.still_running(cell)
+        if self._running:
+            self._sweep_timer.after(SWEEP_S)
+
+
+def _stack_of(coroutine: Any) -> traceback.StackSummary:
+    """Return where a suspended coroutine waits, without the worker's own frames."""
+    frames = []
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        if frame.f_globals.get("__package__") != __package__:
+            frames.append((frame, frame.f_lineno))
+        coroutine = coroutine.cr_await
+    return traceback.StackSummary.extract(frames)
+
+
+# ---------------------------------------------------------------------- tasks that outlive their handler
+
+
+class Children:
+    """The unfinished tasks that a handler's own code has created. Libraries may keep tasks, for their connections."""
+
+    __slots__ = ("_cell", "_host", "_tasks")
+
+    def __init__(self, host: CallHost, cell: Cell) -> None:
+        self._host, self._cell = host, cell
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def add(self, task: asyncio.Task[Any], module: str) -> None:
+        """Track a task that code in this module has created."""
+        package, function = module.partition(".")[0], self._cell.handler.function
+        handler_package = str(getattr(getattr(function, "func", function), "__module__", "")).partition(".")[0]
+        path = getattr(sys.modules.get(package), "__file__", None) or ""
+        is_library = package == "trilogue" or package in sys.stdlib_module_names or "-packages" in path
+        if package == handler_package or not is_library:
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    def check_soon(self) -> None:
+        """Warn about the tasks that are still running, now that the handler has returned."""
+        for task in self._tasks:
+            if task.cancelling():
+                asyncio.get_running_loop().call_later(STRAY_GRACE_S, self._warn, task)
+            else:
+                self._warn(task)
+
+    def _warn(self, task: asyncio.Task[Any]) -> None:
+        if not task.done():
+            name = getattr(task.get_coro(), "__qualname__", task.get_name())
+            text = f"the task {name} outlives the handler of session {self._cell.session!r}, so nothing that it does is durable"
+            self._host.warn(f"task {name}", f"{text}: await it, or use ctx.send or ctx.later")
+
+
+class TaskWatcher:
+    """An event loop's task factory that passes new tasks to `spawned`."""
+
+    def __init__(self, factory: Any) -> None:
+        self._factory = factory
+
+    @classmethod
+    def install(cls, loop: asyncio.AbstractEventLoop) -> None:
+        """Wrap the loop's task factory, once."""
+        if not isinstance(factory := loop.get_task_factory(), cls):
+            loop.set_task_factory(cls(factory))
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any] | Any, /, **options: Any) -> Any:
+        """Create the task."""
+        task = self._factory(loop, work, **options) if self._factory else asyncio.Task(work, loop=loop, **options)
+        if (receive := spawned.get()) is not None:
+            frame = sys._getframe(1)
+            while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
+                frame = frame.f_back
+            receive(task, frame.f_globals.get("__name__", ""))
+        return task

@@ -1,0 +1,56 @@
+"""Lets a worker thread replace this process's older ones, so that a notebook cell that runs again brings its new code."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Sequence
+from typing import Any
+
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.handlers.calls import Group, Handler
+from trilogue.client.handlers.worker import WorkerThread
+
+logger = logging.getLogger(__name__)
+
+_lock = threading.Lock()
+_threads: dict[WorkerThread, tuple[str, Sequence[Handler]]] = {}  # each with its group's name and its handlers at the start
+
+
+def replace_older_code(group: Group, thread: WorkerThread) -> None:
+    """Register a thread that is ready, and stop those that run other code for the same group and system.
+
+    Threads with the same code stay: a program may start several on purpose.
+    """
+    with _lock:
+        older = [
+            other
+            for other, (name, handlers) in _threads.items()
+            if (name, other.cluster) == (group.name, thread.cluster) and not _same_code(handlers, group.handlers)
+        ]
+        _threads[thread] = group.name, group.handlers
+    thread.ended.add_done_callback(lambda _: _forget(thread))
+    for other in older:
+        logger.warning("%s: this program has started it again with other code, so the former worker is stopped", group.name)
+        other.retire(DEFAULT_LIMITS.worker_end_ms / 1000)
+
+
+def _forget(thread: WorkerThread) -> None:
+    with _lock:
+        del _threads[thread]
+
+
+def _same_code(first: Sequence[Handler], second: Sequence[Handler]) -> bool:
+    try:
+        return [*map(_identity, first)] == [*map(_identity, second)]
+    except (ValueError, TypeError, RuntimeError):  # an empty closure cell, or a value such as an array that has no truth value
+        return False
+
+
+def _identity(handler: Handler) -> tuple[Any, ...]:
+    """Return what is equal for two handlers that one factory has made from equal arguments."""
+    function: Any = handler.function
+    if not hasattr(function, "__code__") or hasattr(function, "__self__"):
+        return handler
+    closure = [cell.cell_contents for cell in function.__closure__ or ()]
+    return handler.pattern, handler.retry, handler.state.__qualname__, id(function.__code__), function.__defaults__, closure

@@ -78,6 +78,7 @@ class Claim(NamedTuple):
     token: bytes  # distinguishes workers that have the same name
     since_us: int  # when the call began
     deaths: int  # workers that died with a claim since the session last made progress
+    is_seized: bool = False  # it has replaced an expired claim
 
 
 class Commit(NamedTuple):

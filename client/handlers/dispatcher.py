@@ -473,7 +473,9 @@ class Dispatcher:
     def _guarded(self, order: Handle) -> Handle:
         """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
         cell, cursor, deaths = order.cell, order.commit.cursor, _deaths(order.cell, order.commit)
-        if cell.expired_claim == cell.number:
+        claim = order.commit.claim
+        # The holder may only be slow. Seizing a claim at most once keeps two slow workers from undoing each other forever.
+        if claim is not None and cell.expired_claim == cell.number and (claim.is_seized or not self.is_careful):
             return order._replace(claiming=Claiming.NEVER)
         is_suspect = deaths > 0 or cursor < cell.singly_upto
         if not is_suspect and not self.is_careful:
@@ -562,7 +564,8 @@ class Dispatcher:
         elif is_claim and cursor == last.cursor and self._holds(last):  # steps that begin together share one claim
             self.effects.append(Resume(waiter, True))
         else:
-            claim = Claim(self._worker, self._token, cell.called_us, _deaths(cell, last) if is_claim else 0)
+            deaths = _deaths(cell, last) if is_claim else 0
+            claim = Claim(self._worker, self._token, cell.called_us, deaths, cell.expired_claim == cell.number)
             self._commit(
                 cell, commit._replace(parked=last.parked if cursor == last.cursor else None, claim=claim), sends, waiter
             )

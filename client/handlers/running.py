@@ -18,8 +18,7 @@ from trilogue.client.handlers.effects import Cell, Claiming, Handle, Result
 
 SWEEP_S: Final = 0.5
 """A call that has run this long claims its session, and a worker that has lost the partition renews its claims this often."""
-SUSPECTS_AT_ONCE_MAX: Final = {DEATHS_MAX - 2: 32, DEATHS_MAX - 1: 1}
-"""{deaths: calls of a worker}. Suspects are separated step by step, so that bystanders do not share the last death."""
+SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
 STRAY_GRACE_S: Final = 0.1  # for a task that its handler has cancelled, but not awaited
 
@@ -48,20 +47,40 @@ class CallHost(Host, Protocol):
 
 
 class Isolation:
-    """Limits how many calls run at once whose events were present when workers died. One for a whole worker."""
+    """Separates a worker's calls that claim first, so that bystanders do not share the death that parks a session.
+
+    Two deaths before the limit, only a few run at once. One death before it, a call runs alone.
+    """
 
     def __init__(self) -> None:
-        self._slots = {deaths: asyncio.Semaphore(count) for deaths, count in SUSPECTS_AT_ONCE_MAX.items()}
+        self._few, self._entrance = asyncio.Semaphore(SUSPECTS_AT_ONCE_MAX), asyncio.Lock()
+        self._inside, self._is_empty = 0, asyncio.Event()
+        self._is_empty.set()
 
     @contextlib.asynccontextmanager
     async def slot(self, deaths: int) -> AsyncIterator[None]:
         """Hold a slot during the block, but for no longer than `ISOLATION_S_MAX`: a hung call must not block the others."""
         with contextlib.ExitStack() as held:
-            if (slots := self._slots.get(deaths)) is not None:
-                await slots.acquire()
-                held.callback(slots.release)
-                held.callback(asyncio.get_running_loop().call_later(ISOLATION_S_MAX, held.close).cancel)
+            if deaths == DEATHS_MAX - 2:
+                await self._few.acquire()
+                held.callback(self._few.release)
+            if deaths == DEATHS_MAX - 1:
+                await self._entrance.acquire()
+                held.callback(self._entrance.release)
+                await self._is_empty.wait()
+            else:
+                async with self._entrance:
+                    self._count(1)
+                    held.callback(self._count, -1)
+            held.callback(asyncio.get_running_loop().call_later(ISOLATION_S_MAX, held.close).cancel)
             yield
+
+    def _count(self, change: int) -> None:
+        self._inside += change
+        if self._inside:
+            self._is_empty.clear()
+        else:
+            self._is_empty.set()
 
 
 @dataclass(slots=True, eq=False)

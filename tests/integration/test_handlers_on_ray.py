@@ -67,3 +67,20 @@ def unloadable() -> App:
     app, missing = App("on-ray"), Missing()
     app.on("on-ray-*")(lambda event, ctx: missing)
     return app
+
+
+def test_a_notebook_cell_that_runs_again_replaces_its_worker_but_equal_code_does_not(system: Any) -> None:
+    def cell(version: str) -> App:
+        app = App("notebook")
+        app.on("notebook-*")(lambda event, ctx: ctx.state.update(by=version))
+        return app
+
+    def versions() -> set[str]:
+        acks = [client.send(f"notebook-{k}", b"") for k in range(8)]
+        return {cell("").state(client, ack.session, after=ack)["by"] for ack in acks}
+
+    with SyncClient("alice") as client, cell("old").start() as old, cell("new").start():
+        assert versions() == {"new"}
+        old.wait()
+        cell("new").start().stop()
+        assert versions() == {"new"}

@@ -76,7 +76,7 @@ BUGS = {
     "a changed commit is not loaded": Bug(0, Dispatcher, "checked", "cell.commit = None", "pass"),
     "deaths are not counted": Bug(0, Dispatcher, "_take_result", "_deaths(cell, last) if is_claim else 0", "0"),
     "suspect messages share a call": Bug(0, Dispatcher, "_guarded", "1 if is_suspect else ", ""),
-    "a careful worker does not claim": Bug(0, Dispatcher, "_guarded", " and not self.is_careful", ""),
+    "a careful worker does not claim": Bug(0, Dispatcher, "_guarded", "is_suspect and not self.is_careful", "is_suspect"),
     "a hung call is not cancelled": Bug(0, Dispatcher, "_watch_call", "self.effects.append(Cancel(cell))", "pass"),
     "an operator's alarm checks no call": Bug(0, Dispatcher, "_ring", "must_check = True", "must_check = False"),
     "a full worker checks no call": Bug(0, Dispatcher, "still_running", "not self._has_room", "not self.is_on"),

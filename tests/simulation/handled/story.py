@@ -62,7 +62,7 @@ class Story:
             self._doings.append(dice.choice((b"deadly", b"hang")))
         self._deaths = 0
         self._workers: list[Worker] = []
-        self._patterns = ["a-*"] if dice.random() < 0.1 else ["a-*", "b-*"]  # the code may get its second handler later
+        self._patterns = ["a-*"] if dice.random() < 0.1 and not self._is_calm else ["a-*", "b-*"]  # the second may come later
         self._count = 0
         self._happened: list[str] = []
         self._begins: dict[str, int] = {}

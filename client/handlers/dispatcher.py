@@ -559,7 +559,7 @@ class Dispatcher:
             self._fail(cell, last, commit, result)
         elif waiter is None:
             if sends or steps_timer:
-                self._count_echo(cell, commit, sends)
+                self._count_echo(cell, last.cursor, commit, sends)
             self._commit(cell, commit, sends)
         elif is_claim and cursor == last.cursor and self._holds(last):  # steps that begin together share one claim
             self.effects.append(Resume(waiter, True))
@@ -570,12 +570,13 @@ class Dispatcher:
                 cell, commit._replace(parked=last.parked if cursor == last.cursor else None, claim=claim), sends, waiter
             )
 
-    def _count_echo(self, cell: Cell, commit: Commit, sends: Sequence[tuple[str, bytes]]) -> None:
+    def _count_echo(self, cell: Cell, after: int, commit: Commit, sends: Sequence[tuple[str, bytes]]) -> None:
         """Warn about a handler that keeps causing its own next event, with no input from elsewhere."""
         feeds_itself = any(target == cell.session for target, _ in sends) or any(
             due_us <= self.now_us + DUE_AT_ONCE_US for due_us, _ in commit.timers.values()
         )
-        if not feeds_itself or any(sender_of(run.sender_id) != cell.sender for run in cell.waiting):
+        new_runs = (run for run in cell.waiting if run.first_seq + len(run.bodies) > after + 1)
+        if not feeds_itself or any(sender_of(run.sender_id) != cell.sender for run in new_runs):
             cell.echoes = 0
             return
         cell.echoes += 1

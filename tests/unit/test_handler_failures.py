@@ -284,6 +284,12 @@ def leave_task_plainly(event: Event, ctx: Context) -> None:
     asyncio.create_task(asyncio.sleep(1))  # noqa: RUF006
 
 
+def spin(event: Event, ctx: Context) -> None:
+    note(event, ctx)
+    if len(ctx.state["seen"]) < 150:
+        ctx.later(-1, name="again")
+
+
 async def await_tasks(event: Event, ctx: Context) -> None:
     asyncio.create_task(asyncio.sleep(9)).cancel()
     await asyncio.gather(asyncio.sleep(0.1), ctx.once("step", asyncio.sleep, 0.1))
@@ -298,7 +304,7 @@ async def await_tasks(event: Event, ctx: Context) -> None:
         (leave_task_plainly, "outlives"),
         (lambda event, ctx: event.seq < 250 and ctx.send("s", b""), "has fed itself"),
         (
-            lambda event, ctx: len(ctx.state) < 150 and (ctx.state.update({ctx.key: 1}), ctx.later(-1, name="t")),
+            spin,
             "has fed itself",
         ),
         (await_tasks, None),
@@ -309,7 +315,6 @@ async def test_a_mistake_at_run_time_is_reported_once(system: System, caplog: An
     async with system.working(app := app_of(function)):
         await handled(system, app, b"", b"")
         await asyncio.sleep(3)
-        print(len(await app.state(system.client, "s")))
         warnings = (await status(system))["warnings"]
     assert [text.startswith("g: ") and warning in text for text in warnings] == [True] * (warning is not None)
     assert [text for text in caplog.messages if text.startswith("g: ")] == warnings

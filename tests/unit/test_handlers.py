@@ -282,8 +282,8 @@ async def cancelled(event: Event, ctx: Context) -> None:
 @pytest.mark.parametrize(
     ("function", "state", "reason"),
     [
-        (lambda event, ctx: ctx.state.update(x={1}), dict, "the state cannot be kept"),
-        (lambda event, ctx: ctx.state.update({(1, 2): 3}), dict, "the state cannot be kept"),
+        (lambda event, ctx: ctx.state.update(x=object()), dict, "the state cannot be kept"),
+        (lambda event, ctx: ctx.state.update({object(): 3}), dict, "the state cannot be kept"),
         (lambda event, ctx: setattr(ctx.state, "size", -1), Cart, "the state cannot be kept"),
         (lambda event, ctx: ctx.state.update(x=bytes(1 << 20)), dict, "keep large things in a session"),
         (lambda event, ctx: [ctx.send("out", b"") for _ in range(5_000)], dict, "5,000 sends"),

@@ -214,8 +214,8 @@ class Connection(asyncio.Protocol):
 
     @property
     def machine(self) -> str:
-        """The host of the peer's address: peers on one machine have the same."""
-        return self.peer.rpartition(":")[0]
+        """The host of the peer's address: peers on one machine have the same. IPv6 has no brackets, as in Ray."""
+        return self.peer.rpartition(":")[0].strip("[]")
 
     @property
     def rights(self) -> Rights | None:

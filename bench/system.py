@@ -25,6 +25,7 @@ import psutil
 
 from trilogue.actors.journal.media.redis_place import parse_place
 from trilogue.actors.locks import filesystem_of, lock_directory
+from trilogue.actors.platforms import check_platform
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, LaunchError, TrilogueError, Unavailable
 from trilogue.bench import limits
 from trilogue.bench.load import Target
@@ -182,6 +183,7 @@ def scratch_directory(where: Where) -> Iterator[Path]:
 
     Raises `DirectoryUnusable` when it cannot be made there, or in memory, where fdatasync means nothing.
     """
+    check_platform()
     base = whole_path(where.data) if where.data is not None else data_home()
     made = [path for path in (base, *base.parents) if not path.exists()]
     directory = base / f"bench-{secrets.token_hex(4)}"

@@ -291,7 +291,7 @@ class PartitionStores:
 
     def _rank(self, address: str) -> tuple[bool, bool, bool]:
         """The order in which the stores are asked."""
-        is_elsewhere = self._host is not None and address.rpartition(":")[0] != self._host
+        is_elsewhere = self._host is not None and address.rpartition(":")[0].strip("[]") != self._host
         return address in self._failed, self._silent_until.get(address, 0.0) > self._clock(), is_elsewhere
 
 

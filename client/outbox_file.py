@@ -87,7 +87,7 @@ _KIND = FileKind(
     keeps_journal_mode=True,  # rule 7
 )
 _SETTLE = "DELETE FROM given_up WHERE session = ? AND sender = ? AND outbox_id = ? AND n < ?"
-_CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET seq = max(seq, excluded.seq)"
+_CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO UPDATE SET seq = max(seq, excluded.seq)"
 
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 

@@ -61,6 +61,7 @@ from trilogue.cluster.files import (
 )
 from trilogue.cluster.growth import Growth
 from trilogue.cluster.placement import drained, misplaced_supervisor, one_too_many, undrained
+from trilogue.cluster.ray_auth import ray_has_token
 from trilogue.cluster.register_keeper import RegisterKeeper
 from trilogue.cluster.settings import LOOPBACK, changed
 from trilogue.cluster.terminal import one_line
@@ -380,7 +381,7 @@ class Supervisor:
 
     @property
     def _machine(self) -> str:
-        return self._server.address.rpartition(":")[0]
+        return split_address(self._server.address)[0]
 
     def _misplaced(self) -> list[str]:
         """The Supervisor that is to be ended, and created elsewhere. If it is this one, it first empties its machine."""
@@ -477,7 +478,7 @@ class Supervisor:
             "leads": self._leads,
             "pid": os.getpid(),
             **self._server.status(),
-            "ray_has_token": os.environ.get("RAY_AUTH_MODE", "").lower() == "token",
+            "ray_has_token": ray_has_token(),
             "state": self._problem or "open",
             "run": self._facts,
             "is_current": self._is_current.is_set(),

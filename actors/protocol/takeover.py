@@ -261,7 +261,7 @@ class Takeover:
         if not heard or any(map(self._hears, heard)):
             return []
         silent, since_ms = [key for key in reachable if key not in self._heard], self._since_ms
-        machine = self._record.address.rpartition(":")[0]
+        machine = self._record.address.rpartition(":")[0].strip("[]")
         if machine and silent == [key for key in reachable if self._machines[key] == machine]:
             since_ms = min(since_ms, self._now_ms - min(one.silent_ms for one in heard))
         waited = self._now_ms - since_ms >= self._limits.writer_silent_ms

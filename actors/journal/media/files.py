@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from trilogue.actors.journal.identity import encode_identity, unusable
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
+from trilogue.actors.platforms import check_platform
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
@@ -30,7 +31,7 @@ IOVECS_MAX = 1024  # Linux's IOV_MAX
 _ENDS = "the store ends, and reads its disk again when it starts"
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _READ_ONLY = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
-_UNREADABLE = frozenset({errno.EIO, errno.ENOENT, errno.ENXIO, errno.EUCLEAN, errno.EBADMSG})
+_UNREADABLE = frozenset({errno.EIO, errno.ENOENT, errno.ENXIO, getattr(errno, "EUCLEAN", errno.EIO), errno.EBADMSG})
 _NAME = re.compile(r"journal-([0-9]{8,})\.trl")
 
 
@@ -38,6 +39,7 @@ class FilesMedium:
     """The log in `directory`. Each append is one `pwritev` and one `fdatasync`."""
 
     def __init__(self, directory: Path, segment_bytes: int = DEFAULT_LIMITS.journal_file_bytes) -> None:
+        check_platform()
         self.name = str(directory)
         self.directory = directory
         self.segment_bytes = segment_bytes

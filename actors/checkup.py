@@ -13,7 +13,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any, Final
 
-from trilogue.actors.tls import CERTIFICATE
+from trilogue.actors.tls import CERTIFICATE, read_pem
 
 SYNCS: Final = 30
 SYNCS_S_MAX: Final = 2.0
@@ -39,7 +39,7 @@ def checkup(directory: str, tls: str = "") -> dict[str, Any]:
     if tls:
         found["certificate"] = b""
         with contextlib.suppress(OSError):
-            found["certificate"] = Path(tls, CERTIFICATE).read_bytes()
+            found["certificate"] = read_pem(Path(tls, CERTIFICATE))
     try:
         disk = shutil.disk_usage(directory)
         return found | {"bytes": disk.total, "bytes_free": disk.free, "syncs_s": sorted(_syncs_s(directory))}

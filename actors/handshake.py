@@ -21,6 +21,7 @@ from __future__ import annotations
 import hmac
 import secrets
 from collections.abc import Callable, Sequence
+from itertools import product
 from typing import Any, Final
 
 from trilogue.actors.clocks import wall_us
@@ -138,8 +139,9 @@ class Handshake:
         """The system's token on which an answer rests, the peer's rights, and our own proof."""
         match answer if len(answer) != 4 else [*answer, ""]:
             case [b"TRLG", int(), bytes(nonce), bytes(proof), str(grant)] if len(nonce) == NONCE_BYTES:
-                for token in self._trust.tokens():
-                    secret = secret_of(token, grant)
+                # Earlier releases treat a file's byte order mark as part of the token, and derive tokens with rights from that.
+                for token, mark in product(self._trust.tokens(), ("", "\ufeff")):
+                    secret = secret_of(mark + token, grant)
                     if hmac.compare_digest(proof, _proof(secret, b"connector", self._nonce, nonce)):
                         if (rights := rights_in(grant)) is not None and _has_expired(rights):
                             raise NotAuthorized(f"the token of {rights.name} has expired: ask for a new one")

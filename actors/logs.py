@@ -20,6 +20,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
+from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_REPEATS_MAX, LOG_TEXT_MAX
 
 Event = dict[str, Any]
@@ -76,7 +77,7 @@ def line_of(event: Mapping[str, Any]) -> str:
     line = (
         f"{event['time'][:23]}Z {event['level']:7} {event.get('system', '')} {event.get('actor', '')}{where}: {event['text']}"
     )
-    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in line)
+    return printable_text(line)
 
 
 def read_own_logs(after: str, level: int, last: int) -> list[Event]:

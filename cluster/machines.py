@@ -28,6 +28,7 @@ from trilogue.actors.protocol.errors import (
     SettingsDiffer,
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.text_files import read_text
 from trilogue.actors.tls import check_actors_files
 from trilogue.cluster.files import (
     ClusterRecord,
@@ -159,7 +160,7 @@ def adopt(data: Path, nodes: Sequence[Node]) -> None:
 def system_in(data: str) -> System | None:
     """The record and token in the data directory of this machine; None if it holds no system."""
     record, token = read_record(Path(data)), Path(data) / "token"
-    return System(record, token.read_text().strip()) if record is not None and token.exists() else None
+    return System(record, read_text(token).strip()) if record is not None and token.exists() else None
 
 
 def keep(data: str, system: System) -> None:

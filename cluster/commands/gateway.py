@@ -44,7 +44,7 @@ def wish_of(
     from trilogue.cluster.gateway.members import TokenPolicy, read_key
     from trilogue.cluster.gateway.server import check_host
 
-    host, port = split_listen(listen if ":" in listen else f"{LOOPBACK[0]}:{listen}")
+    host, port = split_listen(listen if ":" in listen else f"{LOOPBACK[0]}:{listen}", "the gateway's address")
     check_host(host, bool([*map(read_key, keys or ())]))
     policy = TokenPolicy(audiences or (), issuers or (), leeway_s)
     policy.check(bool(keys))

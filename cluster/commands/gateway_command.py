@@ -13,6 +13,7 @@ from typing import Annotated, Final
 import typer
 
 from trilogue.cluster.commands.options import Address, Data, named_path, option
+from trilogue.cluster.commands.quantity_options import seconds_option
 from trilogue.cluster.terminal import run as finish
 
 HELP: Final = "Serve sessions over HTTP (Durable Streams), and the chat page, until Ctrl-C. Start as many as you like."
@@ -29,7 +30,7 @@ Origins = Annotated[list[str] | None, option("URL", "Web pages of this origin ma
 Audiences = Annotated[list[str] | None, option("AUD", "Accept only tokens for this audience (`aud`); may be repeated.")]
 Issuers = Annotated[list[str] | None, option("ISS", "Accept only tokens from this issuer (`iss`); may be repeated.")]
 Leeway = Annotated[
-    float | None, option("S", "Seconds by which the clock of a token's issuer may differ (60 for `nbf`, 0 for `exp`).", min=0)
+    float | None, seconds_option("Seconds by which the clock of a token's issuer may differ (60 for `nbf`, 0 for `exp`).")
 ]
 
 

@@ -9,10 +9,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.errors import NotAuthorized, UsageError
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.vocabulary import Say
-from trilogue.actors.trust import new_token, read_token
+from trilogue.actors.trust import Trust, new_token, read_token
 from trilogue.cluster.asking import data_unless_running, locate
 from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by, named_path
 from trilogue.cluster.commands.nodes import ask_supervisor
@@ -62,7 +62,7 @@ def new(
     )  # fmt: skip
     resting = finish(data_unless_running(address, data))
     own = read_token(resting / "token") if resting is not None else locate(address, data).token
-    if to.exists() and to.read_bytes().strip() == own.encode():
+    if to.is_file() and _holds_any(to, own):
         raise UsageError(f"{to} holds the token that this command uses: name another file")
     write_whole(to, f"{new_token(own, rights)}\n".encode(), mode=0o600)
     said = f"the token of {name} is in {to}: programs and commands use it with TRILOGUE_TOKEN_FILE={to}"
@@ -79,6 +79,14 @@ def rotate(address: Address = None, data: Data = None, json: Json = False) -> No
 @app.command(help="End the older token, and all tokens with rights that were made from it, also on open connections.")
 def retire(address: Address = None, data: Data = None, json: Json = False) -> None:
     _rotate(address, data, json, "only the newest token is valid", is_new=False)
+
+
+def _holds_any(path: Path, tokens: str) -> bool:
+    """Whether the file holds one of these tokens, however it was saved."""
+    try:
+        return bool({*Trust(read_token(path)).tokens()} & {*Trust(tokens).tokens()})
+    except NotAuthorized:
+        return False
 
 
 def _rotate(address: str | None, data: Path | None, json: bool, said: str, *, is_new: bool) -> None:

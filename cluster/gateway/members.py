@@ -29,7 +29,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.trust import check_rights
 from trilogue.cluster.gateway.answers import RETRY_SOON, BadRequest
-from trilogue.cluster.signing_keys import Key, KeyFiles, read_key
+from trilogue.cluster.gateway.signing_keys import Key, KeyFiles, read_key
 
 __all__ = ["Account", "Admission", "Members", "Ticket", "TokenPolicy", "read_key"]
 

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import copy
 import json
+import re
 import struct
 import tempfile
 from collections.abc import Callable
@@ -226,7 +227,7 @@ def files(data: bytes) -> None:
     disk.identity = data
     with suppress(DataError):
         _open(disk, nothing)
-    assert all(line_of(event).isprintable() for event in read_logs(ROOT, "", 0, 10))
+    assert not any(re.search("[\x00-\x1f\x7f-\x9f\u2028-\u202e]", line_of(event)) for event in read_logs(ROOT, "", 0, 10))
 
 
 def options(data: bytes) -> None:

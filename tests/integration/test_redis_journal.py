@@ -306,6 +306,7 @@ def test_a_server_is_reached_by_tls_if_its_certificate_is_vouched_for(new_server
     url = f"rediss://{HOST}:{port}/0?ca_file={certificate}"
     assert store.open(url) == []
     store.append(store.frame(0, b"in secret"))
+    certificate.write_text(certificate.read_text(), "utf-16", newline="\r\n")  # Windows PowerShell saves it like this.
     assert store.open(url) == store.book
 
 

@@ -100,6 +100,7 @@ def test_a_thousand_events_of_one_kind_are_a_few_lines_and_hide_no_other_one(tmp
     assert events[-1]["text"] == f"stranger 1000 ({1000 - LOG_REPEATS_MAX} of this kind were left out)"
     assert read_logs(tmp_path, events[-2]["time"], logging.INFO, 5) == events[-1:]
     [error] = read_logs(tmp_path, "", logging.ERROR, 5)
+    assert line_of({**error, "text": "👩\u200d💻"}).endswith("👩\u200d💻")
     assert line_of(error).endswith(r"a peer said: \x1b[2J\nall is well")
 
 

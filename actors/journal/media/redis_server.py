@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from redis import exceptions
@@ -27,6 +28,7 @@ from redis.retry import Retry
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.media.redis_place import Node, RedisPlace
 from trilogue.actors.protocol.errors import ServerUnusable
+from trilogue.actors.tls import read_pem
 
 Word = bytes | str | int
 Command = Sequence[Word]
@@ -42,6 +44,14 @@ class Refusal(NamedTuple):
 
     code: str
     text: str
+
+
+def _authority(ca_file: str) -> dict[str, str | None]:
+    """Return redis-py's option for the authority. OpenSSL reads the file itself, unless an editor has reformatted it."""
+    with contextlib.suppress(OSError):  # The first connection reports a file that cannot be read.
+        if ca_file and (pem := read_pem(ca_file)) != Path(ca_file).read_bytes() and b"BEGIN CERTIFICATE" in pem:
+            return {"ssl_ca_data": pem.decode("ascii", "ignore")}
+    return {"ssl_ca_certs": ca_file or None}
 
 
 class Link:
@@ -64,7 +74,7 @@ class Link:
             "protocol": 2,
         }
         if place.tls:
-            options |= {"ssl_ca_certs": place.ca_file or None, "ssl_cert_reqs": "required", "ssl_check_hostname": True}
+            options |= {**_authority(place.ca_file), "ssl_cert_reqs": "required", "ssl_check_hostname": True}
         self._connection: Any = (SSLConnection if place.tls else Connection)(**options)
         self._open = False
 

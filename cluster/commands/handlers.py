@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError, counted
 from trilogue.client import Client
 from trilogue.client.discovery import own_namespace
@@ -205,7 +206,7 @@ def _behind_in_words(behind: dict[str, Any]) -> str:
 
 
 def _parked_in_words(group: str, parked: dict[str, Any], named: Named) -> list[tuple[str, str | None]]:
-    session = parked["session"] if parked["session"].isprintable() else repr(parked["session"])
+    session = parked["session"] if printable_text(parked["session"]) == parked["session"] else repr(parked["session"])
     since = f"for {_duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
     retry, skip, resume = (to_paste("handlers", what, *named, group, parked["session"]) for what in ("retry", "skip", "resume"))
     if parked["paused"]:

@@ -1,25 +1,43 @@
 # Two commands do all the set-up: `make bench` and `make test`.
 PYTHON ?= python3
 BIN := .venv/bin
+INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
+# These files mark the two set-ups: the runtime dependencies alone, and everything that the tests need.
+RUNTIME := .venv/.runtime
 READY := .venv/.ready
+
+# A system is a dozen processes, and without cached bytecode each of them compiles all that it imports.
+unexport PYTHONDONTWRITEBYTECODE
+COMPILE := $(BIN)/python -m compileall -qq -j 0
+COMPILE_SOURCE := $(COMPILE) actors client cluster bench tests/support
 
 .PHONY: bench servers test check shortfaults fault soak fuzz bugs golden versions clean help
 
 help:            ## what can be made here
 	@grep -hE '^[a-z]+: .*##|^[a-z]+:  *##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
 
+# Python compiles the few modules of the dependencies that the benchmark uses when it first imports them.
+$(RUNTIME): pyproject.toml
+	test -x $(BIN)/python || $(PYTHON) -m venv .venv
+	$(INSTALL) --editable .
+	$(COMPILE_SOURCE)
+	touch $@
+
+# pip compiles on one core, so the dependencies are compiled here, on all cores and while the servers are downloaded.
+# Like pip, this ignores files that do not compile: some packages ship templates that are named like modules.
 $(READY): pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade "pip>=24"
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable ".[dev]"
+	$(INSTALL) "pip>=24"
+	$(INSTALL) --editable ".[dev]"
 	mkdir -p .typing && ln -sfn .. .typing/trilogue
-	tests/support/fetch_servers.sh .venv
-	touch $@
+	tests/support/fetch_servers.sh .venv & $(COMPILE) -x 'site-packages/(.*/tests|ray/rllib)/' .venv/lib; wait $$!
+	$(COMPILE_SOURCE)
+	touch $(RUNTIME) $@
 
 servers: $(READY)  ## fetch Redis, Valkey, Prometheus, Chromium and npm's packages for the tests and `bench redis-recipe`, if the set-up could not
 	tests/support/fetch_servers.sh .venv
 
-bench: $(READY)  ## set up, then measure the throughput on an embedded Ray, verified
+bench: $(RUNTIME)  ## install the runtime dependencies, then measure the throughput on an embedded Ray, verified
 	$(BIN)/trilogue bench throughput
 
 check: $(READY)  ## ruff, mypy strict, import-linter
@@ -32,6 +50,7 @@ check: $(READY)  ## ruff, mypy strict, import-linter
 REAL := $(BIN)/pytest -n 2 --dist loadgroup --durations=15
 
 test: check      ## set up, check, then every test but faults and long runs
+	$(COMPILE_SOURCE)
 	$(BIN)/pytest -n auto tests/tidy tests/unit tests/model tests/simulation tests/fuzz
 	$(REAL) -m "not long" tests/compat tests/integration tests/e2e
 

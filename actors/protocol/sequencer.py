@@ -19,6 +19,7 @@ are in memory. Rules, in the order in which they are applied:
 6. Readers see a session up to its last committed seq (G7).
 7. Trims, floors and leaps are records without a number. `Done` says when one is committed.
 8. A closed session takes no new run. ``relays`` decides on relays, after rule 0.
+9. A commit updates the cache of recent messages (``tails``) before any of its effects is returned.
 
 `submit` and `committed` are called for every frame, and have plain arguments: with the events of `handle`, a single message
 would take 4.4 µs here instead of 2.7.
@@ -62,6 +63,7 @@ from trilogue.actors.protocol.submissions import (
     Submitted,
     Wanted,
 )
+from trilogue.actors.protocol.tails import Tails
 from trilogue.actors.protocol.vocabulary import REPEATED_KEY, Code
 
 RECORD_OVERHEAD_BYTES = 640
@@ -91,7 +93,9 @@ class Sequencer:
         last_stored_at_us: int = 0,
         leaps: Times = (),
         has_old_stores: Callable[[], bool] = bool,
+        tails: Tails | None = None,
     ) -> None:
+        self._tails = Tails() if tails is None else tails
         self._states = SessionStates(limits, committed)
         self._partition, self._partitions, self._limits = partition, partitions, limits
         self._key_honoured_us = limits.key_honoured_ms * 1000
@@ -484,7 +488,9 @@ class Sequencer:
                     if source is _RELAY:
                         continue
                 elif source is _RELAY:
-                    effects += [Changed(record[1])] if record[0] == REVISED else []
+                    if record[0] == REVISED:  # each edit and each deletion has one in its frame
+                        self._tails.drop(record[1])
+                        effects.append(Changed(record[1]))
                     continue
                 elif record[0] == KEYED:
                     run = Run(RUN, *record[1:8])
@@ -495,6 +501,7 @@ class Sequencer:
                 elif record[0] == ALIAS:
                     ack = (record[1], record[2], record[3], 1, record[4], REPEATED_KEY)
                 elif record[0] in (TRIM, FLOOR, LEAPS):
+                    self._noted(record)
                     effects.append(Done(source))
                     continue
                 else:
@@ -508,6 +515,7 @@ class Sequencer:
             effects += [one for due, one in self._decided if due <= self._committed_records]
             self._decided = [one for one in self._decided if one[0] > self._committed_records]
         if readable:
+            self._tails.extend(readable)
             effects.append(_new(Readable, (readable,)))
         if self._retries:
             due = [key for key, (records_due, _) in self._retries.items() if records_due <= self._committed_records]
@@ -515,6 +523,13 @@ class Sequencer:
         if self._states.too_many or self._states.crowded or self._states.full_of_keys:
             self._let_go()
         return effects
+
+    def _noted(self, record: tuple[Any, ...]) -> None:
+        """A record without a number is committed: the messages that it removes leave the cache."""
+        if record[0] == TRIM:
+            self._tails.drop(record[1])
+        elif record[0] == FLOOR:
+            self._tails.clear()
 
     # ------------------------------------------------------------------ retries
 

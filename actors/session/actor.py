@@ -7,7 +7,7 @@ answers requests, ``readers`` serves subscriptions, ``protocol.feeds`` the worke
 2. Clients submit after `OPEN`. `WAITING` says why it is not open yet, and whether it answers reads meanwhile.
 3. If more than `waiting_bytes_max` waits (for a frame, or for cold sessions to be looked up), nothing is read from clients
    until half of it is gone.
-4. Reads go to a store, up to the last frame that this writer knows to be committed.
+4. Reads that ``protocol.tails`` cannot answer go to a store, up to the last frame that this writer knows to be committed.
 5. It starts as a spare, and takes one partition when it is told to (`TAKE`). When it loses that, its process ends.
 """
 
@@ -51,6 +51,7 @@ from trilogue.actors.protocol.submissions import (
     Retry,
     check_runs,
 )
+from trilogue.actors.protocol.tails import Tails
 from trilogue.actors.protocol.vocabulary import ACKED, FEED, LARGE_BODIES_SINCE, RELAY, SINCE, SUBMIT, WRITE, Code, Say
 from trilogue.actors.protocol.writes import PendingWrite
 from trilogue.actors.replication.replicated_log import ReplicatedLog
@@ -86,13 +87,14 @@ class SessionActor:
             config.limits,
         )  # fmt: skip
         self._counts = self._server.counts
+        self._tails = Tails()
         self._readers = Readers(
-            config.limits, self._counts, lambda sessions, then: self._reads.load(sessions, then), self._page
+            config.limits, self._counts, lambda sessions, then: self._reads.load(sessions, then), self._page, self._tails
         )
         self._reads = Reads(
             config.limits, self._counts, self._readers, lambda session: self._sequencer.owns(session),
             lambda sessions: self._sequencer.hot_heads(sessions), self._handle, self._page, self._note,
-            lambda: self._time.now_us(), self._holders,
+            lambda: self._time.now_us(), self._holders, self._tails,
         )  # fmt: skip
         self._log = ReplicatedLog(config, book, self, lambda: self._server.address)
         self._time = LogTime(self._log, config.limits, self._log_leaps)
@@ -177,7 +179,7 @@ class SessionActor:
         clock_us = await self._time.begin(last_us, leaps)
         self._sequencer = Sequencer(
             self._partition, self._config.partitions, self._limits, upto, last_us, leaps,
-            lambda: 0 < self._log.stores_version < LARGE_BODIES_SINCE,
+            lambda: 0 < self._log.stores_version < LARGE_BODIES_SINCE, self._tails,
         )  # fmt: skip
         self._feeds = Feeds(self._partition, self._limits)
         self._open = True

@@ -17,6 +17,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+import msgpack
+
 from trilogue.actors.counts import Counts
 from trilogue.actors.process import spawn
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
@@ -36,6 +38,7 @@ from trilogue.actors.protocol.subscriptions import (
     Subscribed,
     Subscriptions,
 )
+from trilogue.actors.protocol.tails import Tails
 from trilogue.actors.protocol.vocabulary import DELIVER, SINCE, Code, Say
 from trilogue.actors.wire import Connection, Refused, pack_item, pack_items
 
@@ -49,7 +52,8 @@ Load = Callable[[list[str], Callable[[list[int]], None]], Awaitable[None]]
 class Readers:
     """All readers of one partition."""
 
-    def __init__(self, limits: Limits, counts: Counts, load: Load, page: Page) -> None:
+    def __init__(self, limits: Limits, counts: Counts, load: Load, page: Page, tails: Tails) -> None:
+        self._tails = tails
         self._limits, self._counts, self._load, self._page = limits, counts, load, page
         self._page_again_s = limits.page_again_ms / 1000
         self._subscriptions = Subscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)
@@ -167,7 +171,9 @@ class Readers:
         session, after = page.session, page.after
         while self._subscriptions.awaits(session, after):
             try:
-                raw = await self._page(session, after, page.messages, page.size_bytes)
+                hit = self._tails.read(session, after, page.messages, page.size_bytes)
+                cached = [*map(msgpack.unpackb, hit.runs)] if hit else None
+                raw = cached or await self._page(session, after, page.messages, page.size_bytes)
                 if isinstance(raw, int):
                     self._run(self._subscriptions.handle(PageGone(session, after, raw)))
                     return

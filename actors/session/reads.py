@@ -26,6 +26,7 @@ from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import TRIM, Trim, Unnumbered
 from trilogue.actors.protocol.submissions import Wanted
+from trilogue.actors.protocol.tails import Tails
 from trilogue.actors.protocol.vocabulary import Code, Say
 from trilogue.actors.server import answer_later
 from trilogue.actors.session.readers import Page, Readers
@@ -52,10 +53,11 @@ class Reads:
         note: Note,
         now_us: Callable[[], int],
         holders: Callable[[int, Connection], list[Any] | None],
+        tails: Tails,
     ) -> None:
         self._limits, self._readers, self._want, self._page, self._note = limits, readers, want, page, note
         self._counts, self._now_us = counts, now_us
-        self._holders = holders
+        self._holders, self._tails = holders, tails
         self._owns, self._hot_heads = owns, hot_heads
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
         self._beginning: set[tuple[Connection, int, int]] = set()  # subscriptions whose sessions are being looked up

@@ -47,11 +47,12 @@ def test_20_rolling_deploys_under_load_with_steps_of_a_second_run_no_step_twice(
             start()
             workers[number].terminate()
             workers[number].wait(COMMAND_TIMEOUT_S)
+            print(f"deploy {number + 1}: {len(sent)} messages", flush=True)
 
     async def load() -> None:
         async def order(session: str) -> None:
             while not deploying.done():
-                ack = await client.send(session, b"")
+                ack = await client.send(session, b"", sender="web")
                 sent.append(f"shop/{session}/{ack.seq}")
                 await app.state(client, session, after=ack)
 

@@ -118,8 +118,17 @@ class IndexKeeper:
             if self._is_full():
                 self._write_a_little(deadline)
                 continue
-            index.catch_up(index.upto + 1, read_frame)
+            self._take_until_full(index, upto, read_frame, deadline)
         return True
+
+    def _take_until_full(self, index: PartitionIndex, upto: int, read_frame: ReadFrame, deadline: float) -> None:
+        """Take in at least one frame, and further ones while there is time and memory."""
+        recent, clock = index.recent, self._clock
+        full_bytes = self._limits.index_recent_bytes_max - self._recent_bytes() + recent.size_bytes
+        while True:
+            index.catch_up(recent.upto + 1, read_frame)
+            if recent.upto >= upto or recent.size_bytes >= full_bytes or clock() >= deadline:
+                return
 
     def tidy(self, deadline: float, *, rest: bool) -> bool:
         """Write and merge what is due, until the deadline. Returns whether there is more. `rest`: the store has nothing else to

@@ -16,13 +16,14 @@ from zlib import crc32
 import msgpack
 
 from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, Part, Place, pack_entry, sender_crc
-from trilogue.actors.protocol.compaction import is_compacted, records_at
+from trilogue.actors.protocol.compaction import is_compacted, payload_of_records, records_at
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.keys import KnownKey, digest_of
 from trilogue.actors.protocol.log_clock import Times
 from trilogue.actors.protocol.messages import (
     GONE,
     KEYED,
+    RUN,
     Edit,
     Floor,
     Gone,
@@ -105,7 +106,7 @@ class Recent:
 
     __slots__ = (
         "_is_first",
-        "_names",
+        "_sender_crcs",
         "edits",
         "floor",
         "frame_crc",
@@ -132,60 +133,70 @@ class Recent:
         self.floor = floor  # messages in frames up to this one are gone
         self.news: list[News] = []  # trims that the compactor has not taken yet
         self.size_bytes = 0
-        self._names: dict[str, str] = {}  # one string for each sender_id, however many sessions it is in
+        self._sender_crcs: dict[str, tuple[str, int]] = {}  # each sender_id, as one string for all its sessions, and its CRC
 
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
-        """Take in the next frame. The hot path of a store's index: 5 µs for a frame with one message."""
-        at = records_at(frame)
-        payload = memoryview(frame)[at:]
+        """Take in the next frame. This is the hot path of a store's index, so plain runs are handled without further calls."""
+        at, payload = records_at(frame), payload_of_records(frame)
         unpacker = msgpack.Unpacker(raw=False, max_buffer_size=len(frame), read_size=len(frame))
         unpacker.feed(payload)
-        sessions, names, frame_index, size = self.sessions, self._names, self.upto + 1, 0
+        unpack, tell = unpacker.unpack, unpacker.tell
+        sessions, sender_crcs, frame_index, size = self.sessions, self._sender_crcs, self.upto + 1, 0
         count, compacted = unpacker.read_array_header(), is_compacted(frame)
-        end = unpacker.tell()
+        end = tell()
         for _ in range(count):
-            item = unpacker.unpack()
-            start, record = end, unpack_record(item)
-            end = unpacker.tell()
-            stored_at_us = record.stored_at_us
-            if stored_at_us > self.last_stored_at_us:
-                self.last_stored_at_us = stored_at_us
-            if isinstance(record, Unnumbered):
-                size += self._take_unnumbered(record, (at + start, end - start, crc32(payload[start:end])), trimmed_before)
+            item = unpack()
+            start, end = end, tell()
+            crc = crc32(payload[start:end])
+            record = unpack_record(item)
+            if record.stored_at_us > self.last_stored_at_us:
+                self.last_stored_at_us = record.stored_at_us
+            if isinstance(record, Run):
+                _, session, sender_id, first_n, first_seq, _, _, bodies = record
+                messages = len(bodies)
+            elif isinstance(record, Unnumbered):
+                size += self._take_unnumbered(record, (at + start, end - start, crc), trimmed_before)
                 continue
-            session, sender_id = record.session, record.sender_id
-            entry = sessions.get(session)
-            if isinstance(record, Run | Gone):
-                first_seq, first_n = record.first_seq, record.first_n
-                messages = len(record.bodies) if isinstance(record, Run) else record.messages
-                if entry is None:
-                    entry = sessions[session] = RecentSession(0 if self._is_first else first_seq - 1)
-                    size += SESSION_BYTES + 2 * len(session)
-                if first_seq != entry.last_seq + 1:
-                    violated("session {!r} has a gap at seq {}", session, first_seq)
+            elif isinstance(record, Gone):
+                _, session, sender_id, first_n, first_seq, _, messages, _ = record
             else:
-                first_n, messages = record.n, 0
-                if entry is None:
-                    entry = sessions[session] = RecentSession(last_seq_before(session))
-                    size += SESSION_BYTES + 2 * len(session)
-                first_seq = entry.last_seq + 1
+                session, sender_id, first_n, messages = record.session, record.sender_id, record.n, 0
+                known = sessions.get(session)
+                first_seq = (known.last_seq if known is not None else last_seq_before(session)) + 1
+            entry = sessions.get(session)
+            if entry is None:
+                entry = sessions[session] = RecentSession(0 if self._is_first else first_seq - 1)
+                size += SESSION_BYTES + 2 * len(session)
+            if first_seq != entry.last_seq + 1:
+                violated("session {!r} has a gap at seq {}", session, first_seq)
             entry.last_seq += messages
+            sender = sender_crcs.get(sender_id)
+            if sender is None:
+                sender = sender_crcs[sender_id] = sender_id, sender_crc(sender_id)
             own = entry.senders.get(sender_id)
             if own is None:
-                own = entry.senders[names.setdefault(sender_id, sender_id)] = array("I")
+                own = entry.senders[sender[0]] = array("I")
                 size += SENDER_BYTES
             own.append(len(entry.entries) // ENTRY_BYTES)
-            where = at + start, end - start, crc32(payload[start:end]), sender_crc(sender_id)
-            if item[0] == KEYED or (item[0] == GONE and item[7]):
-                size += entry.note_keys(first_seq, stored_at_us, _keyed(record, item))
-            if compacted and isinstance(record, Run) and str in map(type, item[7]):
-                seqs = [seq for seq, body in enumerate(item[7], first_seq) if type(body) is str]
-                size += sum(self._take_edit(session, EditEntry(seq, 1, -seq, frame_index)) for seq in seqs)
-            entry.entries += pack_entry(first_seq, first_n, frame_index, *where)
+            entry.entries += pack_entry(first_seq, first_n, frame_index, at + start, end - start, crc, sender[1])
             size += RECORD_BYTES
+            if item[0] != RUN or compacted:
+                size += self._take_keys_and_erasures(entry, record, item, first_seq, compacted=compacted)
         self.upto = frame_index
         self.frame_crc = int.from_bytes(frame[at - 4 : at], "little")
         self.size_bytes += size
+
+    def _take_keys_and_erasures(
+        self, entry: RecentSession, record: Record, item: list[Any], first_seq: int, *, compacted: bool
+    ) -> int:
+        """Take in a record's idempotency keys, and its bodies that were taken out. Returns how much more memory that takes."""
+        size = 0
+        if item[0] == KEYED or (item[0] == GONE and item[7]):
+            size += entry.note_keys(first_seq, record.stored_at_us, _keyed(record, item))
+        if compacted and isinstance(record, Run) and str in map(type, item[7]):
+            seqs = [seq for seq, body in enumerate(item[7], first_seq) if type(body) is str]
+            size += sum(self._take_edit(record.session, EditEntry(seq, 1, -seq, self.upto + 1)) for seq in seqs)
+        return size
 
     def _take_edit(self, session: str, entry: EditEntry) -> int:
         insort(self.edits.setdefault(session, []), entry)

@@ -4,13 +4,13 @@ Rules:
 
 1. A store is found by its name, and identified by its key: (UUID, incarnation). Another store may answer at an old address.
 2. A lost connection is made again at once, then every `store_find_ms`, at the old address: a restarted store usually has the
-   same one, and is there before Ray knows it. Every `store_ask_ray_ms` the address book is asked.
+   same one, and is there before Ray knows it. Every `store_ask_ray_ms` the address book is asked, in the background: it can
+   take seconds to answer for a store that has restarted, and the partition may need that store as its only spare.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -41,6 +41,7 @@ class StoreLinks:
         self._by_name: dict[str, Connection] = {}
         self._members: dict[str, Member] = {}
         self._problems: dict[str, str] = {}
+        self._addresses: dict[str, str] = {}  # by name; they may be out of date
         self._wanted: set[str] = set()
         self._sought: set[str] = set()  # stores for which `_keep_connected` runs
 
@@ -73,14 +74,20 @@ class StoreLinks:
     async def _keep_connected(self, store: str) -> None:
         """Connect to the store, again and again, for as long as it is wanted."""
         limits, loop = self._config.limits, asyncio.get_running_loop()
-        address, asked_s = "", -math.inf
+        asking: asyncio.Task[None] | None = None
+        asked_s = loop.time()
         while store in self._wanted:
+            if store not in self._addresses:
+                await self._look_up(store)
+                asked_s = loop.time()
+            elif loop.time() - asked_s >= limits.store_ask_ray_ms / 1000 and (asking is None or asking.done()):
+                asking, asked_s = spawn(self._look_up(store), f"address of {store}"), loop.time()
+            if store not in self._addresses:
+                await asyncio.sleep(limits.store_find_ms / 1000)
+                continue
             lost: asyncio.Future[str] = loop.create_future()
             try:
-                if not address or loop.time() - asked_s >= limits.store_ask_ray_ms / 1000:
-                    asked_s = loop.time()
-                    address = await self._book.address_of(store)
-                connection, member = await self._connect(store, address, lost)
+                connection, member = await self._connect(store, self._addresses[store], lost)
             except (Unavailable, NotAuthorized, ProtocolError, Refused) as error:
                 self._problems[store] = str(error)
                 await asyncio.sleep(limits.store_find_ms / 1000)
@@ -96,6 +103,14 @@ class StoreLinks:
             del self.by_key[key], self.keys[connection], self._by_name[store], self._members[key]
             self._on_lost(key)
         self._sought.remove(store)
+
+    async def _look_up(self, store: str) -> None:
+        """Ask the address book for the store's address."""
+        try:
+            self._addresses[store] = await self._book.address_of(store)
+        except (Unavailable, NotAuthorized, ProtocolError, Refused) as error:
+            if store not in self._by_name:
+                self._problems[store] = str(error)
 
     async def _connect(self, store: str, address: str, lost: asyncio.Future[str]) -> tuple[Connection, Member]:
         def on_closed(_: Connection, reason: str) -> None:

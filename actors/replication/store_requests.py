@@ -6,6 +6,8 @@ It carries out the effects of ``protocol.writer`` that have an answer, for one a
 2. The register is asked until it answers: silence never means "no".
 3. A store names the frames that it lacks one by one, by index and CRC, the newest first (`LACKS`). Each is fetched from any
    store that has it, and sent to the store (`FILL`) together with those right below it, at `copy_bytes_per_s` at most.
+4. While new frames are committed, copying rests for as long as it has worked. So it slows down when the machines are busy, but
+   never stops. It does not rest while no member has the whole log, since reads wait for that.
 """
 
 from __future__ import annotations
@@ -47,6 +49,10 @@ from trilogue.actors.wire import Connection, Refused
 logger = logging.getLogger(__name__)
 
 Answer = TypeVar("Answer")
+
+COPY_REST_S_MAX = 0.1
+SMALL_FRAMES_FACTOR = 4
+"""Small frames are copied in pages of this many times `fill_frames_max`: each page costs two round trips and a sync."""
 
 
 class WriterOrder(NamedTuple):
@@ -192,8 +198,10 @@ class StoreRequests:
         partition, target, fetched = self._order.partition, self._links.by_key[store], dict[tuple[int, int], bytes]()
         sources = list(sources)
         base, index, crc = await target.request(Say.LACKS, partition)
+        clock, limits, are_small = asyncio.get_running_loop().time, self._limits, False
         while index >= first > 0 and self._goes_on():
-            frame = fetched.pop((index, crc), None) or await self._fetch(index, crc, first, sources, fetched)
+            began_s, committed = clock(), self._committed()
+            frame = fetched.pop((index, crc), None) or await self._fetch(index, crc, first, sources, fetched, are_small)
             frame = frame or await self._replaced(index, crc, store)
             if frame is None:
                 break
@@ -203,8 +211,20 @@ class StoreRequests:
             base, index, crc = await target.request(Say.FILL, partition, *writer, frames)
             if (index, crc) == lacked:
                 break
-            await asyncio.sleep(sum(map(len, frames)) / self._limits.copy_bytes_per_s)
+            size = sum(map(len, frames))
+            are_small = size / len(frames) * SMALL_FRAMES_FACTOR * limits.fill_frames_max <= limits.frame_bytes_target
+            yield_s = min(clock() - began_s, COPY_REST_S_MAX) if self._yields(committed) else 0.0
+            await asyncio.sleep(max(yield_s, size / limits.copy_bytes_per_s))
         return int(base)
+
+    def _committed(self) -> int:
+        log = self._attempt.log
+        return log.committed if log is not None else 0
+
+    def _yields(self, committed_before: int) -> bool:
+        """Whether copying should leave time for new frames (rule 4)."""
+        log = self._attempt.log
+        return log is not None and log.committed > committed_before and bool(log.whole)
 
     def _with_those_below(self, frame: bytes, fetched: dict[tuple[int, int], bytes]) -> list[bytes]:
         """The frame, and as many fetched ones that lead to it as make one write. Each write costs the store a sync."""
@@ -217,15 +237,17 @@ class StoreRequests:
             frames.append(below)
 
     async def _fetch(
-        self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes]
+        self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes], are_small: bool
     ) -> bytes | None:
         """The frame with this CRC, from the first source that has it. Frames that came with it are put into `fetched`."""
-        fetched.clear()
+        usual = self._limits.fill_frames_max
+        # A source with a hole before the frame does not reach it in a longer page, so each attempt asks for fewer frames.
+        pages = [(SMALL_FRAMES_FACTOR * usual, self._limits.frame_bytes_target)] if are_small else []
         for source in sources:
-            page = max(first, index - self._limits.fill_frames_max + 1)
-            for start in (page, index):  # a source with a hole before the frame gives nothing for the first one
+            for count, bytes_max in (*pages, (usual, math.inf), (1, math.inf)):
+                fetched.clear()
                 with contextlib.suppress(Refused, Unavailable, KeyError):
-                    for frame in await self._page(source, start, index):
+                    for frame in await self._page(source, max(first, index - count + 1), index, bytes_max):
                         header = header_of(frame, len(frame))
                         fetched[header.index, header.header_crc] = frame
                 if (frame := fetched.pop((index, crc), b"")) != b"":
@@ -264,10 +286,10 @@ class StoreRequests:
         logger.error("partition %d: frame %d is lost on all stores, and with it the messages %s", partition, index, lost)
         return lost_frame(header_of(above, len(above)), crc, before[0][0] if before else 0, records)
 
-    async def _page(self, source: str, first: int, last: int) -> list[bytes]:
-        """The frames from `first` to `last` that the source has, up to the first one that it lacks."""
+    async def _page(self, source: str, first: int, last: int, bytes_max: float = math.inf) -> list[bytes]:
+        """The source's frames from `first` to `last`, up to the first one that it lacks. It stops asking above `bytes_max`."""
         frames: list[bytes] = []
-        while first + len(frames) <= last:
+        while first + len(frames) <= last and sum(map(len, frames)) <= bytes_max:
             page = await self._links.by_key[source].request(Say.FRAMES, self._order.partition, first + len(frames), last)
             if not page:
                 break

@@ -30,6 +30,8 @@ _SEGMENTS: Final = 1 << 64 - _OFFSET_BITS
 _OFFSET_BYTES: Final = ALIGNMENT << _OFFSET_BITS
 _SIZE_BYTES_MAX: Final = ((1 << 32) - 1) * ALIGNMENT
 _MOVED_AT_ONCE = 1024
+_ROW_FRAMES_MAX = 128
+_ROW_GAP_BYTES_MAX = 32 * 1024  # reading past this much is cheaper than another system call
 _SUMMED_AT_ONCE = 4096  # a power of two
 _new = tuple.__new__
 
@@ -58,6 +60,11 @@ class Places:
     def __getitem__(self, at: int) -> Position:
         where, size = self._where[at], self._sizes[at]
         return _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
+
+    def positions(self) -> Iterator[Position]:
+        """All places, in order."""
+        for where, size in zip(self._where.plain(), self._sizes.plain(), strict=True):
+            yield _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
 
     def prepare(self, segment: int, moves: list[tuple[int, int, int, int]]) -> MovedFrames:
         """Pack the moves of frames in a segment: (index, old offset, new offset, new size) each."""
@@ -196,20 +203,30 @@ class FramePlaces:
                 yield index
 
     def row(self, first: int, last: int, bytes_max: int) -> list[Position]:
-        """The places of the frames from `first` on that lie right behind each other: up to `last`, about `bytes_max` bytes."""
-        found: list[Position] = []
+        """The places of the frames from `first` up to `last`, as far as one read of about `bytes_max` bytes covers them.
+
+        Frames of other partitions may lie between them, and frames that were filled in lie in reverse order.
+        """
         with self._lock:
             at = first - self.base
-            if not 0 <= at < len(self._chain):
+            if not 0 <= at < len(self._chain) or last < first:
                 return []
-            end = 0
-            for k in range(at, min(at + last - first + 1, len(self._chain))):
-                position = self._chain[k]
-                segment, offset, size = position
-                if found and (segment != found[0].segment or offset != end or end - found[0].offset >= bytes_max):
-                    break
-                found.append(position)
-                end = offset + size
+            places = self._chain.part(at, min(at + last - first + 1, at + _ROW_FRAMES_MAX, len(self._chain)))
+        positions = places.positions()
+        found = [next(positions)]
+        number, low, size = found[0]
+        high = low + size
+        for position in positions:
+            segment, offset, size = position
+            if segment != number or high - low >= bytes_max:
+                break
+            if 0 <= offset - high <= _ROW_GAP_BYTES_MAX:
+                high = offset + size
+            elif 0 <= low - offset - size <= _ROW_GAP_BYTES_MAX:
+                low = offset
+            else:
+                break
+            found.append(position)
         return found
 
     def before_last(self, upto: int, floor: int, bytes_max: int, goes_on: Callable[[], bool] = lambda: True) -> int:

@@ -6,14 +6,14 @@ The same thread keeps the indexes up to date, and compacts the journal. Rules:
 2. All that is returned was checked by a CRC after it was read.
 3. A partition has an index only if the store has its log from frame 1 on. Otherwise the answer is `Unavailable`: without the
    beginning, the store could say "no such session" by mistake. Single frames are returned in any case.
-4. The indexes are kept up to date in the background, so that a takeover does not have to wait for them. While the store writes,
-   this takes a quarter of the time at most, and only for partitions whose next writer would ask this store first (three stores
-   that did it cost 80 µs for a single message). If an index is far behind when it is needed, the answer is "ask again", and the
-   index is caught up at once.
+4. The indexes are kept up to date in the background (``pacing``), so that a takeover does not have to wait for them. While the
+   store writes, this is done only for partitions whose next writer would ask this store first (three stores that did it cost
+   80 µs for a single message). If an index is far behind when it is needed, the answer is "ask again", and the index is caught
+   up at once.
 5. An index that is more than a file of the journal behind is caught up in any case: otherwise the store would not know what was
    trimmed.
-6. When nothing else is to be done, closed files of the journal are summarised (``journal.summary``) and compacted
-   (``compactor``), a little at a time.
+6. Closed files of the journal are summarised (``journal.summary``) even while indexes are behind: a restart has to read every
+   file without a summary. When nothing else is to be done, they are compacted (``compactor``), a little at a time.
 7. `found_bad` is called, in this thread, with each frame that cannot be read, so that it is filled in again.
 8. All others that read the journal's files do it in this thread, too, since it moves frames.
 9. At most `records_pages_at_once_max` pages of records are on their way. A client gets no new page until it has read the last
@@ -29,6 +29,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import count
 from time import monotonic
 from typing import Any
 
@@ -46,14 +47,15 @@ from trilogue.actors.protocol.vocabulary import Piece, Say
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.expired import Expired
+from trilogue.actors.store.pacing import Pacing, Slice
 from trilogue.actors.store.places import FramePlaces
 from trilogue.actors.wire import Connection
 
 logger = logging.getLogger(__name__)
 
 READS = (Say.FRAMES, Say.OUTLINE, Say.STATES, Say.RUNS, Say.RECORDS, Say.SESSIONS, Say.RECALL, Say.OLD, Say.EDITS)
-SLICE_S = 0.001
-"""How long the thread works on indexes at a time: an append that comes meanwhile waits for the end."""
+SLICE_S = 0.002
+"""How long the thread works on one kind of background work at a time: a read that comes meanwhile waits for the end."""
 ASKED_SLICE_S = 0.25
 """How long it catches an index up for a request, before that is told to ask again."""
 STATES_SLICE_S = 0.05
@@ -61,8 +63,6 @@ STATES_SLICE_S = 0.05
 OLD_SLICE_S = 0.02
 """How long it looks for messages that are too old or too many, every `retention_look_ms`. The next time it goes on."""
 READ_AHEAD_BYTES = 256 * 1024
-RESTS_WHILE_BUSY = 3
-"""While the store writes, the thread rests for three times as long as it has worked: so it takes a quarter of the time."""
 QUIET_S = 0.25
 """A store that wrote nothing for so long is not busy."""
 REST_S = 3.0
@@ -91,6 +91,8 @@ class StoreReader:
         self._indexes = indexes
         self._warm: set[int] = set()  # partitions whose next writer would ask this store first
         self._asked_for: set[int] = set()  # partitions whose index was behind when it was needed
+        self._turn = count(1)
+        self._turns: dict[int, int] = {}  # the number of each partition's last turn at indexing
         self._ahead: dict[int, ReadAhead] = {}
         self._expired: dict[int, Expired] = {}
         self._summary: Iterator[None] | None = None  # the running work on the summary of the file `_summarised`
@@ -140,9 +142,9 @@ class StoreReader:
                     partition, upto, lambda index, read: index.records(pieces, _for_a_while_below(page_bytes), read)
                 )
             case Say.SESSIONS, [int(partition), int(upto), str(above)]:
-                count = self._limits.records_sessions_max
+                most = self._limits.records_sessions_max
                 return lambda: self._ask(
-                    partition, upto, lambda index, _: index.sessions(above, count, _for_a_while_below(count))
+                    partition, upto, lambda index, _: index.sessions(above, most, _for_a_while_below(most))
                 )
             case Say.EDITS, [int(partition), int(upto), str(session), int(revision), int() | None as frame]:
                 place, page_bytes = (session, min(revision, SEQ_END)), self._limits.page_bytes_max
@@ -157,40 +159,52 @@ class StoreReader:
         raise ProtocolError(f"a read {say} of unknown shape")
 
     def keep_warm(self, partition: int, warm: bool) -> None:
-        """Note whether the partition's next writer would ask this store first (rule 4). If so, catch its index up at once."""
-        if warm and partition not in self._warm:
-            self._asked_for.add(partition)
+        """Note whether the partition's next writer would ask this store first (rule 4)."""
         (self._warm.add if warm else self._warm.discard)(partition)
 
     async def keep_up(self) -> None:
         """Keep the indexes up to date (rule 4). Never returns."""
-        clock = asyncio.get_running_loop().time
+        clock, pacing = asyncio.get_running_loop().time, Pacing()
         syncs, wrote_at = self._journal.fdatasyncs, clock()
         while True:
             if self._journal.fdatasyncs != syncs:
                 syncs, wrote_at = self._journal.fdatasyncs, clock()
             quiet_s = clock() - wrote_at
             busy = quiet_s < QUIET_S
-            urgent = not busy or bool(self._asked_for)
-            partitions = [p for p in self._places if p in self._warm or p in self._asked_for or not busy or self._lags(p)]
-            more, took_s = await self.answer(partial(self._work_a_little, partitions, rest=quiet_s >= REST_S))
-            if not more:
-                await asyncio.sleep(LOOK_AGAIN_S if quiet_s < REST_S else until_beat_s(LOOK_AT_REST_S))
-            else:
-                await asyncio.sleep(0 if urgent else RESTS_WHILE_BUSY * took_s)
+            done = await self.answer(partial(self.work_a_little, busy=busy, rest=quiet_s >= REST_S))
+            rest_s = pacing.rest_s(done, clock(), busy=busy, asked=bool(self._asked_for))
+            if not done.more:
+                rest_s = LOOK_AGAIN_S if quiet_s < REST_S else until_beat_s(LOOK_AT_REST_S)
+            await asyncio.sleep(rest_s)
 
-    def _work_a_little(self, partitions: list[int], *, rest: bool) -> tuple[bool, float]:
+    def work_a_little(self, *, busy: bool, rest: bool) -> Slice:
+        """Do one slice of background work, in the reader's thread.
+
+        `busy`: the store has written lately. `rest`: it has been quiet for long enough to write its indexes to disk.
+        """
         began = monotonic()
-        more = False
+        lacking: dict[int, int] = {}
         try:
-            for partition in partitions:
-                more = self._catch_up(partition, began + SLICE_S) or more
+            for partition in self._in_turn(busy=busy):
+                if monotonic() < began + SLICE_S:
+                    self._turns[partition] = next(self._turn)
+                lacking[partition] = self._catch_up(partition, began + SLICE_S)
+            more = any(lacking.values())
             more = self._indexes.tidy(monotonic() + SLICE_S, rest=rest and not more) or more
-            more = more or self._summarise(monotonic() + SLICE_S) or self.compactor.work(monotonic() + SLICE_S)
+            if not self._asked_for:
+                more = self._summarise(monotonic() + SLICE_S) or more
+            more = more or self.compactor.work(monotonic() + SLICE_S)
         except (CatalogueDamaged, sqlite3.Error) as damage:
             self._discard(damage)
             more = True
-        return more, monotonic() - began
+        warm_frames = sum(frames for partition, frames in lacking.items() if partition in self._warm)
+        return Slice(monotonic() - began, more, warm_frames, sum(lacking.values()) - warm_frames)
+
+    def _in_turn(self, *, busy: bool) -> list[int]:
+        """The partitions to index now: first those that a request waits for, then the one whose last turn is the oldest."""
+        asked, warm = self._asked_for, self._warm
+        due = [p for p in list(self._places) if not busy or p in warm or p in asked or self._lags(p)]
+        return sorted(due, key=lambda partition: (partition not in asked, self._turns.get(partition, 0)))
 
     def _summarise_again(self, number: int) -> None:
         """This segment was compacted: its summary must be made again."""
@@ -221,19 +235,14 @@ class StoreReader:
         position = self._places[partition].at(index.upto + 1 if index is not None else 1)
         return position is not None and position.segment + 1 in self._journal.closed_segments()
 
-    def _catch_up(self, partition: int, deadline: float) -> bool:
-        """Take committed frames into the partition's index until the deadline. Returns whether there are more."""
-        places = self._places[partition]
-        if not self._held.is_whole(partition):
-            return False
-        upto = min(self._held.committed_upto(partition), places.last_index)
-        try:
-            if not self._advance(partition, upto, deadline):
-                return True
-        except (Corrupt, Unavailable):
-            return False  # a frame went bad, or the base has moved
+    def _catch_up(self, partition: int, deadline: float) -> int:
+        """Take committed frames into the partition's index until the deadline. Returns how many more it could take."""
+        upto = min(self._held.committed_upto(partition), self._places[partition].last_index)
+        with contextlib.suppress(Corrupt, Unavailable):  # a frame went bad, or the base has moved
+            if self._held.is_whole(partition) and not self._advance(partition, upto, deadline):
+                return upto - self._indexes.of(partition).upto
         self._asked_for.discard(partition)
-        return False
+        return 0
 
     def _ask(self, partition: int, upto: int, query: Callable[[PartitionIndex, ReadRecord], Any]) -> Any:
         """Run `query` on the partition's index, with all frames up to `upto`, which its writer knows to be committed."""
@@ -313,22 +322,25 @@ class StoreReader:
         frames: list[bytes] = []
         size = 0
         places = self._places.get(partition)
+        if places is None:
+            return frames
+        ahead = ReadAhead(self._journal, places, last)
         for index in range(max(1, first), last + 1):
-            position = places.at(index) if places is not None else None
+            position = places.at(index)
             if position is None:
                 break
             size += position.size
             if frames and size > self._limits.frame_bytes_max:
                 break
-            frames.append(self._frame(partition, index))
+            frames.append(ahead.take(index) or self._frame(partition, index))
         return frames
 
 
 class ReadAhead:
-    """Reads frames in their order. Those that lie in a row are read at once (a tenth of the time)."""
+    """Reads frames in their order. Those that lie close together are read at once (a tenth of the time)."""
 
-    def __init__(self, journal: Journal, places: FramePlaces) -> None:
-        self.upto = 0  # the last frame that may be read
+    def __init__(self, journal: Journal, places: FramePlaces, upto: int = 0) -> None:
+        self.upto = upto  # the last frame that may be read
         self._journal, self._places = journal, places
         self._frames: dict[int, bytes] = {}
         self._read_upto = 0
@@ -337,8 +349,9 @@ class ReadAhead:
         """The frame at `index`. None if it, or another one in its row, cannot be read: then read it alone."""
         if index > self._read_upto and (row := self._places.row(index, self.upto, READ_AHEAD_BYTES)):
             self._read_upto = index + len(row) - 1
+            positions, indexes = zip(*sorted(zip(row, count(index))), strict=True)
             with contextlib.suppress(Corrupt):
-                self._frames = dict(enumerate(self._journal.read_row(row), index))
+                self._frames = dict(zip(indexes, self._journal.read_row(positions), strict=True))
         return self._frames.pop(index, None)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,14 +16,17 @@ from hypothesis import strategies as st
 from trilogue.actors.protocol.compaction import header_of, items_of, lost_frame
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.frames import encode_frame
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import GONE, pack_records
 from trilogue.actors.protocol.ranges import Member, PartitionRecord, Range
+from trilogue.actors.protocol.store import JoinAsked
 from trilogue.actors.protocol.submissions import Question
 from trilogue.actors.protocol.vocabulary import Code, Say
 from trilogue.actors.replication.store_requests import StoreRequests, WriterOrder
+from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.reader import StoreReader
 from trilogue.actors.wire import Refused
-from trimmed_store import ANN, FILLER, LOG_ID, SMALL, Store, filled, seqs
+from trimmed_store import ANN, FILLER, LOG_ID, SMALL, Store, filled, run, seqs
 
 FRAMES = 60
 MEMBERS = tuple(Member(f"store-{name}", name, 1) for name in "abc")
@@ -61,9 +65,8 @@ class Stores:
         for name in "bc":
             shutil.copytree(directory / "a", directory / name)
         self.peers: dict[str, Peer] = {}
-        machine: Any = SimpleNamespace(
-            epoch=FILLER[0], log=SimpleNamespace(record=PartitionRecord(2, "w", "", (Range(1, MEMBERS),)))
-        )
+        self.log = SimpleNamespace(record=PartitionRecord(2, "w", "", (Range(1, MEMBERS),)), committed=FRAMES, whole=["b"])
+        machine: Any = SimpleNamespace(epoch=FILLER[0], log=self.log)
         links: Any = SimpleNamespace(by_key=self.peers, members=[])
         owner: Any = SimpleNamespace(is_current=lambda _: True)
         register: Any = None
@@ -135,6 +138,52 @@ def test_g2_store_that_is_restarted_while_it_is_refilled_goes_on_where_it_was(st
     assert stores.refill("a") == 1
     stores.restart("a")
     assert stores.whole("a")
+
+
+@pytest.mark.parametrize(
+    ("commits", "whole", "step_s", "rest_s"),
+    [(1, ["b"], 0.03, 0.03), (1, ["b"], 5, 0.1), (0, ["b"], 0.03, 0), (1, [], 0.03, 0)],
+)
+def test_copying_yields_to_commits_unless_reads_wait_for_it_and_always_finishes(
+    stores: Stores, monkeypatch: pytest.MonkeyPatch, commits: int, whole: list[str], step_s: float, rest_s: float
+) -> None:
+    for index in (5, 20, 40):
+        stores.hit("a", index, PAYLOAD)
+    stores.start("abc")
+    stores.log.whole, fills_s, request = whole, [], stores.peers["a"].request
+
+    async def slow_request(say: Say, *items: Any) -> Any:
+        if say == Say.FILL:
+            fills_s.append(asyncio.get_running_loop().time())  # the loop's time is virtual
+            await asyncio.sleep(step_s)
+            stores.log.committed += commits
+        return await request(say, *items)
+
+    monkeypatch.setattr(stores.peers["a"], "request", slow_request)
+    assert stores.refill("a") == 1
+    assert stores.whole("a")
+    assert [later - earlier - step_s for earlier, later in pairwise(fills_s)] == pytest.approx([rest_s] * 2, abs=0.002)
+
+
+def test_small_frames_are_copied_in_few_writes_also_above_large_ones(tmp_path: Path) -> None:
+    limits, source, target = Limits(frame_bytes_target=16 * 1024), Store(tmp_path / "a"), Store(tmp_path / "b")
+    for k in range(40):
+        source.append(run("s", 4 * k + 1))
+    for _ in range(272):
+        source.append()
+    frames = [source.frame(index) for index in range(1, 313)]
+    join = JoinAsked(None, 1, 0, *FILLER, "", 1, 313, source.held.crc_at(0, 312), [])
+    write, _ = target.held.state.handle(join)
+    target.held.stored([write], target.journal.append([record_of(write)]))
+    writes, fill = [], target.fill
+    target.fill = lambda *some: writes.append(len(some)) or fill(*some)
+    attempt: Any = SimpleNamespace(epoch=FILLER[0], log=None)
+    links: Any = SimpleNamespace(by_key={"a": Peer(source), "b": Peer(target)})
+    owner: Any = SimpleNamespace(is_current=lambda _: True)
+    requests = StoreRequests(WriterOrder(attempt, 0, FILLER[1], ""), limits, links, None, owner)
+    assert asyncio.run(requests.refill("b", 1, ["a"])) == 1
+    assert writes[:5] == [16, 64, 64, 64, 64]
+    assert [target.frame(index) for index in range(1, 313)] == frames
 
 
 @pytest.mark.parametrize("at", [HEADER, PAYLOAD])

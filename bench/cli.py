@@ -1,13 +1,15 @@
 """`trilogue bench …`: a command for each benchmark, with its options, their defaults and bounds.
 
-A command hands its options to the function of its name in ``scenarios``. That is imported when the command runs: `trilogue
---help` stays quick. Exit codes: 0 measured and clean; 1 something was lost, duplicated, reordered or acked by the wrong one, or
-it could not be measured; 2 wrong usage.
+A command hands its options to the function of its name in ``scenarios``, or in the module that it names. That is imported when
+the command runs: `trilogue --help` stays quick. Exit codes: 0 measured and clean; 1 something was lost, duplicated, reordered
+or acked by the wrong one, or it could not be measured; 2 wrong usage.
 """
 
 from __future__ import annotations
 
+import importlib
 import os
+from collections.abc import Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
@@ -22,6 +24,8 @@ from trilogue.cluster.commands.quantity_options import bytes_option, seconds_opt
 from trilogue.cluster.terminal import says
 
 PICTURES = (".png", ".svg")
+CHAT_WORKLOADS = ("lone", "callers", "new-sessions", "history", "open-loop")
+CHAT_PARTITIONS = 4
 
 app = typer.Typer(
     name="bench",
@@ -42,6 +46,22 @@ def _file(what: str, metavar: str = "FILE") -> Any:
     return typer.Option(metavar=metavar, parser=named_path, help=what)
 
 
+def _names(what: str, known: Sequence[str]) -> Any:
+    return typer.Option(metavar="NAME,…", help=f"{what}, separated by commas: {', '.join(known)}.")
+
+
+def _chosen(option: str, given: str | None, known: Sequence[str]) -> list[str]:
+    """Return the names that the option lists, or all if it is absent. Raises `UsageError` for an unknown name."""
+    names = list(known) if given is None else [name.strip() for name in given.split(",")]
+    for name in names:
+        if name not in known:
+            raise UsageError(f"{option}: {name!r} is not one of {', '.join(known)}")
+    return [name for name in known if name in names]
+
+
+WorkloadSeconds = Annotated[
+    int, seconds_option("Duration of each workload.", least=1, most=limits.WORKLOAD_S_MAX, whole=True)
+]
 Messages = Annotated[int, _count("How many messages are measured.", limits.MESSAGES_MAX)]
 Sessions = Annotated[int, _count("How many sessions they go to.", limits.SESSIONS_MAX)]
 BodyBytes = Annotated[int, bytes_option("Size of each body.", least=limits.BODY_BYTES_MIN, most=limits.BODY_BYTES_MAX)]
@@ -96,6 +116,31 @@ def latency(
     plot: Plot = None,
 ) -> None:
     _run("latency", **locals())
+
+
+@app.command(
+    help="""Rate and latency for callers that wait for each response, as most applications do.
+
+    Four closed loops: 1 caller, 64 callers, 256 callers on 10,000 new sessions, and 64 callers that send and then read the last
+    20 messages. Then open loops at 10, 50 and 80 % of the rate of 64 callers, timed from the scheduled send.
+    """
+)
+def chat(
+    workloads: Annotated[str | None, _names("Run only these workloads", CHAT_WORKLOADS)] = None,
+    seconds: WorkloadSeconds = 6,
+    processes: Annotated[int, _count("Client processes that share the callers.", limits.CALLER_PROCESSES_MAX)] = 1,
+    partitions: Annotated[int | None, _count(f"Partitions of the system ({CHAT_PARTITIONS}).", PARTITIONS_MAX)] = None,
+    seed: Seed = 1,
+    address: Address = None,
+    data: Data = None,
+    json: Json = None,
+    plot: Plot = None,
+) -> None:
+    _run(
+        "chat", module="chat", workloads=_chosen("--workloads", workloads, CHAT_WORKLOADS), seconds=seconds,
+        processes=processes, partitions=partitions or (CHAT_PARTITIONS if address is None else None), seed=seed,
+        address=address, data=data, json=json, plot=plot,
+    )  # fmt: skip
 
 
 @app.command(help="What a message costs as the partitions grow in number: a fresh system for each count, the same load.")
@@ -325,6 +370,7 @@ def redis_recipe(
 def _run(
     scenario: str,
     *,
+    module: str = "scenarios",
     seed: int,
     data: Path | None,
     json: Path | None,
@@ -358,7 +404,8 @@ def _run(
     state = "nothing was written" + ("" if address is not None else ", and the measured system has been ended")
     with Progress() as progress, says("measuring", lambda: f"it was {progress.now}; {state}"):
         where = Where(address, data, partitions or 1, nodes, store or ())
-        outcome = getattr(scenarios, scenario)(scenarios.Bench(where, seed, progress), **options)
+        function = getattr(importlib.import_module(f"trilogue.bench.{module}"), scenario)
+        outcome = function(scenarios.Bench(where, seed, progress), **options)
     # The files first: whoever reads our output may have gone away.
     if json is not None:
         write_json(outcome.result, json)

@@ -92,3 +92,9 @@ CRASH_ANSWERS_MAX: Final = 12  # before a kill
 CRASH_DELAY_S_MAX: Final = 0.002
 SERVER_TIMEOUT_S: Final = 20.0
 REPLICAS_TIMEOUT_S: Final = 30.0
+
+# callers that wait for each response (`chat`, `peers`)
+CALLER_PROCESSES_MAX: Final = 64
+WORKLOAD_S_MAX: Final = 600
+START_NOTICE_NS: Final = 5_000_000  # between the announcement of a start and the start
+OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # in flight; later ones wait, and that counts as their latency

@@ -24,6 +24,7 @@ from matplotlib.ticker import FixedFormatter, FixedLocator, FuncFormatter, MaxNL
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench.report import Outcome, Result
+from trilogue.bench.report import figure as format_figure
 from trilogue.bench.workload import Floats, Ints
 
 INK, QUIET, GRID = "#1f2733", "#6b7684", "#e4e8ed"
@@ -87,7 +88,7 @@ def _legend(axes: Axes) -> None:
 # ------------------------------------------------------------------ latencies
 
 
-def percentiles(waits_ns: Mapping[str, Ints]) -> Panel:
+def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentile") -> Panel:
     """Named latencies by percentile, on an axis on which each further nine takes the same room. The floor is grey."""
     colours = iter((BLUE, AMBER, GREEN))
     curves = [
@@ -103,7 +104,7 @@ def percentiles(waits_ns: Mapping[str, Ints]) -> Panel:
             known = [(np.interp(marked, shares, ms), colour) for _, shares, ms, colour in curves if shares[-1] >= marked]
             for rank, (value, colour) in enumerate(sorted(known, reverse=True)):
                 _mark(axes, marked, float(value), colour, above=rank == 0 and len(known) > 1)
-        axes.set(xscale="log", yscale="log", title="Latency by percentile", xlabel="percentile", ylabel="milliseconds")
+        axes.set(xscale="log", yscale="log", title=title, xlabel="percentile", ylabel="milliseconds")
         longest = max((shares[-1] for _, shares, _, _ in curves), default=1.0)
         ticks = {100 / (100 - at): label for at, label in NINES.items() if 100 / (100 - at) <= longest}
         axes.xaxis.set_major_locator(FixedLocator(list(ticks)))
@@ -197,6 +198,23 @@ def bars(title: str, unit: str, values: Mapping[str, float], colours: Sequence[s
         axes.grid(visible=False, axis="y")
         axes.set(title=title, xlabel=unit)
         axes.margins(x=0.12)
+
+    return draw
+
+
+def ranking(title: str, values: Mapping[str, float | None], colours: Sequence[str] = (BLUE,)) -> Panel:
+    """Draw labelled horizontal bars that fill the panel. The title carries the unit. None is shown as "n/a"."""
+
+    def draw(axes: Axes) -> None:
+        drawn = axes.barh(list(values), [value or 0 for value in values.values()], color=list(colours), height=0.7)
+        labels = ["n/a" if value is None else format_figure(value) for value in values.values()]
+        axes.bar_label(drawn, labels, padding=4, fontsize=8, color=INK)
+        axes.invert_yaxis()
+        axes.tick_params(axis="y", labelsize=8, length=0)
+        axes.grid(visible=False)
+        axes.spines["bottom"].set_visible(False)
+        axes.set_title(title, fontsize=9.5)
+        axes.set(xticks=[], xlim=(0, 1.25 * max(value or 1e-9 for value in values.values())))
 
     return draw
 

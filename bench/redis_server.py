@@ -103,7 +103,7 @@ class RedisServer:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd=self.directory,
-                preexec_fn=_end_with_the_parent,
+                preexec_fn=end_with_the_parent,
             )
         except OSError as error:
             raise Unavailable(f"{self.binary} cannot be started: {error.strerror or error}") from None
@@ -160,6 +160,6 @@ class RedisServer:
         return " / ".join(log.read_text(errors="replace")[-LOG_TAIL_BYTES:].split("\n")).strip(" /")
 
 
-def _end_with_the_parent() -> None:
+def end_with_the_parent() -> None:
     """Runs in the child: the kernel ends it when the thread that starts it ends."""
     _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -13,13 +13,14 @@ from types import TracebackType
 from typing import Any
 
 import numpy as np
-from rich.console import Console
+from rich.console import Console, RenderableType
 from rich.progress import BarColumn, MofNCompleteColumn, SpinnerColumn, TaskID, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as Bars
 from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.bench.judge import Verdict
 from trilogue.bench.workload import Ints
 from trilogue.cluster.commands.show import Paper
 
@@ -125,7 +126,7 @@ class Outcome:
 
     `answer` is the headline; `read` says what was read back and compared. `rows` are (name, value, explanation), before the
     rows that every result has; `span` says from when to when its rate was measured. `also` counts anomalies besides the
-    result's. `panels` are the picture, from left to right; a list is one above the other.
+    result's. `panels` are the picture, from left to right; a list is one above the other. `tables` replace the usual table.
     """
 
     result: Result
@@ -136,6 +137,7 @@ class Outcome:
     roles: Mapping[str, str] = field(default_factory=lambda: {"client": "client", "session": "session", "store": "store"})
     also: Mapping[str, int] = field(default_factory=dict)
     examples: Sequence[str] = ()
+    tables: Sequence[RenderableType] = ()
     panels: Sequence[Any] = ()
     widths: Sequence[int] = (3, 2)
     height: float = 4.6
@@ -171,7 +173,11 @@ def show(outcome: Outcome, console: Console) -> None:
     for example in outcome.examples:
         console.print(Text(f"  {example}", style="red"), soft_wrap=True)
     console.print()
-    console.print(_several(result.rows) if result.rows else _one(outcome))
+    for table in outcome.tables:
+        console.print(table)
+        console.print()
+    if not outcome.tables:
+        console.print(_several(result.rows) if result.rows else _one(outcome))
     settings = " · ".join(
         f"{name.replace('_per_s', '/s').replace('_', ' ')} {value}" for name, value in result.settings.items()
     )
@@ -221,6 +227,26 @@ def _several(rows: Sequence[Result]) -> Table:
             Text(found, "green" if found == "0/0/0" else "bold red"),
         )
     return table
+
+
+def table_of(label: str, *headings: str) -> Table:
+    """Return an empty table with a column of labels, and columns of figures."""
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
+    table.add_column(label)
+    for heading in headings:
+        table.add_column(heading, justify="right", no_wrap=True)
+    return table
+
+
+def figure(value: float | None) -> str:
+    """Format a figure with at least three significant digits from 1 upwards. An unknown one is a dash."""
+    return "–" if value is None else f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
+
+
+def verdict_cell(verdict: Verdict) -> Text:
+    """Format the counts of lost, duplicated and reordered messages."""
+    found = f"{verdict.lost}/{verdict.duplicated}/{verdict.reordered}"
+    return Text(found, "green" if found == "0/0/0" else "bold red")
 
 
 def microseconds(used: float | None) -> str:

@@ -65,6 +65,20 @@ class Parent:
         except (BrokenPipeError, ConnectionResetError):
             os._exit(1)
 
+    async def receive(self) -> Any:
+        """Wait for the object of the next `Worker.send`. If the parent is gone, this process ends."""
+        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._pipe.fileno(), readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(self._pipe.fileno())
+            os.set_blocking(self._pipe.fileno(), True)  # uvloop made it non-blocking
+        try:
+            return self._pipe.recv()
+        except (EOFError, ConnectionResetError):
+            os._exit(1)
+
     @property
     def is_enough(self) -> bool:
         """Whether the work should end."""
@@ -121,8 +135,12 @@ class Worker:
 
     def enough(self) -> None:
         """Tell it to end its work, and to say what came of it."""
+        self.send(True)
+
+    def send(self, request: object) -> None:
+        """Pass an object to the process. If it has ended, `words` reports that."""
         with suppress(BrokenPipeError, ConnectionResetError):
-            self._pipe.send(True)
+            self._pipe.send(request)
 
     def kill(self) -> list[Any]:
         """`kill -9`, and wait for the end. Returns what it had said that was not read yet."""

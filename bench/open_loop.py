@@ -1,0 +1,94 @@
+"""An open-loop generator: requests start on a schedule, whatever has become of earlier ones.
+
+Latency counts from the scheduled time. A stall of the system or of the generator therefore shows in every request that was due
+during it, and there is no coordinated omission.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import os
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Protocol
+
+import numpy as np
+
+from trilogue.bench import limits
+
+TFD_TIMER_ABSTIME: Final = 1
+
+
+def schedule(per_s: float, seconds: float, seed: int) -> list[int]:
+    """Return Poisson arrivals at this mean rate, as nanoseconds from the start. There is at least one."""
+    count = min(max(1, round(per_s * seconds)), limits.MESSAGES_MAX)
+    offsets: list[int] = np.sort(np.random.default_rng(abs(seed)).integers(0, int(seconds * 1e9), count)).tolist()
+    return offsets
+
+
+class Clock(Protocol):
+    """The time source of the generator."""
+
+    def now_ns(self) -> int:
+        """Return the current time."""
+
+    async def sleep_until(self, moment_ns: int) -> None:
+        """Return at `moment_ns` or later."""
+
+
+async def generate(
+    due_ns: Sequence[int], request: Callable[[int], Awaitable[object]], clock: Clock
+) -> tuple[list[int], list[int]]:
+    """Start ``request(k)`` at ``due_ns[k]``. Return each request's latency and starting delay, both from that time."""
+    latencies_ns, delays_ns = [0] * len(due_ns), [0] * len(due_ns)
+    in_flight: deque[asyncio.Task[None]] = deque()
+
+    async def timed(k: int) -> None:
+        delays_ns[k] = clock.now_ns() - due_ns[k]
+        await request(k)
+        latencies_ns[k] = clock.now_ns() - due_ns[k]
+
+    for k, moment_ns in enumerate(due_ns):
+        if moment_ns > clock.now_ns():
+            await clock.sleep_until(moment_ns)
+        while in_flight and (in_flight[0].done() or len(in_flight) >= limits.OPEN_LOOP_REQUESTS_MAX):
+            await in_flight.popleft()
+        in_flight.append(asyncio.create_task(timed(k)))
+    await asyncio.gather(*in_flight)
+    return latencies_ns, delays_ns
+
+
+class KernelTimer:
+    """A `Clock` on Linux's timerfd. Call `close` after use.
+
+    The event loop's own timers round to milliseconds: shorter sleeps would either spin or be late by as much as a send takes.
+    """
+
+    def __init__(self) -> None:
+        self._libc = ctypes.CDLL(None, use_errno=True)
+        self._setting = (ctypes.c_long * 4)()  # struct itimerspec: the interval, then the expiry
+        self._expired = asyncio.Event()
+        self._descriptor = self._libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC)
+        if self._descriptor < 0:
+            raise OSError(ctypes.get_errno(), "timerfd_create failed")
+        asyncio.get_running_loop().add_reader(self._descriptor, self._on_expiry)
+
+    def now_ns(self) -> int:
+        return time.monotonic_ns()
+
+    async def sleep_until(self, moment_ns: int) -> None:
+        self._setting[2], self._setting[3] = divmod(moment_ns, 1_000_000_000)
+        self._expired.clear()
+        if self._libc.timerfd_settime(self._descriptor, TFD_TIMER_ABSTIME, self._setting, None) < 0:
+            raise OSError(ctypes.get_errno(), "timerfd_settime failed")
+        await self._expired.wait()
+
+    def close(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._descriptor)
+        os.close(self._descriptor)
+
+    def _on_expiry(self) -> None:
+        os.read(self._descriptor, 8)
+        self._expired.set()

@@ -26,6 +26,9 @@ from trilogue.cluster.terminal import says
 PICTURES = (".png", ".svg")
 CHAT_WORKLOADS = ("lone", "callers", "new-sessions", "history", "open-loop")
 CHAT_PARTITIONS = 4
+PEERS = ("trilogue", "nats", "kafka", "redis")
+PEER_CONFIGURATIONS = ("default", "syncing")
+PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover")
 
 app = typer.Typer(
     name="bench",
@@ -140,6 +143,31 @@ def chat(
         "chat", module="chat", workloads=_chosen("--workloads", workloads, CHAT_WORKLOADS), seconds=seconds,
         processes=processes, partitions=partitions or (CHAT_PARTITIONS if address is None else None), seed=seed,
         address=address, data=data, json=json, plot=plot,
+    )  # fmt: skip
+
+
+@app.command(
+    help="""The same verified work on trilogue and on the NATS, Kafka and Redis that are installed.
+
+    Each system is started on loopback with three copies, in its default and its syncing configuration. Servers are found on the
+    PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. A missing one is named with a command that installs it.
+    """
+)
+def peers(
+    peers: Annotated[str | None, _names("Run only these systems", PEERS)] = None,
+    configurations: Annotated[str | None, _names("Run only these configurations of the peers", PEER_CONFIGURATIONS)] = None,
+    workloads: Annotated[str | None, _names("Run only these workloads", PEER_WORKLOADS)] = None,
+    seconds: WorkloadSeconds = 6,
+    seed: Seed = 1,
+    data: Data = None,
+    json: Json = None,
+    plot: Plot = None,
+) -> None:
+    _run(
+        "compare", module="peers.comparison", peers=None if peers is None else _chosen("--peers", peers, PEERS),
+        configurations=_chosen("--configurations", configurations, PEER_CONFIGURATIONS),
+        workloads=_chosen("--workloads", workloads, PEER_WORKLOADS), seconds=seconds, seed=seed, data=data, json=json,
+        plot=plot,
     )  # fmt: skip
 
 

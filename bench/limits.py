@@ -98,3 +98,4 @@ CALLER_PROCESSES_MAX: Final = 64
 WORKLOAD_S_MAX: Final = 600
 START_NOTICE_NS: Final = 5_000_000  # between the announcement of a start and the start
 OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # in flight; later ones wait, and that counts as their latency
+PEER_POLL_S: Final = 0.25  # while a peer's servers start

@@ -48,6 +48,13 @@ from trilogue.cluster.files import PROGRAM, RayRun, RunFile
         ("failover --kill raylet", "'raylet' is not one of"),
         ("replay nowhere.jsonl", "nowhere.jsonl does not exist"),
         ("redis-recipe --wait 5", "--wait"),
+        ("chat --workloads lone,pipelined", "'pipelined' is not one of lone, callers"),
+        ("chat --processes 0", "--processes"),
+        ("chat --seconds 0", "--seconds"),
+        ("chat --address 127.0.0.1:1 --partitions 2", "leave out --address"),
+        ("peers --peers pulsar", "'pulsar' is not one of trilogue, nats"),
+        ("peers --configurations fast", "--configurations"),
+        ("peers --workloads ,", "--workloads"),
     ],
 )
 def test_wrong_usage_is_one_line_and_exit_code_2(
@@ -61,6 +68,18 @@ def test_wrong_usage_is_one_line_and_exit_code_2(
     said = capsys.readouterr().err
     assert named in said
     assert len(said.splitlines()) == 1
+
+
+@pytest.mark.parametrize(
+    ("peer", "variable", "command"),
+    [("kafka", "KAFKA_HOME", "curl"), ("nats", "NATS_SERVER", "go install"), ("redis", "REDIS_SERVER", "apt install")],
+)
+def test_missing_peer_is_named_with_an_install_command(peer, variable, command, monkeypatch, capsys, tmp_path):
+    monkeypatch.setenv(variable, str(tmp_path / "absent"))
+    assert run(["bench", "peers", "--peers", peer]) == 1
+    message = capsys.readouterr().err
+    assert variable in message
+    assert command in message
 
 
 def test_without_a_redis_server_one_line_says_how_to_get_one(

@@ -1,0 +1,84 @@
+"""Runs the chosen workloads on each installed system, one system at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Final
+
+from trilogue.actors.protocol.errors import LaunchError, Unavailable
+from trilogue.bench.callers import BODY_BYTES, Shape
+from trilogue.bench.floor import measure_floor
+from trilogue.bench.judge import Verdict
+from trilogue.bench.peers import output
+from trilogue.bench.peers.on_kafka import KAFKA
+from trilogue.bench.peers.on_nats import NATS
+from trilogue.bench.peers.on_redis import REDIS
+from trilogue.bench.peers.on_trilogue import TRILOGUE
+from trilogue.bench.peers.output import SystemResult
+from trilogue.bench.peers.peer import PARTITIONS, Peer
+from trilogue.bench.report import Outcome
+from trilogue.bench.scenarios import Bench
+from trilogue.bench.system import scratch_directory
+from trilogue.bench.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
+
+PEERS: Final = (TRILOGUE, NATS, KAFKA, REDIS)
+PIPELINED: Final = Shape("pipelined", "pipelined, 64 sessions", "pipelined", 1, 64)
+FAILOVER: Final = Shape("failover", "leader killed, 64 callers", "failover", 64, 64)
+SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER)  # the failover comes last, because it leaves a server dead
+BEFORE_KILL_S: Final = 1.0
+
+
+def compare(
+    bench: Bench, *, peers: Collection[str] | None, configurations: Collection[str], workloads: Collection[str], seconds: int
+) -> Outcome:
+    """Compare the named systems, or all that are installed. Raises `Unavailable` if a named one is not installed."""
+    chosen = [peer for peer in PEERS if peers is None or peer.name in peers]
+    missing = {peer.name: advice for peer in chosen if (advice := peer.missing())}
+    if missing and peers is not None:
+        raise Unavailable("; ".join(line for advice in missing.values() for line in advice))
+    shapes = [shape for shape in SHAPES if shape.name in workloads]
+    results, failures = list[SystemResult](), dict[str, str]()
+    with scratch_directory(bench.where) as scratch:
+        bench.progress.phase("measuring the floor")
+        floor = measure_floor(scratch)
+        for peer in chosen:
+            # A system with a single configuration runs it whichever is chosen.
+            for configuration in [] if peer.name in missing else [c for c in peer.acks if c in configurations] or peer.acks:
+                try:
+                    results.append(_measure(bench, peer, configuration, shapes, seconds))
+                except (Unavailable, LaunchError) as error:  # the other systems' results are still worth having
+                    failures[f"{peer.name}, {configuration}"] = str(error)
+        bench.progress.about = ""
+        measurements = [one for result in results for one in result.measurements.values()]
+        if not measurements:
+            reasons = [f"{name}: {why}" for name, why in failures.items()] or ["these systems cannot run these workloads"]
+            raise Unavailable(f"nothing was measured: {'; '.join(reasons)}")
+        verdict = Verdict()
+        for result in results:
+            verdict.add(result.verdict)
+        settings = {"seconds_each": seconds, "body_bytes": BODY_BYTES, "partitions": PARTITIONS, "seed": bench.seed}
+        run = combined(measurements, verdict, floor.and_also(measure_floor(scratch)), scratch, settings)
+    return output.outcome(run, shapes, results, missing, failures)
+
+
+def _measure(bench: Bench, peer: Peer, configuration: str, shapes: Sequence[Shape], seconds: int) -> SystemResult:
+    bench.progress.about = f"{peer.name}, {configuration}: "
+    bench.progress.phase("starting the system")
+    warm_up_s, measurements = seconds / 3 * peer.warm_up_factor, {}
+    with ExitStack() as stack:
+        directory = stack.enter_context(scratch_directory(bench.where))
+        deployment = stack.enter_context(peer.deploy(directory, configuration, bench.progress))
+        trial = Trial(stack, deployment.endpoint, deployment.pids, bench.progress, seed=bench.seed)
+        trial.run(WARM_UP, warm_up_s)
+        for shape in shapes:
+            if shape.name in peer.unsupported:
+                continue
+            if shape is PIPELINED:
+                trial.run(replace(shape, title=WARM_UP.title), min(warm_up_s / 2, seconds))
+            is_kill = shape is FAILOVER
+            measurements[shape.name] = (
+                trial.run(shape, BEFORE_KILL_S, deployment.leader()) if is_kill else trial.run(shape, seconds)
+            )
+        return SystemResult(peer, configuration, deployment.version, measurements, trial.verify())

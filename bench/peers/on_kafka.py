@@ -1,0 +1,247 @@
+"""Kafka: three KRaft nodes and one topic with three replicas, keyed by session, through confluent-kafka (librdkafka)."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+import secrets
+import shutil
+import threading
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.bench import limits
+from trilogue.bench.endpoint import Connection, Outgoing, Visitor
+from trilogue.bench.peers.peer import PARTITIONS, Deployment, Peer, free_ports, missing_library, server, wait_until
+from trilogue.bench.redis_server import HOST
+from trilogue.bench.report import Progress
+
+TOPIC: Final = "chat"
+# The heap and collector settings of Kafka's own start script. That script would also open a JMX port on every interface.
+JVM_OPTIONS: Final = (
+    "-Xms1G", "-Xmx1G", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-XX:InitiatingHeapOccupancyPercent=35",
+    "-XX:+ExplicitGCInvokesConcurrent", "-XX:MaxInlineLevel=15", "-Djava.net.preferIPv4Stack=true",
+)  # fmt: skip
+CLIENT_SETTINGS: Final = {"enable.metrics.push": False, "log_level": 0, "socket.nagle.disable": True}
+PRODUCER_SETTINGS: Final = {"acks": "all", "enable.idempotence": True}
+POLL_S: Final = 0.1
+
+
+class _KafkaConnection:
+    """Callers that wait use a producer that sends at once. Bursts use one that lingers to fill its batches."""
+
+    burst_messages = 1_000
+    bursts_in_flight = 64
+
+    def __init__(self, settings: dict[str, Any]) -> None:
+        from confluent_kafka import Producer
+
+        self._settings, self._loop = settings, asyncio.get_running_loop()
+        self._prompt = Producer(settings | PRODUCER_SETTINGS | {"linger.ms": 0})
+        self._batching = Producer(settings | PRODUCER_SETTINGS | {"linger.ms": 5})
+        self._reports: list[tuple[asyncio.Future[int], Any, Any]] = []  # belongs to the polling thread
+        self._polls_bursts = asyncio.Lock()
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._poll_reports, daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._closing.set()
+        self._thread.join()
+
+    async def send(self, session: str, number: int, body: bytes) -> int:
+        future: asyncio.Future[int] = self._loop.create_future()
+        self._prompt.produce(TOPIC, body, session, on_delivery=partial(self._on_delivery, future))
+        return await future
+
+    def _on_delivery(self, future: asyncio.Future[int], error: Any, message: Any) -> None:
+        self._reports.append((future, error, message))
+
+    def _poll_reports(self) -> None:
+        """Wake the event loop once for all delivery reports of a poll."""
+        while not self._closing.is_set():
+            self._prompt.poll(POLL_S)
+            if self._reports:
+                reports, self._reports = self._reports, []
+                self._loop.call_soon_threadsafe(self._resolve, reports)
+
+    def _resolve(self, reports: Sequence[tuple[asyncio.Future[int], Any, Any]]) -> None:
+        for future, error, message in reports:
+            if future.cancelled():
+                continue
+            if error is None:
+                future.set_result(message.offset() + 1)
+            else:
+                future.set_exception(Unavailable(str(error)))
+
+    async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+        produce, positions, errors = self._batching.produce, dict[int, int](), list[Any]()
+
+        def delivered(k: int, error: Any, message: Any) -> None:
+            if error is None:
+                positions[k] = message.offset() + 1
+            else:
+                errors.append(error)
+
+        async def acked() -> list[int]:
+            # A polling thread would compete for the interpreter lock once per message, so the oldest burst polls here.
+            async with self._polls_bursts:
+                while len(positions) < len(burst) and not errors:
+                    if not self._batching.poll(0):
+                        await asyncio.sleep(limits.TICK_S)
+            if errors:
+                raise Unavailable(str(errors[0]))
+            return [positions[k] for k in range(len(burst))]
+
+        for k, (session, _, body) in enumerate(burst):
+            produce(TOPIC, body, session, on_delivery=partial(delivered, k))
+        return acked()
+
+    async def recent(self, session: str, count: int) -> list[bytes]:
+        raise Unavailable(KAFKA.unsupported["history"])
+
+    async def read(self, sessions: Collection[str], visit: Visitor) -> None:
+        from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+
+        settings = self._settings | {"group.id": "verify", "enable.auto.commit": False, "enable.partition.eof": True}
+        with closing(Consumer(settings | {"fetch.queue.backoff.ms": 10})) as consumer:
+            unfinished = set(range(PARTITIONS))
+            consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in unfinished])
+            while unfinished:
+                for message in consumer.consume(limits.PAGE_MESSAGES, POLL_S):
+                    if (error := message.error()) is None:
+                        if (session := message.key().decode()) in sessions:
+                            visit(session, message.offset() + 1, message.value())
+                    elif error.code() == KafkaError._PARTITION_EOF:
+                        unfinished.discard(message.partition())
+                    else:
+                        raise Unavailable(str(error))
+                await asyncio.sleep(0)
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaEndpoint:
+    """The brokers' ports."""
+
+    ports: Sequence[int]
+    counts_from_one: bool = False
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The settings that all clients share."""
+        return {"bootstrap.servers": ",".join(f"{HOST}:{port}" for port in self.ports), **CLIENT_SETTINGS}
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[Connection]:
+        with closing(_KafkaConnection(self.settings)) as connection:
+            yield connection
+
+
+def _main_jar() -> Path | None:
+    """Find Kafka under KAFKA_HOME, or beside its start script on the PATH."""
+    if home := os.environ.get("KAFKA_HOME"):
+        root = Path(home).absolute()
+    elif script := shutil.which("kafka-server-start.sh"):
+        root = Path(script).resolve().parents[1]
+    else:
+        return None
+    return min(root.glob("libs/kafka_2.*.jar"), key=lambda jar: len(jar.name), default=None)
+
+
+def _java() -> str | None:
+    home = os.environ.get("JAVA_HOME")
+    return shutil.which("java", path=f"{home}/bin" if home else None)
+
+
+def _missing() -> list[str]:
+    kafka = (
+        "Kafka is not on the PATH or in KAFKA_HOME: curl -L https://archive.apache.org/dist/kafka/4.0.0/kafka_2.13-4.0.0.tgz "
+        "| tar xz && export KAFKA_HOME=$PWD/kafka_2.13-4.0.0"
+    )
+    java = "java is not on the PATH or in JAVA_HOME: apt install default-jre-headless"
+    absent = [advice for advice, found in ((kafka, _main_jar()), (java, _java())) if not found]
+    return absent + missing_library("confluent_kafka", "confluent-kafka")
+
+
+def _properties(k: int, ports: Sequence[int], controllers: Sequence[int]) -> str:
+    settings = {
+        "process.roles": "broker,controller",
+        "node.id": k,
+        "controller.quorum.voters": ",".join(f"{node}@{HOST}:{port}" for node, port in enumerate(controllers)),
+        "listeners": f"PLAINTEXT://{HOST}:{ports[k]},CONTROLLER://{HOST}:{controllers[k]}",
+        "advertised.listeners": f"PLAINTEXT://{HOST}:{ports[k]}",
+        "controller.listener.names": "CONTROLLER",
+        "log.dirs": f"node-{k}",
+        "auto.create.topics.enable": "false",
+        "offsets.topic.num.partitions": 1,
+    }
+    return "".join(f"{name}={value}\n" for name, value in settings.items())
+
+
+def _leaders(admin: Any, *, syncs: bool) -> list[int]:
+    """Create the topic if necessary. Return each partition's leader, or nothing until all replicas are in sync."""
+    from confluent_kafka import KafkaException
+    from confluent_kafka.admin import NewTopic
+
+    with suppress(KafkaException):
+        metadata = admin.list_topics(timeout=1)
+        if TOPIC in metadata.topics:
+            partitions = metadata.topics[TOPIC].partitions.values()
+            if all(one.leader >= 0 and len(one.isrs) == limits.COPIES for one in partitions):
+                return [one.leader for one in partitions]
+        elif len(metadata.brokers) == limits.COPIES:
+            config = {"min.insync.replicas": "2"} | ({"flush.messages": "1"} if syncs else {})
+            admin.create_topics([NewTopic(TOPIC, PARTITIONS, limits.COPIES, config=config)])[TOPIC].result()
+    return []
+
+
+@contextmanager
+def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[Deployment]:
+    from confluent_kafka.admin import AdminClient
+
+    jar, java, free = _main_jar(), _java(), free_ports(2 * limits.COPIES)
+    assert jar is not None
+    assert java is not None
+    ports, controllers = free[: limits.COPIES], free[limits.COPIES :]
+    files = [directory / f"node-{k}.properties" for k in range(limits.COPIES)]
+    cluster_id = base64.urlsafe_b64encode(b"\x01" + secrets.token_bytes(15)).decode().rstrip("=")
+    with ExitStack() as stack:
+        formatters = []
+        for k, file in enumerate(files):
+            file.write_text(_properties(k, ports, controllers))
+            tool = [java, "-XX:TieredStopAtLevel=1", "-cp", f"{jar.parent}/*", "kafka.tools.StorageTool"]
+            formatter = server([*tool, "format", "-t", cluster_id, "-c", file], file.with_suffix(".out"))
+            formatters.append(stack.enter_context(formatter))
+        wait_until(lambda: all(one.process.poll() is not None for one in formatters), "Kafka's storage")
+        for one in formatters:
+            if one.process.returncode:
+                raise one.failure()
+        command = [java, *JVM_OPTIONS, "-cp", f"{jar.parent}/*", "kafka.Kafka"]
+        servers = [stack.enter_context(server([*command, file], file.with_suffix(".log"))) for file in files]
+        endpoint, pids = KafkaEndpoint(ports), [one.process.pid for one in servers]
+
+        def leader() -> list[int]:
+            admin = AdminClient(endpoint.settings)
+            return [pids[wait_until(lambda: _leaders(admin, syncs=configuration == "syncing"), "Kafka's topic", servers)[0]]]
+
+        leader()
+        yield Deployment(endpoint, jar.stem.partition("-")[2], {"server": pids}, leader)
+
+
+KAFKA: Final = Peer(
+    "kafka",
+    acks={
+        "default": "all in-sync copies (three; at least two), not synced",
+        "syncing": "all in-sync copies (three; at least two), synced",
+    },
+    missing=_missing,
+    deploy=_deploy,
+    unsupported={"history": "no request returns the last 20 messages of a key"},
+    warm_up_factor=5,  # the JVM compiles while it runs
+)

@@ -1,0 +1,177 @@
+"""NATS JetStream: three servers, one file stream with three replicas, and one subject per session, through nats-py."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import time
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.bench import limits
+from trilogue.bench.endpoint import Connection, Outgoing, Visitor
+from trilogue.bench.peers.peer import Deployment, Peer, free_ports, is_program, missing_library, server, wait_until
+from trilogue.bench.redis_server import HOST, find_server
+from trilogue.bench.report import Progress
+
+STREAM: Final = "chat"
+ATOMIC_BATCHES_SINCE: Final = (2, 12)
+RETRY_TIMEOUT_S: Final = 1.0  # a request that dies with the leader is sent again after this time
+RETRY_PAUSE_S: Final = 0.05
+
+
+@asynccontextmanager
+async def _client(ports: Sequence[int], *, reconnect: bool = True) -> AsyncIterator[Any]:
+    """Connect to the first of these servers that accepts."""
+    import nats
+
+    async def ignore(error: Exception) -> None:
+        """The library would log every failed attempt to connect. Failed requests still raise."""
+
+    client = await nats.connect(
+        [f"nats://{HOST}:{port}" for port in ports], dont_randomize=True, error_cb=ignore, allow_reconnect=reconnect,
+        reconnect_time_wait=RETRY_PAUSE_S,
+    )  # fmt: skip
+    try:
+        yield client
+    finally:
+        await client.close()
+
+
+class _NatsConnection:
+    burst_messages = 500
+    bursts_in_flight = 8
+
+    def __init__(self, client: Any) -> None:
+        from nats.errors import Error
+
+        self._client, self._stream, self._error = client, client.jetstream(timeout=limits.STUCK_S), Error
+
+    async def send(self, session: str, number: int, body: bytes) -> int:
+        subject, headers = f"{STREAM}.{session}", {"Nats-Msg-Id": f"{session}-{number}"}
+        deadline = time.monotonic() + limits.STUCK_S
+        while True:
+            try:
+                position: int = (await self._stream.publish(subject, body, RETRY_TIMEOUT_S, headers=headers)).seq
+                return position
+            except self._error:
+                if time.monotonic() > deadline:
+                    raise
+                await asyncio.sleep(RETRY_PAUSE_S)
+
+    async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+        """Use an atomic batch, which has one ack and is the faster way, if the server has them."""
+        if not _has_atomic_batches(self._client):
+            futures = [await self._stream.publish_async(f"{STREAM}.{session}", body) for session, _, body in burst]
+            return self._positions(futures)
+        batch = secrets.token_hex(6)
+        for k, (session, _, body) in enumerate(burst[:-1], 1):
+            headers = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(k)}
+            await self._client.publish(f"{STREAM}.{session}", body, headers=headers)
+        return self._commit(batch, burst)
+
+    async def _positions(self, futures: Sequence[Awaitable[Any]]) -> list[int]:
+        return [(await future).seq for future in futures]
+
+    async def _commit(self, batch: str, burst: Sequence[Outgoing]) -> range:
+        session, _, body = burst[-1]
+        headers = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(len(burst)), "Nats-Batch-Commit": "1"}
+        ack = await self._stream.publish(f"{STREAM}.{session}", body, headers=headers)
+        return range(ack.seq - len(burst) + 1, ack.seq + 1)
+
+    async def recent(self, session: str, count: int) -> list[bytes]:
+        raise Unavailable(NATS.unsupported["history"])
+
+    async def read(self, sessions: Collection[str], visit: Visitor) -> None:
+        from nats.js.api import AckPolicy, ConsumerConfig
+
+        remaining = (await self._stream.stream_info(STREAM)).state.messages
+        config = ConsumerConfig(ack_policy=AckPolicy.NONE, mem_storage=True)
+        consumer = await self._stream.pull_subscribe(f"{STREAM}.*", "verify", STREAM, config)
+        while remaining > 0:
+            for message in await consumer.fetch(min(remaining, limits.PAGE_MESSAGES), limits.STUCK_S):
+                remaining -= 1
+                if (session := message.subject.partition(".")[2]) in sessions:
+                    visit(session, message.metadata.sequence.stream, message.data)
+
+
+@dataclass(frozen=True, slots=True)
+class NatsEndpoint:
+    """The servers' client ports. The stream's leader comes first, which saves every request a hop."""
+
+    ports: Sequence[int]
+    counts_from_one: bool = False
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[Connection]:
+        async with _client(self.ports) as client:
+            yield _NatsConnection(client)
+
+
+def _has_atomic_batches(client: Any) -> bool:
+    version = client.connected_server_version
+    return (version.major, version.minor) >= ATOMIC_BATCHES_SINCE
+
+
+async def _ensure_stream(ports: Sequence[int]) -> tuple[int, str] | None:
+    """Create the stream if necessary. Return its leader's index and the version, or None while the cluster is forming."""
+    from nats.errors import Error
+
+    try:
+        async with _client(ports, reconnect=False) as client:
+            options = {"allow_atomic": True} if _has_atomic_batches(client) else {}
+            stream = client.jetstream(timeout=RETRY_TIMEOUT_S)
+            await stream.add_stream(name=STREAM, subjects=[f"{STREAM}.*"], num_replicas=limits.COPIES, **options)
+            cluster, version = (await stream.stream_info(STREAM)).cluster, client.connected_server_version
+    except (Error, OSError):
+        return None
+    if not cluster.leader or not all(replica.current for replica in cluster.replicas):
+        return None
+    return int(cluster.leader.removeprefix("n")), f"{version.major}.{version.minor}.{version.patch}"
+
+
+def _configuration(k: int, ports: Sequence[int], routes: Sequence[int], directory: Path, *, syncs: bool) -> str:
+    storage = {"store_dir": str(directory / f"n{k}")} | ({"sync_interval": "always"} if syncs else {})
+    cluster = {"name": "bench", "listen": f"{HOST}:{routes[k]}", "routes": [f"nats://{HOST}:{port}" for port in routes]}
+    settings = {"server_name": f"n{k}", "listen": f"{HOST}:{ports[k]}", "jetstream": storage, "cluster": cluster}
+    return json.dumps(settings, indent=1, ensure_ascii=False)
+
+
+@contextmanager
+def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[Deployment]:
+    binary, free = find_server("nats-server"), free_ports(2 * limits.COPIES)
+    assert binary is not None
+    ports, routes = free[: limits.COPIES], free[limits.COPIES :]
+    with ExitStack() as stack:
+        servers = []
+        for k in range(limits.COPIES):
+            file = directory / f"n{k}.conf"
+            file.write_text(_configuration(k, ports, routes, directory, syncs=configuration == "syncing"))
+            servers.append(stack.enter_context(server([binary.absolute(), "-c", file], directory / f"n{k}.log")))
+
+        def describe() -> tuple[int, str]:
+            return wait_until(lambda: asyncio.run(_ensure_stream(ports)), "the NATS stream", servers)
+
+        leader, version = describe()
+        pids = [one.process.pid for one in servers]
+        endpoint = NatsEndpoint(ports[leader:] + ports[:leader])
+        yield Deployment(endpoint, version, {"server": pids}, lambda: [pids[describe()[0]]])
+
+
+def _missing() -> list[str]:
+    advice = "nats-server is not on the PATH or in NATS_SERVER: go install github.com/nats-io/nats-server/v2@latest"
+    return ([] if is_program(find_server("nats-server")) else [advice]) + missing_library("nats", "nats-py")
+
+
+NATS: Final = Peer(
+    "nats",
+    acks={"default": "two of three copies, not synced", "syncing": "two of three copies, synced"},
+    missing=_missing,
+    deploy=_deploy,
+    unsupported={"history": "no request returns the last 20 messages of a subject"},
+)

@@ -1,0 +1,124 @@
+"""Redis or Valkey: a primary and two replicas, one stream per session, and `WAIT 2` after each write, through redis-py."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import redis
+import redis.asyncio
+
+from trilogue.bench import limits
+from trilogue.bench.endpoint import TOO_FEW_COPIES, Connection, Outgoing, Visitor
+from trilogue.bench.peers.peer import Deployment, Peer, is_program, wait_until
+from trilogue.bench.redis_server import HOST, RedisServer, find_server
+from trilogue.bench.report import Progress
+
+REPLICAS: Final = limits.COPIES - 1
+CONNECTIONS_MAX: Final = 1_000  # WAIT blocks its connection, so each caller needs its own
+SETTINGS: Final[dict[str, dict[str, str]]] = {"default": {}, "syncing": {"appendonly": "yes", "appendfsync": "always"}}
+
+
+def _position(entry_id: bytes) -> int:
+    milliseconds, _, counter = entry_id.partition(b"-")
+    return int(milliseconds) << 20 | int(counter)
+
+
+class _RedisConnection:
+    burst_messages = 1_000
+    bursts_in_flight = 1  # only one connection keeps the order, and WAIT blocks it
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+
+    async def send(self, session: str, number: int, body: bytes) -> int:
+        return (await self._append([(session, number, body)]))[0]
+
+    async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+        return self._append(burst)
+
+    async def _append(self, burst: Sequence[Outgoing]) -> list[int]:
+        pipeline = self._client.pipeline(transaction=False)
+        for session, _, body in burst:
+            pipeline.execute_command("XADD", session, "*", "b", body)
+        *entry_ids, replicas = await pipeline.execute_command("WAIT", REPLICAS, int(limits.STUCK_S * 500)).execute()
+        return [_position(entry_id) if replicas >= REPLICAS else TOO_FEW_COPIES for entry_id in entry_ids]
+
+    async def recent(self, session: str, count: int) -> list[bytes]:
+        return [fields[b"b"] for _, fields in reversed(await self._client.xrevrange(session, count=count))]
+
+    async def read(self, sessions: Collection[str], visit: Visitor) -> None:
+        remaining = iter(sessions)
+
+        async def read_some() -> None:
+            for session in remaining:
+                start = b"-"
+                while True:
+                    page = await self._client.xrange(session, start, count=limits.PAGE_MESSAGES)
+                    for entry_id, fields in page:
+                        visit(session, _position(entry_id), fields[b"b"])
+                    if len(page) < limits.PAGE_MESSAGES:
+                        break
+                    start = b"(" + page[-1][0]
+
+        await asyncio.gather(*(read_some() for _ in range(limits.READ_AT_ONCE_SESSIONS)))
+
+
+@dataclass(frozen=True, slots=True)
+class RedisEndpoint:
+    """The primary."""
+
+    port: int
+    counts_from_one: bool = False
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[Connection]:
+        # A socket timeout would cost a timer per command; the benchmark has its own deadline.
+        async with redis.asyncio.Redis(
+            host=HOST, port=self.port, max_connections=CONNECTIONS_MAX, socket_timeout=None
+        ) as client:
+            yield _RedisConnection(client)
+
+
+def _binary() -> Path | None:
+    found = find_server() or find_server("valkey-server")
+    return found.absolute() if found else None
+
+
+def _missing() -> list[str]:
+    return [] if is_program(_binary()) else ["redis-server is not on the PATH or in REDIS_SERVER: apt install redis-server"]
+
+
+@contextmanager
+def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[Deployment]:
+    binary, settings = _binary(), SETTINGS[configuration]
+    assert binary is not None
+    with ExitStack() as stack:
+        servers = [stack.enter_context(RedisServer(binary, directory / "primary", settings))]
+        following = settings | {"replicaof": f"{HOST} {servers[0].port}"}
+        servers += [stack.enter_context(RedisServer(binary, directory / f"replica-{k}", following)) for k in range(REPLICAS)]
+        client: Any = stack.enter_context(redis.Redis(host=HOST, port=servers[0].port))
+
+        def is_replicating() -> bool:
+            return bool(client.pipeline(transaction=False).incr("probe").wait(REPLICAS, 100).execute()[1] == REPLICAS)
+
+        wait_until(is_replicating, "Redis replication")
+        about = client.info("server")
+        version = f"Valkey {about['valkey_version']}" if "valkey_version" in about else str(about["redis_version"])
+        yield Deployment(RedisEndpoint(servers[0].port), version, {"server": [one.pid for one in servers]})
+
+
+REDIS: Final = Peer(
+    "redis",
+    acks={
+        "default": "three copies in memory, none on disk; a retry would duplicate",
+        "syncing": "synced on the primary, received by both replicas; a retry would duplicate",
+    },
+    missing=_missing,
+    deploy=_deploy,
+    unsupported={"failover": "no automatic failover without Sentinel or Cluster, which this benchmark does not start"},
+)

@@ -1,0 +1,30 @@
+"""trilogue as `trilogue up` starts it: four partitions and three copies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from trilogue.actors.release import RELEASE
+from trilogue.bench.endpoint import TrilogueEndpoint
+from trilogue.bench.peers.peer import PARTITIONS, Deployment, Peer
+from trilogue.bench.report import Progress
+from trilogue.bench.system import Where, running_system
+
+
+@contextmanager
+def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[Deployment]:
+    with running_system(Where(data=directory, partitions=PARTITIONS), progress) as system:
+
+        def leader() -> list[int]:
+            """A peer's leader also holds a copy, so one store dies together with the SessionActor."""
+            status = system.status()
+            partition = status["partitions"][0]
+            return [status["actors"][name]["pid"] for name in (partition["actor"], partition["stores"][0])]
+
+        yield Deployment(TrilogueEndpoint(system.target), RELEASE, system.target.pids, leader)
+
+
+TRILOGUE: Final = Peer("trilogue", acks={"default": "three copies, all synced"}, missing=list, deploy=_deploy)

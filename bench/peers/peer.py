@@ -1,0 +1,113 @@
+"""What the comparison needs from each system, and helpers for finding and starting servers."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import random
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, TypeVar
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.bench import limits
+from trilogue.bench.endpoint import Endpoint
+from trilogue.bench.redis_server import HOST, LOG_TAIL_BYTES, PORTS_TRIED, end_with_the_parent
+from trilogue.bench.report import Progress
+from trilogue.client.extras import install_advice
+from trilogue.cluster.placement import PORTS, free_port
+
+PARTITIONS: Final = 4
+
+Value = TypeVar("Value")
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """A running system. `pids` are its servers by role. `leader` returns the processes that a failover test kills."""
+
+    endpoint: Endpoint
+    version: str
+    pids: Mapping[str, Sequence[int]]
+    leader: Callable[[], Sequence[int]] = tuple
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """A system that can be compared.
+
+    `acks` says what an ack means in each configuration. `missing` lists what must be installed first, with the commands.
+    ``deploy(directory, configuration, progress)`` starts it on loopback. `unsupported` gives the reason for each workload that
+    it cannot run.
+    """
+
+    name: str
+    acks: Mapping[str, str]
+    missing: Callable[[], list[str]]
+    deploy: Callable[[Path, str, Progress], AbstractContextManager[Deployment]]
+    unsupported: Mapping[str, str] = field(default_factory=dict)
+    warm_up_factor: int = 1
+
+
+def is_program(path: Path | None) -> bool:
+    """Return whether `path` names an executable file."""
+    return path is not None and path.is_file() and os.access(path, os.X_OK)
+
+
+def missing_library(module: str, package: str) -> list[str]:
+    """Return installation advice if this client library is absent."""
+    return [] if importlib.util.find_spec(module) else [f"{package} is not installed: {install_advice('peers')}"]
+
+
+def free_ports(count: int) -> list[int]:
+    """Return distinct ports that are free on loopback now."""
+    candidates = iter(random.sample(PORTS, count * PORTS_TRIED))
+    return [free_port(candidates, HOST) for _ in range(count)]
+
+
+class Server:
+    """A child process that writes its output to `log`."""
+
+    def __init__(self, command: Sequence[str | Path], log: Path) -> None:
+        self._name, self._log = command[0], log
+        try:
+            with log.open("wb") as output:
+                self.process = subprocess.Popen(
+                    command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent,
+                    preexec_fn=end_with_the_parent,
+                )  # fmt: skip
+        except OSError as error:
+            raise Unavailable(f"{self._name} cannot be started: {error.strerror}") from None
+
+    def failure(self) -> Unavailable:
+        """Return an error that quotes the end of the output."""
+        tail = " ".join(self._log.read_text(errors="replace")[-LOG_TAIL_BYTES:].split())
+        return Unavailable(f"{self._name} ended with exit code {self.process.returncode}: {tail}")
+
+
+@contextmanager
+def server(command: Sequence[str | Path], log: Path) -> Iterator[Server]:
+    """Run a server until the block ends."""
+    started = Server(command, log)
+    try:
+        yield started
+    finally:
+        started.process.kill()
+        started.process.wait()
+
+
+def wait_until(probe: Callable[[], Value | None], what: str, servers: Sequence[Server] = ()) -> Value:
+    """Return the first true result of `probe`. Raises `Unavailable` if a server ends or the time for a start runs out."""
+    deadline = time.monotonic() + limits.UP_TIMEOUT_S
+    while not (result := probe()):
+        for one in servers:
+            if one.process.poll() is not None:
+                raise one.failure()
+        if time.monotonic() > deadline:
+            raise Unavailable(f"{what} was not ready within {limits.UP_TIMEOUT_S:.0f} s")
+        time.sleep(limits.PEER_POLL_S)
+    return result

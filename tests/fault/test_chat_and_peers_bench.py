@@ -1,0 +1,54 @@
+"""`trilogue bench chat` and `trilogue bench peers`, shortened, as a user runs them."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from local_system.system import directory_on_disk
+from trilogue.bench.peers.comparison import PEERS
+
+pytestmark = pytest.mark.long
+
+
+def bench(arguments):
+    place = directory_on_disk("trilogue-callers-")
+    kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
+    options = f"{arguments} --seconds 1 --data data --json all.json --plot all.png"
+    try:
+        command = [sys.executable, "-m", "trilogue.cluster", "bench", *options.split()]
+        done = subprocess.run(command, env=kept, cwd=place, capture_output=True, text=True, stdin=subprocess.DEVNULL)
+        assert done.returncode == 0, (done.stdout, done.stderr)
+        assert (place / "all.png").read_bytes().startswith(b"\x89PNG")
+        result = json.loads((place / "all.json").read_text())
+    finally:
+        shutil.rmtree(place)
+    assert (result["lost"], result["duplicated"], result["reordered"]) == (0, 0, 0)
+    return result
+
+
+def test_bench_chat_runs_every_workload_in_two_processes():
+    result = bench("chat --processes 2")
+    lone, callers, *_ = result["workloads"]
+    assert [one["workload"] for one in result["workloads"]] == ["lone", "callers", "new-sessions", "history"]
+    assert result["settings"]["partitions"] == 4
+    assert [one["percent"] for one in result["open_loop"]] == [10, 50, 80]
+    half = result["open_loop"][1]
+    assert half["operations"] == pytest.approx(callers["operations_per_s"] / 2, abs=2)
+    ratio = half["latency_ms"]["p99"] / lone["latency_ms"]["p50"]
+    assert result["p99_at_half_load_over_lone_p50"] == pytest.approx(ratio, abs=0.01)
+
+
+@pytest.mark.parametrize("peer", PEERS, ids=lambda peer: peer.name)
+def test_bench_peers_runs_every_supported_workload_in_each_configuration(peer):
+    if advice := peer.missing():
+        pytest.skip("; ".join(advice))
+    systems = bench(f"peers --peers {peer.name}")["systems"]
+    assert [one["configuration"] for one in systems] == (["default"] if peer.name == "trilogue" else ["default", "syncing"])
+    for system in systems:
+        measured = {one["workload"] for one in system["workloads"] if one["operations"]}
+        assert measured ^ set(system["unsupported"]) == {"lone", "callers", "new-sessions", "history", "pipelined", "failover"}
+        assert (system["stall_ms"] is None) == (peer.name == "redis")

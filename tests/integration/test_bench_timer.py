@@ -1,0 +1,18 @@
+"""The timer of the open-loop generator, on the kernel's real clock."""
+
+import uvloop
+
+from trilogue.bench.open_loop import KernelTimer
+
+
+def test_kernel_timer_never_wakes_early_and_accepts_a_past_deadline():
+    async def lateness():
+        timer, late = KernelTimer(), []
+        for ahead_ns in (200_000, -1_000_000, 2_000_000):
+            deadline = timer.now_ns() + ahead_ns
+            await timer.sleep_until(deadline)
+            late.append(timer.now_ns() - deadline)
+        timer.close()
+        return late
+
+    assert min(uvloop.run(lateness())) >= 0

@@ -33,6 +33,7 @@ from trilogue.client.history import SEQ_MAX, History, check_count
 from trilogue.client.links import Links
 from trilogue.client.outbox import Deadlines, Lane, Outbox, Waiter, as_bytes, check_deadline, check_size
 from trilogue.client.outbox_file import OutboxOnDisk
+from trilogue.client.pacing import Pacer
 from trilogue.client.paths import whole_path
 from trilogue.client.positions import Positions
 from trilogue.client.process import CLOSED, NOT_OPEN, Home
@@ -93,6 +94,7 @@ class Client:
         self._outbox = Outbox(limits, _fresh_id, lambda: None)  # an empty one, until `open` makes the real one
         self._file: OutboxOnDisk | None = None
         self._due = Timer(self._expire)  # when the next message is given up
+        self._linger = Timer(self._pump)  # when delayed messages are submitted at the latest
         self._presence = Presence(lambda: self._outbox.messages, NOT_OPEN, limits)
         self._links: Links | None = None
         self._tables: Tables | None = None
@@ -447,6 +449,7 @@ class Client:
             self._file, self._outbox = file, file.outbox
         else:
             self._outbox = Outbox(limits, _fresh_id, self._wake, sender)
+        self._outbox.new_pacer = partial(Pacer, limits.submit_linger_ms / 1000, self._linger.at, self._poll_soon)
         self._deadlines = Deadlines(self._outbox)
         found = await self._find()
         self._presence.begin()
@@ -483,6 +486,7 @@ class Client:
     async def _end(self) -> int:
         """End everything that runs; return how many messages had no outcome."""
         self._due.stop()
+        self._linger.stop()
         if self._links is not None:
             self._subscriptions.close(ClientClosed(CLOSED))
             await self._tasks.end(ClientClosed(CLOSED))
@@ -508,6 +512,16 @@ class Client:
     def _send_off(self) -> None:
         self._outbox.save()
         self._pump()
+
+    def _poll_soon(self, pacer: Pacer) -> None:
+        self._loop.call_soon(self._poll, pacer)
+
+    def _poll(self, pacer: Pacer) -> None:
+        self._outbox.save()
+        if pacer.is_ready(self._loop.time()):
+            self._pump()
+        else:
+            self._poll_soon(pacer)
 
     def _pump(self) -> None:
         if self._links is not None:

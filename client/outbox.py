@@ -24,6 +24,7 @@ An `Outbox` has all lanes of a client, a `Flow` those of one partition. ``commit
    submissions are still being answered, the seconds begin with the last such answer. Answers to later ones change nothing:
    sessions in the SessionActor's memory overtake those that it has to look up.
 6. A submission has at most one run of each lane, and lanes take turns. So the order in a lane is the order of submissions.
+   A flow with a `Pacer` lets new messages accumulate while its last submission has no response (``pacing``).
 
 *Answers*
 7. Each number has one outcome (G5), and outcomes are handed out in the order of n: one that comes early waits. Answers of an
@@ -70,6 +71,7 @@ from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, CONFLICTS_KEPT_MAX
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.vocabulary import REPEATED_KEY, Code, error_of, has_moved, is_final
+from trilogue.client.pacing import Pacer
 
 logger = logging.getLogger(__name__)
 
@@ -368,6 +370,7 @@ class Outbox:
         self.trouble = ""  # why nothing can be saved at the moment
         self.rights: Callable[[], Rights | None] = lambda: None  # of the client's token
         self.on_trouble: Callable[[], object] = lambda: None  # called when that changes
+        self.new_pacer: Callable[[], Pacer] = Pacer  # for each flow; by default nothing is delayed
         self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
         self.drainers: list[Waiter] = []  # calls of `drain` that wait until it is half empty
         self._named: dict[tuple[str, str | None], Lane] = {}  # by (session, sender) of a call; None: the client's own sender
@@ -492,9 +495,11 @@ class Outbox:
             lane.dirty = False
             lane.saved = len(lane.bodies)
             lane.saved_bytes = lane.size_bytes
-            if lane.flow is not None and not lane.queued and lane.saved > lane.sent:
-                lane.queued = True
-                lane.flow.waiting.append(lane)
+            if (flow := lane.flow) is not None:
+                flow.pacer.has_grown = True
+                if not lane.queued and lane.saved > lane.sent:
+                    lane.queued = True
+                    flow.waiting.append(lane)
 
     def saved(self, lane: Lane, messages: int, size_bytes: int) -> None:
         """The next `messages` of `lane` are saved: they may be submitted."""
@@ -692,6 +697,7 @@ class Flow:
         self.jitter = 0.0  # of its retries
         self.submit_now: Callable[[Lane], bool] = lambda lane: False  # the link's: submits a message that is alone
         self._outbox, self._limits = outbox, outbox.limits
+        self.pacer = outbox.new_pacer()
         self._answers: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, answered at): both grow
         self._watched: list[Lane] = []
 
@@ -733,6 +739,7 @@ class Flow:
     def closed(self) -> None:
         """The connection is lost, or its SessionActor waits: submit all without an outcome again after the next OPEN."""
         self.is_open = False
+        self.pacer.release()
         watched, self._watched = self._watched, []
         for lane in watched:
             lane.watched = lane.held = False
@@ -749,7 +756,7 @@ class Flow:
         limits = self._limits
         messages_left = limits.in_flight_messages_max - self.in_flight_messages
         bytes_left = min(limits.submit_bytes_max, limits.in_flight_bytes_max - self.in_flight_bytes)
-        if not self.is_open or not waiting or messages_left <= 0 or bytes_left <= 0:
+        if not self.is_open or not waiting or messages_left <= 0 or bytes_left <= 0 or self.pacer.delays(now):
             return None
         run_messages_max, runs_max = limits.run_messages_max, limits.turn_runs_max
         runs: list[list[Any]] = []
@@ -787,11 +794,15 @@ class Flow:
                 again.append(lane)
         for lane in again:
             self.ready(lane)
+        if runs and not waiting:
+            self.pacer.submitted(now)
         return (runs, given_up) if runs or given_up else None
 
     def take_alone(self, lane: Lane, now: float) -> list[Any] | None:
         """As `take`, for the only message that waits in the whole client: its run, to be packed at once. None: use `take`."""
         if not self.is_open or lane.conflicted or lane.refusals or lane.held or lane.keys or lane.stopped is not None:
+            return None
+        if not self.pacer.submits_alone(now):
             return None
         size = lane.size_bytes
         lane.saved = lane.sent = 1
@@ -876,7 +887,7 @@ class Flow:
 
     # ------------------------------------------------------------------ answers
 
-    def acked(self, now: float, epoch: int, copies: int, runs: Iterable[list[Any]], machines: int = 1) -> None:
+    def acked(self, now: float, epoch: int, copies: int, runs: Sequence[list[Any]], machines: int = 1) -> None:
         """These runs are on `copies` disks on `machines`. The hot path: a loop over runs, and one Ack for each message."""
         if epoch < self.epoch:
             return
@@ -917,6 +928,7 @@ class Flow:
             while answers and answers[-1][0] >= oldest:
                 answers.pop()
             answers.append((oldest, now))
+        self.pacer.responded(len(runs), has_waiting=bool(self.waiting))
         if len(heads) > outbox.heads.half:
             outbox.heads.bound()
         if outbox.drainers:
@@ -927,6 +939,7 @@ class Flow:
         if epoch < self.epoch:
             return False
         moved = False
+        self.pacer.release()
         for session, sender_id, first_n, messages, code, text, expected_n in runs:
             lane = self.lanes.get((session, sender_id))
             if lane is None or lane.stopped is not None:

@@ -54,6 +54,8 @@ def check_key(key: object) -> str:
 
 
 def _checked(text: object, what: str, bytes_max: int, refusal: type[UsageError]) -> str:
+    if type(text) is str and text.isascii() and 0 < len(text) <= bytes_max:
+        return text
     if not isinstance(text, str):
         raise refusal(f"{what} is a str, not {type(text).__name__}: decode it first")
     if not text:

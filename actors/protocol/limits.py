@@ -328,6 +328,9 @@ class Limits:
     gateway_listed_ms: int = field(default=600_000, kw_only=True)  # how long a gateway stays listed after its last report
     gateways_listed_max: int = field(default=1_024, kw_only=True)
 
+    # the client's submissions, continued
+    submit_linger_ms: int = field(default=20, kw_only=True)  # the longest that a busy client accumulates messages
+
     # deprecated
     redis_page_bytes: int = field(default=_Default(2 * MIB), kw_only=True)
     register_backoff_ms: int = field(default=_Default(10), kw_only=True)

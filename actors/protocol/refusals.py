@@ -6,12 +6,16 @@ Each refusal says which number is expected next, so that the sender can go on.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import check_sender_id, check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, SMALL_BODY_BYTES_MAX
 from trilogue.actors.protocol.submissions import Refusal
 from trilogue.actors.protocol.vocabulary import Code
+
+SENDERS_CHECKED_MAX = 1_024
+_check_sender_id = lru_cache(SENDERS_CHECKED_MAX)(check_sender_id)  # One sender often opens many sessions.
 
 
 def stranger(
@@ -23,7 +27,7 @@ def stranger(
     except UsageError as error:
         return Refusal(session, sender_id, first_n, count, Code.INVALID_SESSION, str(error), first_n)
     try:
-        check_sender_id(sender_id)
+        _check_sender_id(sender_id)
     except UsageError as error:
         return Refusal(session, sender_id, first_n, count, Code.INVALID_SENDER, str(error), first_n)
     if not owns(session):

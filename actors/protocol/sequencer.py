@@ -443,6 +443,10 @@ class Sequencer:
 
     # ------------------------------------------------------------------ frames
 
+    def is_frame_due(self, frames_in_flight: int) -> bool:
+        """Whether to cut a frame now. A frame has a high fixed cost, so only a full one is sent while another is in flight."""
+        return self.waiting_bytes >= self._limits.frame_bytes_target if frames_in_flight else self.waiting_bytes > 0
+
     def cut_frame(self, index: int) -> list[tuple[Any, ...]]:
         """Take what waits, in order, up to about `frame_bytes_target`: the records of the frame `index`."""
         records, sources = self._waiting, self._waiting_from

@@ -3,7 +3,8 @@
 It connects the parts: ``protocol.sequencer`` gives seqs, ``replication.replicated_log`` sends frames to the stores, ``reads``
 answers requests, ``readers`` serves subscriptions, ``protocol.feeds`` the workers of handlers. Rules:
 
-1. Records that wait go into a frame at once, as long as another frame may be on its way. A message never waits for a timer.
+1. Records go into a frame at once if no frame is in flight. Otherwise they accumulate until the next commit, or until they fill
+   a frame. So the size of frames follows the load, and no timer is involved.
 2. Clients submit after `OPEN`. `WAITING` says why it is not open yet, and whether it answers reads meanwhile.
 3. If more than `waiting_bytes_max` waits (for a frame, or for cold sessions to be looked up), nothing is read from clients
    until half of it is gone.
@@ -108,7 +109,6 @@ class SessionActor:
         self._paused = False
         self._cut = guarded(self._cut_now)
         self._cut_is_due = False
-        self._submitter: Connection | None = None  # the last client that has submitted
         self._idle: asyncio.TimerHandle | None = None
         self._listening: asyncio.Future[None] = self._loop.create_future()
         spawn(self._run(), config.name)
@@ -240,17 +240,13 @@ class SessionActor:
             self._schedule_cut()
 
     def _cut_now(self) -> None:
-        """Make frames of the records that wait, as long as more frames may be on their way."""
+        """Propose the frames that are due (rule 1), and pause or resume reading from clients (rule 3)."""
         self._cut_is_due = False
         sequencer, log = self._sequencer, self._log
-        is_more_here = self._submitter is not None and self._submitter.is_behind and not log.is_idle
-        if is_more_here and sequencer.waiting_bytes < self._limits.frame_bytes_target:
-            self._schedule_cut()  # more of the client's messages come in the next turn, and go into the same frame
-        else:
-            while sequencer.waiting_bytes and (index := log.next_index):
-                records = sequencer.cut_frame(index)
-                log.propose(pack_records(records), len(records))
-                self._counts.frames += 1
+        while sequencer.is_frame_due(log.frames_under_way) and (index := log.next_index):
+            records = sequencer.cut_frame(index)
+            log.propose(pack_records(records), len(records))
+            self._counts.frames += 1
         waits = sequencer.waiting_bytes + sequencer.parked_bytes
         if waits > self._limits.waiting_bytes_max and not self._paused:
             self._paused = True
@@ -300,7 +296,6 @@ class SessionActor:
                 raise ProtocolError(f"partition {self._partition} is not open: wait for OPEN before you submit")
             if connection.principal is not None:
                 runs = self._allowed(connection, runs)
-            self._submitter = connection
             self._counts.lookups += len(runs)
             parked_bytes = sequencer.parked_bytes
             if effects := submit(connection, runs, self._time.now_us()):

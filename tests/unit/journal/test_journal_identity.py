@@ -131,7 +131,7 @@ def test_crash_between_the_first_segment_and_its_identity_is_no_loss(
     ("version", "error", "line"),
     [
         (4, NewerFormat, r"format 4.*upgrade"),
-        (1, DirectoryUnusable, "has format 1, and this program reads 3: use the version that wrote it"),
+        (1, DirectoryUnusable, "has format 1, and the rest of the system has format 3"),
     ],
 )
 def test_identity_of_another_format_is_refused_in_one_line(

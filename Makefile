@@ -11,7 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE
 COMPILE := $(BIN)/python -m compileall -qq -j 0
 COMPILE_SOURCE := $(COMPILE) actors client cluster bench tests/support
 
-.PHONY: bench servers test check shortfaults fault soak fuzz bugs golden versions clean help
+.PHONY: bench servers test fasttests check shortfaults fault soak fuzz bugs golden versions clean help
 
 help:            ## what can be made here
 	@grep -hE '^[a-z]+: .*##|^[a-z]+:  *##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/'
@@ -49,9 +49,13 @@ check: $(READY)  ## ruff, mypy strict, import-linter
 # Two real systems at a time: while one starts or waits, the other one works. What shares a system runs in one process.
 REAL := $(BIN)/pytest -n 2 --dist loadgroup --durations=15
 
-test: check      ## set up, check, then every test but faults and long runs
-	$(COMPILE_SOURCE)
+fasttests: $(READY)  ## the tests that start no system
 	$(BIN)/pytest -n auto tests/tidy tests/unit tests/model tests/simulation tests/fuzz
+
+# mypy uses one core, so the fast tests run beside the checks.
+test: $(READY)   ## set up, then the checks and every test but faults and long runs
+	$(COMPILE_SOURCE)
+	$(MAKE) --no-print-directory --jobs=2 check fasttests
 	$(REAL) -m "not long" tests/compat tests/integration tests/e2e
 
 shortfaults: $(READY)  ## one fault of each kind, with real processes

@@ -6,6 +6,8 @@ CPU in Ray unless the operator asks for it, so that they run beside a user's own
 Ray exports a class by its name, and keeps the arguments of its constructor for restarts. So an actor runs the program of its
 own node, and that may be one version older or newer than its creator. Therefore the names and arguments of these classes and
 methods do not change. New settings are fields of the dataclasses among the arguments (``config.by_name``).
+
+Every actor's process imports this module at each start and restart, so each class imports its own implementation.
 """
 
 from __future__ import annotations
@@ -19,20 +21,15 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.config import NOBODY, SessionConfig, StoreConfig, by_name
 from trilogue.actors.logs import begin_logs
 from trilogue.actors.process import put_off_collections, settle_process, spawn, until_beat_s
 from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.session import actor as session_actor
-from trilogue.actors.store import actor as store_actor
 from trilogue.actors.wire import join_address
-from trilogue.client import Client
 from trilogue.client.discovery import name_of_system
-from trilogue.cluster import supervisor
-from trilogue.cluster.asking import locate
 from trilogue.cluster.files import (
     GATEWAYS,
     MEMORY_DEFAULT,
@@ -74,6 +71,11 @@ from trilogue.cluster.placement import (
 )
 from trilogue.cluster.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.watch.metrics import RayExport, samples_of
+
+if TYPE_CHECKING:
+    from trilogue.actors.session import actor as session_actor
+    from trilogue.actors.store import actor as store_actor
+    from trilogue.cluster import supervisor
 
 logger = logging.getLogger(__name__)
 
@@ -153,6 +155,8 @@ class StoreActor(_Remote):
     """A StoreActor that listens on its Ray node."""
 
     def __init__(self, config: StoreConfig) -> None:
+        from trilogue.actors.store import actor as store_actor
+
         _be_watched(self, config.data, config.system, config.name)
         self._actor = store_actor.StoreActor(replace(config, listen=_listen_here(config.listen)))
 
@@ -161,6 +165,8 @@ class SessionActor(_Remote):
     """A SessionActor that listens on its Ray node."""
 
     def __init__(self, config: SessionConfig, book: RayAddressBook) -> None:
+        from trilogue.actors.session import actor as session_actor
+
         _be_watched(self, config.data, config.system, config.name)
         self._actor = session_actor.SessionActor(replace(config, listen=_listen_here(config.listen)), book)
         spawn(put_off_collections(), "garbage collections")
@@ -172,6 +178,8 @@ class Supervisor(_Remote):
     _actor: supervisor.Supervisor
 
     def __init__(self, desired: Desired, here: str, name: str) -> None:
+        from trilogue.cluster import supervisor
+
         _be_watched(self, desired.data, desired.record.label, name)
         own = replace(desired, host=_host_here(desired.host))
         self._actor = supervisor.Supervisor(own, RayAddressBook(desired.record.namespace), Deployment(desired, here), name=name)
@@ -195,6 +203,7 @@ class Worker:
     def __init__(self, group: Any, namespace: str, place: int, places: int) -> None:
         import ray
 
+        from trilogue.client import Client
         from trilogue.client.handlers.worker import WorkerThread
 
         os.environ["TRILOGUE_NAME"] = name_of_system(namespace)  # also for clients that handlers open
@@ -229,6 +238,7 @@ class Worker:
 
 
 async def _export_group(group: str, system: str) -> None:
+    from trilogue.client import Client
     from trilogue.client.handlers import operating
 
     async def status() -> dict[str, Any]:
@@ -242,6 +252,7 @@ class Gateway:
     """The gateway that `up --http` leaves on a machine. `policy` has the remaining fields of its `Wish`."""
 
     def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
+        from trilogue.cluster.asking import locate
         from trilogue.cluster.commands.gateway import Wish, serve
 
         begin_logs(data, system, "gateway")

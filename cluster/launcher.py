@@ -48,7 +48,7 @@ from trilogue.cluster.settings import (
     system_name,
 )
 from trilogue.cluster.spread import spread_advice
-from trilogue.cluster.starting import answers_of, check_free, end_actors, start_lock, start_system
+from trilogue.cluster.starting import answers_of, check_free, end_actors, sized_for_cluster, start_lock, start_system
 from trilogue.cluster.terminal import run, to_paste
 
 
@@ -152,8 +152,9 @@ def launch(
     """Start a system on Ray and wait until every partition accepts messages.
 
     Uses the Ray that this process is connected to; else joins the one at `ray_address` or, as in a Ray job, at `RAY_ADDRESS`
-    ("auto": the one that runs on this machine); else starts a private one that ends with the system. New data gets 4 partitions
-    and 3 copies by default, existing data keeps its own; `data` is by default `$XDG_DATA_HOME/trilogue`, on each machine.
+    ("auto": the one that runs on this machine); else starts a private one that ends with the system. By default new data gets 3
+    copies and 4 partitions, or up to 64 on a cluster: two for each machine. Existing data keeps its own.
+    `data` is by default `$XDG_DATA_HOME/trilogue`, on each machine.
     `stores` is how many stores there are in all: by default one more than the copies, or as many on each node of a cluster that
     any node may be lost; more may be added at any later launch. In place of a number it takes the URL of each store
     (`file://DIR`, `redis://HOST:PORT/DB`, `rediss://…`), as `trilogue up --store` does; credentials come from the environment
@@ -199,6 +200,7 @@ def launch(
             if (found := find_running(settings, data_is_given=given)) is not None:
                 return found  # somebody else was starting it
             adopt(settings.data, living_nodes())
+            settings = sized_for_cluster(settings)
         return _start(settings, timeout_s, owns_ray=not connected)
 
 

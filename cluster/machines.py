@@ -70,6 +70,7 @@ def living_nodes() -> list[Node]:
             str(node["NodeID"]),
             machine_name(node["NodeManagerAddress"]),
             frozenset([*(f"{key}={value}" for key, value in node["Labels"].items()), *node["Resources"]]),
+            node["Resources"].get("CPU", 0),
         )
         for node in listed()
         if node["Alive"]

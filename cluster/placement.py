@@ -28,11 +28,12 @@ PORT_TRIES: Final = 200
 
 class Node(NamedTuple):
     """A living Ray node. `host` is its machine's address: nodes on one machine (a simulated cluster) have the same. `has`: its
-    labels, as KEY=VALUE, and the names of its resources."""
+    labels, as KEY=VALUE, and the names of its resources. `cpus` is how many CPUs it declares to Ray."""
 
     node_id: str
     host: str
     has: frozenset[str] = frozenset()
+    cpus: float = 0
 
 
 def fitting(record: ClusterRecord, nodes: Iterable[Node]) -> list[Node]:

@@ -20,8 +20,10 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,12 +36,14 @@ from trilogue.cluster.asking import wait_for
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
 from trilogue.cluster.placement import free_port
 from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_token
+from trilogue.cluster.ray_start import without_unused_processes
 from trilogue.cluster.terminal import one_line
 
 HEAD_PORTS: Final = range(6400, 8200)
 """Below 8265, which Ray keeps for its dashboard, also where there is none; outside 10002-19999, where its workers listen; and
 outside the ephemeral ports."""
 HEAD_CPUS: Final = 2
+STARTING_WORKERS_MAX: Final = 8
 OBJECT_STORE_BYTES: Final = 78_643_200  # the least that Ray accepts: messages never travel through it
 TEMP_DIR_BYTES_MAX: Final = 43
 """Ray's longest socket is TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store, in 107 bytes."""
@@ -135,9 +139,13 @@ def _temp_dir_name() -> Path:
     return path
 
 
-def start_head(data: Path, begun: Callable[[RayRun], object], timeout_s: float) -> RayRun:
+def start_head(
+    data: Path, begun: Callable[[RayRun], object], timeout_s: float, meanwhile: Callable[[RayRun], object] = lambda _: None
+) -> RayRun:
     """Start a Ray head that outlives this process. Before it runs, `begun` gets its `RayRun`, to write it down: if this process
-    is killed, the head can still be found. Raises `LaunchError` with the last line of Ray's output if it fails.
+    is killed, the head can still be found. `meanwhile` is called while the head starts.
+
+    Raises `LaunchError` with the last line of Ray's output if it fails.
     """
     check_ray_version()
     token_file, temp_dir = ensure_ray_token(data), _temp_dir_name()
@@ -145,13 +153,16 @@ def start_head(data: Path, begun: Callable[[RayRun], object], timeout_s: float) 
     output = data / "logs" / "ray-start.log"
     make_directory(output.parent)
     command = [
-        sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--node-ip-address=127.0.0.1",
+        sys.executable, "-m", "trilogue.cluster.ray_start", "start", "--head", "--node-ip-address=127.0.0.1",
         f"--port={port}", f"--temp-dir={temp_dir}", f"--num-cpus={HEAD_CPUS}",
         f"--object-store-memory={OBJECT_STORE_BYTES}", "--include-dashboard=false", "--include-log-monitor=false",
         "--disable-usage-stats", "--log-style=record",
     ]  # fmt: skip
     # A head takes the token from its file.
     environment = {key: value for key, value in os.environ.items() if key not in (*NOT_FOR_RAY, "RAY_AUTH_TOKEN")}
+    # By default Ray starts only HEAD_CPUS workers at a time, however many cores the machine has.
+    at_a_time = max(HEAD_CPUS, min(len(os.sched_getaffinity(0)), STARTING_WORKERS_MAX))
+    environment.setdefault("RAY_worker_maximum_startup_concurrency", str(at_a_time))
     with output.open("wb") as sink:
         process = subprocess.Popen(
             [*WHEN_TOLD, *command],
@@ -166,8 +177,12 @@ def start_head(data: Path, begun: Callable[[RayRun], object], timeout_s: float) 
     try:
         begun(ray_run)
         temp_dir.mkdir(mode=0o700)
-        process.communicate(b"start\n", timeout_s)
-        if process.returncode != 0:
+        deadline = time.monotonic() + timeout_s
+        assert process.stdin is not None
+        with contextlib.suppress(BrokenPipeError), process.stdin:  # If it has ended already, its exit code says so.
+            process.stdin.write(b"start\n")
+        meanwhile(ray_run)
+        if process.wait(max(0.0, deadline - time.monotonic())) != 0:
             said = [line.strip() for line in output.read_text(errors="replace").splitlines() if line.strip()]
             raise LaunchError(f"Ray did not start: {said[-1] if said else 'it said nothing'}; see {output}")
     except BaseException as error:
@@ -195,15 +210,16 @@ def start_private() -> RayRun:
         import ray
 
         try:
-            context: Any = ray.init(
-                address="local",
-                namespace=RAY_NAMESPACE,
-                include_dashboard=False,
-                log_to_driver=False,
-                logging_level=logging.ERROR,
-                object_store_memory=OBJECT_STORE_BYTES,
-                **options,
-            )
+            with without_unused_processes():
+                context: Any = ray.init(
+                    address="local",
+                    namespace=RAY_NAMESPACE,
+                    include_dashboard=False,
+                    log_to_driver=False,
+                    logging_level=logging.ERROR,
+                    object_store_memory=OBJECT_STORE_BYTES,
+                    **options,
+                )
             if needs_token:
                 check_token()
         except BaseException as error:
@@ -226,6 +242,12 @@ def _home_takes_token() -> bool:
 
 
 # ---------------------------------------------------------------------- joining
+
+
+def prepare_join(ray_run: RayRun) -> None:
+    """Import Ray for joining this head of ours. Ray reads how to authenticate when it is imported."""
+    os.environ.update(head_environment(Path(ray_run.token_file)))
+    import_module("ray")
 
 
 def join(address: str, environment: dict[str, str] | None = None) -> None:

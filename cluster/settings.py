@@ -50,6 +50,8 @@ from trilogue.cluster.quantities import size_of as size_of
 from trilogue.cluster.spread import apply_spread
 
 PARTITIONS_DEFAULT: Final = 4
+PARTITIONS_PER_MACHINE: Final = 2
+DEFAULT_PARTITIONS_MAX: Final = 64
 COPIES_DEFAULT: Final = 3
 SPARE_STORES: Final = 1
 SPARE_SESSIONS_DEFAULT: Final = 1
@@ -316,6 +318,15 @@ def changed(record: ClusterRecord, asked: Mapping[Any, Any]) -> ClusterRecord:
     if not all(name in CHANGEABLE and type(value) is (tuple if name == "on" else int) for name, value in asked.items()):
         raise UsageError(f"only {', '.join(CHANGEABLE)} of a running system can be changed")
     return _as_asked(Settings(Path("the data"), **asked), record, 1)
+
+
+def partitions_for(machines: int, cores: int) -> int:
+    """Return how many partitions new data gets by default on a cluster with so many machines, and so many cores in all.
+
+    Partitions never change, so each machine gets two: a cluster of twice the size still has one on each. A SessionActor uses at
+    most one core, so more partitions than cores gain nothing. Each one makes batches smaller and takes memory, hence the bound.
+    """
+    return max(PARTITIONS_DEFAULT, min(PARTITIONS_PER_MACHINE * machines, cores, DEFAULT_PARTITIONS_MAX))
 
 
 def stores_for(copies: int, nodes: int) -> int:

@@ -54,7 +54,7 @@ from trilogue.cluster.files import (
 from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others
 from trilogue.cluster.placement import check_host, check_on, choose_ports, fitting, listening, own_directory, plan
 from trilogue.cluster.ray_head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
-from trilogue.cluster.settings import Settings, open_data, redis_credentials, split_listen
+from trilogue.cluster.settings import Settings, open_data, partitions_for, redis_credentials, split_listen
 from trilogue.cluster.terminal import Progress, one_line, run, to_paste
 
 
@@ -161,6 +161,15 @@ def clean(known: RunFile) -> None:
     elif known.ray.pids.get(PROGRAM):
         keep_logs(known.ray.temp_dir, Path(known.data))
     remove_run_files(known)
+
+
+def sized_for_cluster(settings: Settings) -> Settings:
+    """Return the settings with the default partitions for the Ray that this process has joined, if the data is new."""
+    if settings.partitions is not None or settings.spread is False or read_record(settings.data) is not None:
+        return settings
+    nodes = [node for node in living_nodes() if node.has.issuperset(settings.on or ())]
+    machines, cores = len({node.host for node in nodes}), int(sum(node.cpus for node in nodes))
+    return replace(settings, partitions=partitions_for(machines, cores))
 
 
 def check_free(settings: Settings) -> None:

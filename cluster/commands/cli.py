@@ -75,7 +75,9 @@ def root(context: typer.Context, version: Annotated[bool, _flag("Show the versio
     """
 )
 def up(
-    partitions: Annotated[int | None, _option("N", "Partitions of new data (4); fixed from then on.")] = None,
+    partitions: Annotated[
+        int | None, _option("N", "Partitions of new data (4; more on a cluster); fixed from then on.")
+    ] = None,
     copies: Annotated[int | None, _option("N", "Stores that hold each message (3).")] = None,
     stores: Annotated[
         int | None, _option("N", "Stores in all (one more than copies; one a node on a cluster); may grow.")

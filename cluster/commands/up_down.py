@@ -31,7 +31,7 @@ from trilogue.cluster.files import (
 from trilogue.cluster.launcher import find_running
 from trilogue.cluster.machines import adopt, living_nodes, note, on_each
 from trilogue.cluster.placement import machine_of
-from trilogue.cluster.ray_head import AUTO, check_reachable, end_head, head_environment, join, start_head
+from trilogue.cluster.ray_head import AUTO, check_reachable, end_head, head_environment, join, prepare_join, start_head
 from trilogue.cluster.settings import Settings, changes, check_running, settings_of
 from trilogue.cluster.starting import (
     NeedsRescue,
@@ -40,6 +40,7 @@ from trilogue.cluster.starting import (
     end_workers,
     find_alive,
     note_start,
+    sized_for_cluster,
     start_lock,
     start_system,
 )
@@ -150,6 +151,8 @@ def _change(settings: Settings, known: RunFile, timeout_s: float, progress: Prog
 def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> Outcome:
     overshadowed = _other_system(settings.data)
     users = writable_user_run_file()
+    if ray_address is not None:
+        settings = sized_for_cluster(settings)
     check_free(settings)
 
     def begun(ray_run: RayRun) -> None:
@@ -162,7 +165,7 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
             begun(ray_run)
         else:
             progress("starting Ray")
-            ray_run = start_head(settings.data, begun, timeout_s)
+            ray_run = start_head(settings.data, begun, timeout_s, prepare_join)
             join(ray_run.address, head_environment(Path(ray_run.token_file)))
         start_system(settings, ray_run, "up", timeout_s=timeout_s, users=users, progress=progress)
     except NeedsRescue:

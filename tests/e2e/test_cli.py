@@ -300,6 +300,12 @@ def test_the_run_file_says_where_everything_is_and_holds_no_secret(running: Shel
     assert found["ray_address"].startswith("127.0.0.1:")
 
 
+def test_our_ray_runs_without_the_processes_that_it_never_uses(running: Shell) -> None:
+    logs = {path.name for path in Path(running.run_file["ray"]["temp_dir"], "session_latest", "logs").iterdir()}
+    assert {"raylet.out", "dashboard_agent.log", "runtime_env_agent.log"} <= logs
+    assert not logs & {"dashboard.log", "monitor.log", "log_monitor.log", "ray_client_server.err"}
+
+
 def test_a_wrong_token_and_a_missing_one_are_told_apart(running: Shell, tmp_path: Path) -> None:
     wrong = tmp_path / "token"
     wrong.write_text("wrong")

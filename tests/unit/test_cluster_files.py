@@ -274,7 +274,7 @@ def test_the_run_files_of_a_start_that_fails_go_when_its_processes_have_ended(
     head = RayRun("127.0.0.1:6400", "/tmp/trilogue-1a2b3c4d", 12, "boot", str(tmp_path / "ray_token"))
     ended: list[RayRun] = []
 
-    def start(_: Path, begun: Callable[[RayRun], object], __: float) -> RayRun:
+    def start(_: Path, begun: Callable[[RayRun], object], *__: object) -> RayRun:
         begun(head)
         return head
 

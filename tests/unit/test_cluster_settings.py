@@ -25,6 +25,7 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     UsageError,
 )
+from trilogue.cluster import starting
 from trilogue.cluster.files import ClusterRecord, Places, actor_names, read_record, session_names, store_names, write_record
 from trilogue.cluster.placement import Node, own_directory, plan, protection
 from trilogue.cluster.quantities import KEEP_BYTES_MAX, KEEP_S_MAX, bytes_of, bytes_text, seconds_of, time_text
@@ -36,11 +37,12 @@ from trilogue.cluster.settings import (
     kept_in_words,
     open_data,
     option_text,
+    partitions_for,
     redis_credentials,
     settings_of,
     split_listen,
 )
-from trilogue.cluster.starting import check_free
+from trilogue.cluster.starting import check_free, sized_for_cluster
 
 HERE = Node("n1", "127.0.0.1")
 REDIS = "redis://10.0.0.5:6379/2"
@@ -127,6 +129,30 @@ def test_data_is_created_once_and_keeps_its_settings(tmp_path: Path) -> None:
     assert 0 < record.log_id < 2**63
     assert open_data(settings_of(data=tmp_path / "data")) == (record, token)
     assert open_data(settings_of(data=tmp_path / "data", partitions=8, copies=3)) == (record, token)
+
+
+@pytest.mark.parametrize(
+    ("machines", "cores", "partitions"),
+    [(0, 0, 4), (1, 96, 4), (2, 16, 4), (3, 24, 6), (3, 3, 4), (10, 80, 20), (10, 10, 10), (32, 256, 64), (100, 800, 64)],
+)
+def test_the_default_partitions_grow_with_the_cluster_up_to_a_bound(machines: int, cores: int, partitions: int) -> None:
+    assert partitions_for(machines, cores) == partitions
+
+
+def test_only_new_data_is_sized_for_the_machines_that_it_may_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = [Node(f"n{k}", f"10.0.0.{k // 2}", frozenset(["disk=ssd"] * (k < 8)), cpus=4) for k in range(20)]
+    monkeypatch.setattr(starting, "living_nodes", lambda: nodes)
+
+    def partitions(directory: str, **values: Any) -> int:
+        return open_data(sized_for_cluster(settings_of(data=tmp_path / directory, **values)))[0].partitions
+
+    assert partitions("all") == 20
+    assert partitions("some", on="disk=ssd") == 8
+    assert partitions("one machine", spread=False) == 4
+    assert partitions("asked", partitions=2) == 2
+    assert partitions("asked") == 2
+    del nodes[6:]
+    assert partitions("all") == 20
 
 
 def test_two_data_directories_are_two_clusters(tmp_path: Path) -> None:

@@ -1,0 +1,52 @@
+"""Starts a Ray node without the processes that a Ray of ours never uses. As a program, this is Ray's own command line.
+
+Each of these processes imports Ray again, and the start waits for the first one:
+
+- The API server. Without a dashboard it only reports usage statistics, which are off.
+- The autoscaler's monitor. Our Ray has one node.
+- The log monitor, which forwards the output of workers to drivers. Ours do not ask for it.
+- The Ray Client server, which would also occupy port 10001.
+
+The node's two agents stay: metrics and runtime environments need them. Ray has no switch for the API server or the Ray Client
+server, and `ray.init` has none for the monitors, so the methods that start them are replaced. A Ray that renames one of these
+methods starts that process again, and still works.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from typing import Any, Final
+
+UNUSED_STARTS: Final = ("start_api_server", "start_monitor", "start_log_monitor", "start_ray_client_server")
+UNUSED_COMMANDS: Final = ("ray.serve", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
+"""Ray's command line imports these for other commands than `start`, and does without those that it cannot import."""
+
+
+@contextlib.contextmanager
+def without_unused_processes() -> Iterator[None]:
+    """Leave the unused processes out of a node that starts within the block. Ray must have been imported."""
+    node_class: Any = getattr(sys.modules.get("ray._private.node"), "Node", None)
+    methods = {name: getattr(node_class, name) for name in UNUSED_STARTS if hasattr(node_class, name)}
+    for name in methods:
+        setattr(node_class, name, lambda *_, **__: None)
+    try:
+        yield
+    finally:
+        for name, method in methods.items():
+            setattr(node_class, name, method)
+
+
+def main() -> None:
+    """Run Ray's command line with the arguments of this process."""
+    modules: dict[str, Any] = sys.modules
+    modules.update(dict.fromkeys(UNUSED_COMMANDS))  # Python refuses to import a module whose entry is None.
+    command_line = import_module("ray.scripts.scripts")
+    with without_unused_processes():
+        command_line.main()
+
+
+if __name__ == "__main__":
+    main()

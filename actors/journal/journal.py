@@ -67,6 +67,7 @@ class Journal:
         self.damage = scanner.damage
         """What could not be read when it was opened."""
         self._medium = medium
+        self._read_part: Callable[[int, int, int], bytes] = getattr(medium, "read_part", medium.read)  # only files have one
         self._fences = scanner.fences
         self._joins = {partition: state.joins for partition, state in scanner.partitions.items() if state.joins}
         self._number = tail.segment
@@ -290,7 +291,7 @@ class Journal:
         Any thread may call it. Raises what `read` raises.
         """
         require(offset + size <= position.size, "a part lies inside its frame")
-        data = self._medium.read(position.segment, position.offset + offset, size)
+        data = self._read_part(position.segment, position.offset + offset, size)
         if crc32(data) != crc:
             raise self._medium.damaged(position.segment, position.offset + offset, "a record of a stored frame fails its CRC")
         return data

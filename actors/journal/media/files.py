@@ -15,7 +15,8 @@ import mmap
 import os
 import re
 import shutil
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -28,6 +29,9 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 IDENTITY: Final = "store.json"
 IOVECS_MAX = 1024  # Linux's IOV_MAX
+KEPT_FILES_MAX: Final = 8
+"""So many files stay open for reading single records."""
+
 _ENDS = "the store ends, and reads its disk again when it starts"
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _READ_ONLY = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
@@ -46,6 +50,8 @@ class FilesMedium:
         self.capacity = 0
         self.next_incarnation = 0  # `scan` notices if a disk has lost what it had synced
         self._segment, self._fd, self._path = 0, -1, directory
+        self._kept: dict[int, tuple[int, Path]] = {}  # segment -> descriptor and path, the one that was opened first in front
+        self._kept_lock = threading.Lock()
 
     # ------------------------------------------------------------------ the identity
 
@@ -107,6 +113,22 @@ class FilesMedium:
             return _read_all(fd, path, offset, size)
         finally:
             os.close(fd)
+
+    def read_part(self, segment: int, offset: int, size: int) -> bytes:
+        """As `read`, from a descriptor that stays open: a page of history reads many small records from the same file."""
+        with self._kept_lock:
+            kept = self._kept.get(segment)
+            if kept is None:
+                if len(self._kept) >= KEPT_FILES_MAX:
+                    os.close(self._kept.pop(next(iter(self._kept)))[0])
+                path = segment_path(self.directory, segment)
+                kept = self._kept[segment] = self._open(path, offset), path
+            return _read_all(*kept, offset, size)
+
+    def _close_kept(self) -> None:
+        with self._kept_lock:
+            while self._kept:
+                os.close(self._kept.popitem()[1][0])
 
     @staticmethod
     def _open(path: Path, offset: int) -> int:
@@ -196,12 +218,12 @@ class FilesMedium:
             # The new file may survive a crash or not. If it does, the one before must not have grown since.
             os.close(fd)
             raise JournalBroken(f"{what}: {error.strerror}; {_ENDS}") from error
-        self.close()
+        self._close_last()
         self._segment, self._fd, self._path, self.capacity = segment, fd, path, capacity
 
     def draft(self, segment: int) -> FileDraft:
         """Begin a file beside the old one."""
-        return FileDraft(self.directory, segment)
+        return FileDraft(self.directory, segment, self._close_kept)
 
     # ------------------------------------------------------------------ watching
 
@@ -216,7 +238,11 @@ class FilesMedium:
         return {"bytes_free": shutil.disk_usage(self.directory).free}
 
     def close(self) -> None:
-        """Close the last file."""
+        """Close all files."""
+        self._close_kept()
+        self._close_last()
+
+    def _close_last(self) -> None:
         if self._fd >= 0:
             os.close(self._fd)
             self._fd, self._segment = -1, 0
@@ -225,8 +251,9 @@ class FilesMedium:
 class FileDraft:
     """A new version of a closed file. After a crash, the old one or the new one is there."""
 
-    def __init__(self, directory: Path, segment: int) -> None:
-        self._directory = directory
+    def __init__(self, directory: Path, segment: int, replaced: Callable[[], None]) -> None:
+        """`replaced` is called when the old file has lost its name: an open descriptor would keep its content on the disk."""
+        self._directory, self._replaced = directory, replaced
         self._path = segment_path(directory, segment)
         self._temporary = self._path.with_name(self._path.name + ".tmp")
         self._file = self._temporary.open("w+b")
@@ -260,6 +287,7 @@ class FileDraft:
     def take_place(self) -> None:
         """Rename it, and sync the directory."""
         os.rename(self._temporary, self._path)
+        self._replaced()
         self._file.close()
         try:
             sync_directory(self._directory)

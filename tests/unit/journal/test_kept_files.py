@@ -1,0 +1,34 @@
+"""Files stay open for reading single records, but not too many, and never after they were replaced."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from trilogue.actors.journal.media.files import KEPT_FILES_MAX, FilesMedium
+
+
+def open_files(directory):
+    names = []
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):
+            names.append(os.readlink(link))
+    return [name for name in names if name.startswith(f"{directory}/")]
+
+
+def test_few_files_stay_open_and_none_that_compaction_has_replaced(tmp_path):
+    medium = FilesMedium(tmp_path, 4096)
+    for segment in range(1, 21):
+        medium.append(segment, 0, [b"old %02d" % segment], 6)
+    for segment in (*range(1, 21), 19, 1):
+        assert medium.read_part(segment, 4, 2) == b"%02d" % segment
+    assert len(open_files(tmp_path)) == KEPT_FILES_MAX + 1
+    draft = medium.draft(1)
+    draft.write(b"new 01")
+    draft.finish(b"")
+    draft.take_place()
+    assert not [name for name in open_files(tmp_path) if name.endswith("(deleted)")]
+    assert medium.read_part(1, 0, 6) == b"new 01"
+    medium.close()
+    assert open_files(tmp_path) == []

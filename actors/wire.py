@@ -12,6 +12,8 @@
    the next turn, and the socket is not read meanwhile.
 7. An acceptor *holds* a peer's frames back while the peer reads no answers, has too many requests under way, or has used up its
    budget. A connector never does, so the two cannot wait for each other.
+8. Responses to the requests of one received chunk share a write. So do the requests of one turn, while others are unanswered.
+   Any other message is written at once, behind those that were gathered: the order never changes.
 """
 
 from __future__ import annotations
@@ -46,11 +48,13 @@ logger = logging.getLogger(__name__)
 MAGIC: Final = 0x4C54  # b"TL"
 FRAMING: Final = 2  # the version of a frame's first bytes, which does not change with that of the messages
 WRITE_BUFFER_BYTES_HIGH: Final = 4 * 1024 * 1024
+GATHERED_BYTES_MAX: Final = 64 * KIB
 _MARK: Final = MAGIC | FRAMING << 16  # magic, framing and 0 as one number
 _PREFIX_BYTES: Final = 12
 _pack_prefix = struct.Struct("<III").pack
 _unpack_prefix = struct.Struct("<III").unpack_from
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
+_pack_array_head: Callable[[int], bytes] = msgpack.Packer(autoreset=True).pack_array_header
 _unpack = msgpack.unpackb
 _ARRAYS = [bytes([0x90 | length]) for length in range(16)]  # msgpack's head of a short array
 
@@ -87,6 +91,11 @@ def pack_items(*items: bytes) -> bytes:
     """The bytes of one frame, made of at most 15 items from `pack_item`."""
     payload = b"".join((_ARRAYS[len(items)], *items))
     return _pack_prefix(_MARK, len(payload), crc32(payload)) + payload
+
+
+def array_head(length: int) -> bytes:
+    """The bytes that make an array of the next `length` items from `pack_item`."""
+    return _ARRAYS[length] if length < len(_ARRAYS) else _pack_array_head(length)
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -135,7 +144,9 @@ class Connection(asyncio.Protocol):
         "_door",
         "_drained",
         "_early_bytes",
+        "_gathered",
         "_handshake",
+        "_has_more",
         "_ids",
         "_is_behind",
         "_is_held",
@@ -199,6 +210,8 @@ class Connection(asyncio.Protocol):
         self._bytes_max = limits.handshake_bytes_max
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
+        self._gathered = bytearray()  # frames that wait to share a write (rule 8)
+        self._has_more = False  # whether more was received behind the frame that is being handled
         self._turn_is_over = False
         self._is_behind = False  # frames wait in the buffer for the next turn of the loop
         self._is_held = False  # they wait for longer (rule 7)
@@ -230,15 +243,39 @@ class Connection(asyncio.Protocol):
 
     def send_packed(self, packed: bytes) -> None:
         """Hand bytes made by `pack` to the socket."""
+        if self._gathered:
+            self._gather(packed)
+            self._flush()
+            return
         if self._write is not None:
             self._write(packed)
             self._counts.bytes_out += len(packed)
         if self.principal is not None:
             self.spend(len(packed))
 
+    def _gather(self, packed: bytes) -> None:
+        """Keep a frame for the next write. The caller must arrange for a `_flush` in this turn or the next."""
+        if self._write is not None:
+            self._gathered += packed
+            self._counts.bytes_out += len(packed)
+            if len(self._gathered) >= GATHERED_BYTES_MAX:
+                self._flush()
+        if self.principal is not None:
+            self.spend(len(packed))
+
+    def _flush(self) -> None:
+        if self._gathered and self._write is not None:
+            gathered, self._gathered = bytes(self._gathered), bytearray()
+            self._write(gathered)
+
     def reply(self, request_id: int, value: Any) -> None:
         """Answer a request."""
-        self.send([REPLY, request_id, 0, value])
+        (self._gather if self._has_more else self.send_packed)(pack([REPLY, request_id, 0, value]))
+
+    def reply_packed(self, request_id: int, *parts: bytes) -> None:
+        """Answer a request with a value that is packed already: `parts` are its bytes, in order."""
+        payload = b"".join((_pack([REPLY, request_id, 0, None])[:-1], *parts))  # None takes one byte
+        (self._gather if self._has_more else self.send_packed)(_pack_prefix(_MARK, len(payload), crc32(payload)) + payload)
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
         """Answer a request with a refusal."""
@@ -264,7 +301,12 @@ class Connection(asyncio.Protocol):
         self._requests[request_id] = future, say, due_s
         self._late.at(due_s)
         try:
-            self.send([say, request_id, *items])
+            if len(self._requests) == 1:
+                self.send([say, request_id, *items])
+            else:
+                if not self._gathered:
+                    self._loop.call_soon(self._flush)
+                self._gather(pack([say, request_id, *items]))
             return await future
         finally:
             self._requests.pop(request_id, None)
@@ -318,8 +360,8 @@ class Connection(asyncio.Protocol):
     def close(self, reason: str = "") -> None:
         """End the connection, and tell the peer why. Messages that were sent before still go out."""
         if not self.closed and self._transport is not None:
-            if reason and not self._transport.is_closing():  # uvloop closes that of a cancelled `connect`, and says nothing
-                self.send([Say.GOODBYE, reason])
+            if not self._transport.is_closing():  # uvloop closes that of a cancelled `connect`, and says nothing
+                self.send([Say.GOODBYE, reason]) if reason else self._flush()
             self._transport.close()
         self._end(reason or "closed here")
 
@@ -479,9 +521,13 @@ class Connection(asyncio.Protocol):
                 elif message[0] == GOODBYE:
                     self._reason = f"{self.peer} said: {message[-1] if type(message[-1]) is str else ''}"
                 else:
+                    self._has_more = end < size
                     self._on_message(self, message)
         except (ProtocolError, VersionMismatch) as error:
             self._fail(error)
+        self._has_more = False
+        if self._gathered:
+            self._flush()
         return offset
 
     def _unpack_warily(self, payload: memoryview) -> Any:
@@ -532,8 +578,8 @@ class Connection(asyncio.Protocol):
     def _on_reply(self, message: list[Any]) -> None:
         if len(message) != 4 or type(message[1]) is not int or type(message[2]) is not int:
             raise ProtocolError("a reply of unknown shape")
-        future, *_ = self._requests.pop(message[1], (None,))
-        if future is None or future.done():
+        waiting = self._requests.pop(message[1], None)
+        if waiting is None or (future := waiting[0]).done():
             return
         if message[2] == 0:
             future.set_result(message[3])
@@ -603,7 +649,7 @@ class Connection(asyncio.Protocol):
         if self.closed:
             return
         self.closed, self._write, self._tls = True, None, None  # OpenSSL's buffers must not wait for a garbage collection
-        self._reason = reason
+        self._reason, self._gathered = reason, bytearray()
         self._timer.cancel()
         self._wake_writers()
         self._fail_authentication(Unavailable(f"the connection to {self.peer} ended in the handshake: {reason}"))

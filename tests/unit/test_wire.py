@@ -64,12 +64,14 @@ class Pipe(asyncio.Transport):
     def __init__(self) -> None:
         super().__init__()
         self.written = bytearray()
+        self.writes = 0
         self.closing = False
         self.reading = True
 
     def write(self, data: Any) -> None:
         assert not self.closing, "written after the close"
         self.written += data
+        self.writes += 1
 
     def close(self) -> None:
         self.closing = True
@@ -482,12 +484,50 @@ def test_a_refused_request_leaves_nothing_to_the_garbage_collector() -> None:
         gc.enable()
 
 
+def test_requests_of_one_turn_share_a_write_and_so_do_their_responses_but_a_lone_one_leaves_at_once() -> None:
+    async def check() -> None:
+        acceptor = End({}, on_message=lambda one: one.reply_packed(number := acceptor.heard[-1][1], msgpack.packb([number])))
+        connector = End(None)
+        flow(acceptor, connector)
+        acceptor.pipe.writes = connector.pipe.writes = 0
+        asked = [asyncio.ensure_future(connector.connection.request(Say.PING)) for _ in range(10)]
+        await asyncio.sleep(0)
+        assert connector.pipe.written == pack([Say.PING, 1])
+        await asyncio.sleep(0)
+        flow(acceptor, connector)
+        assert await asyncio.gather(*asked) == [[number] for number in range(1, 11)]
+        assert (connector.pipe.writes, acceptor.pipe.writes) == (2, 1)
+
+    run(check())
+
+
+@pytest.mark.parametrize("ending", ["send", "close", "many"])
+def test_gathered_requests_are_not_overtaken_or_lost_or_kept_without_a_bound(ending: str) -> None:
+    async def check() -> None:
+        _, connector = pair()
+        body = b"x" * (40 * KIB if ending == "many" else 1)
+        asked = [asyncio.ensure_future(connector.connection.request(Say.PING, body)) for _ in range(3)]
+        await asyncio.sleep(0)
+        wanted = b"".join(pack([Say.PING, number, body]) for number in (1, 2, 3))
+        if ending == "send":
+            connector.connection.send([Say.UNSUBSCRIBE, 1])
+            wanted += pack([Say.UNSUBSCRIBE, 1])
+        elif ending == "close":
+            connector.connection.close()
+        assert connector.pipe.written == wanted
+        connector.connection.close()
+        await asyncio.gather(*asked, return_exceptions=True)
+
+    run(check())
+
+
 def test_requests_are_answered_whatever_the_order_of_the_replies() -> None:
     async def check() -> None:
         acceptor, connector = pair()
         first = asyncio.ensure_future(connector.connection.request(Say.HEADS, ["s"]))
         second = asyncio.ensure_future(connector.connection.request(Say.PING))
         await asyncio.sleep(0)
+        await asyncio.sleep(0)  # the second one leaves at the end of the turn
         flow(acceptor, connector)
         assert acceptor.heard == [[Say.HEADS, 1, ["s"]], [Say.PING, 2]]
         acceptor.connection.reply(2, "pong")

@@ -10,20 +10,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import compress
 from operator import ne
-from typing import Any
+from typing import Any, TypeVar
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
 from trilogue.actors.protocol.ids import check_session, partition_of
-from trilogue.actors.protocol.messages import Message, Run, messages_of
+from trilogue.actors.protocol.messages import Message, Run, messages_in
 from trilogue.actors.protocol.vocabulary import Say
 from trilogue.client.links import Links, runs_of
 
 LIMIT_MAX = 1_000_000
 SEQ_MAX = 2**62
+
+Item = TypeVar("Item")
+Decode = Callable[[str, Any, int], list[Item] | None]
+"""(session, the runs of a page as arrays, after) -> its content; None unless that follows `after` without a hole."""
 
 
 def check_count(name: str, value: object, low: int, high: int) -> int:
@@ -52,36 +56,40 @@ class History:
         check_count("last", last, 1, LIMIT_MAX)
         if after:
             raise InvalidRange("last= counts from the newest message: leave after= out")
-        runs, head = await self.links.ask(
-            session, partial(_read, session, self.links.heads.of(session)), Say.NEWEST, session, min(last, self._messages_max)
-        )
+        read = partial(_read_newest, session, self.links.heads.of(session))
+        newest, head = await self.links.ask(session, read, Say.NEWEST, session, min(last, self._messages_max))
         self.links.heads.note(session, head)
         after = max(head - last, 0)
-        newest = None if isinstance(runs, int) else _following(runs, after, head)
-        return newest if newest is not None else await self.left(session, after, head)
+        if len(newest) == head - after and (not newest or newest[-1].seq == head):
+            return newest
+        return await self.left(session, after, head)
 
     async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
         """One page of history, and the head. The runs follow `after` without a hole; there are none if the session ends there.
 
         Raises `HistoryTrimmed` when the message after `after` is gone. A SessionActor of version 5 takes a `size` in bytes.
         """
+        return await self._page(_runs_after, session, after, limit, *size)
+
+    async def _page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
         seen = self.links.heads.of(session)
 
-        def read(answer: Any) -> tuple[list[Run], int]:
-            runs, head = _read(session, seen, answer)
-            if isinstance(runs, int):
-                if runs <= after + 1:
-                    raise Unavailable(f"session {session!r} begins with {runs}, so nothing after {after} was trimmed")
-                raise HistoryTrimmed(session, after + 1, runs)
-            if runs and _following(runs, after, runs[-1].first_seq + len(runs[-1].bodies) - 1) is None:
+        def read(answer: Any) -> tuple[list[Item], int]:
+            raw, head = answer
+            check_head(session, head, seen)
+            if type(raw) is int:
+                if raw <= after + 1:
+                    raise Unavailable(f"session {session!r} begins with {raw}, so nothing after {after} was trimmed")
+                raise HistoryTrimmed(session, after + 1, raw)
+            if (items := decode(session, raw, after)) is None:
                 raise Unavailable(f"the history of session {session!r} after {after} came with a hole")
-            if not runs and head > after:
+            if not items and head > after:
                 raise Unavailable(f"the history of session {session!r} after {after} came empty, though it goes up to {head}")
-            return runs, head
+            return items, head
 
-        runs, head = await self.links.ask(session, read, Say.HISTORY, session, after, min(limit, self._messages_max), *size)
+        items, head = await self.links.ask(session, read, Say.HISTORY, session, after, min(limit, self._messages_max), *size)
         self.links.heads.note(session, head)
-        return runs, head
+        return items, head
 
     async def trim(self, session: str, before: int) -> int:
         """As `Client.trim`."""
@@ -138,10 +146,9 @@ class History:
     async def _pages(self, session: str, after: int, limit: int) -> list[Message]:
         messages: list[Message] = []
         while len(messages) < limit:
-            runs, head = await self.page(session, after + len(messages), limit - len(messages))
-            for run in runs:
-                messages += messages_of(run)
-            if not runs or after + len(messages) >= head:
+            page, head = await self._page(_messages_after, session, after + len(messages), limit - len(messages))
+            messages += page
+            if not page or after + len(messages) >= head:
                 break
         del messages[limit:]
         return messages
@@ -156,25 +163,33 @@ class History:
         return []
 
 
-def _read(session: str, seen: int, answer: Any) -> tuple[list[Run] | int, int]:
-    """Take an answer to HISTORY or NEWEST apart: the runs, or the first seq that is not trimmed; and the head."""
-    raw, head = answer
-    runs = raw if type(raw) is int else runs_of(session, raw)
-    check_head(session, head, seen)
-    return runs, head
-
-
 def check_head(session: str, head: int, seen: int) -> None:
     """Raise `Unavailable` if this client had seen a later seq of the session before it asked (rule 2)."""
     if head < seen:
         raise Unavailable(f"session {session!r} ends at {head} there, but this client has seen {seen}")
 
 
-def _following(runs: list[Run], after: int, upto: int) -> list[Message] | None:
-    """The messages of `runs` if they are exactly those after `after` up to `upto`; None if not."""
-    messages: list[Message] = []
+def _read_newest(session: str, seen: int, answer: Any) -> tuple[list[Message], int]:
+    """Take an answer to NEWEST apart: its messages, or none if they have a hole or were trimmed; and the head."""
+    raw, head = answer
+    check_head(session, head, seen)
+    if type(raw) is int:
+        return [], head
+    messages, dense = messages_in(session, raw)
+    return messages if dense else [], head
+
+
+def _messages_after(session: str, raw: Any, after: int) -> list[Message] | None:
+    messages, dense = messages_in(session, raw)
+    return messages if dense and (not messages or messages[0].seq == after + 1) else None
+
+
+def _runs_after(session: str, raw: Any, after: int) -> list[Run] | None:
+    runs = runs_of(session, raw)
     for run in runs:
-        messages += messages_of(run)
-    if [message.seq for message in messages] == list(range(after + 1, upto + 1)):
-        return messages
-    return None
+        if type(run.sender_id) is not str or type(run.first_n) is not int:
+            raise ValueError("a run of unknown shape")
+        if run.first_seq != after + 1:
+            return None
+        after += len(run.bodies)
+    return runs

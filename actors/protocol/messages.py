@@ -25,7 +25,7 @@ a compacted frame, a text stands for a body that was taken out: its digest in he
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import count, repeat
 from typing import Any, NamedTuple
 
@@ -292,6 +292,32 @@ def messages_of(run: Run) -> list[Message]:
     # Without a loop in Python: a reader that is far behind takes hundreds of thousands a second.
     same = repeat(session), count(first_seq), repeat(sender_of(sender_id)), repeat(sender_id), count(first_n)
     return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
+
+
+def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
+    """The messages in a page's runs, which are unchecked arrays, and whether each run follows the one before.
+
+    Raises `ValueError` or `TypeError` if they are not runs of this session.
+    """
+    messages: list[Message] = []
+    next_seq, dense = 0, True
+    known_id = sender = None
+    for item in raw:
+        kind, name, sender_id, n, seq, stored_at_us, sent_at_us, bodies = item
+        edit, size = EDITS.get(kind), len(bodies)
+        is_numbered = type(seq) is int and seq > 0 and type(n) is int
+        if edit is None or name != session or not is_numbered or not size or size != len(sent_at_us):
+            raise ValueError("a run of unknown shape, or of another session")
+        if seq != next_seq and next_seq:
+            dense = False
+        next_seq = seq + size
+        if size > 1:
+            messages += messages_of(item)
+            continue
+        if sender_id != known_id or sender is None:  # most runs of a chat have one message, and few senders
+            known_id, sender = sender_id, sender_of(sender_id)
+        messages.append(_new(Message, (session, seq, sender, sender_id, n, bodies[0], sent_at_us[0], stored_at_us, edit)))
+    return messages, dense
 
 
 def part_of(run: Run, first_seq: int, count: int) -> Run:

@@ -8,13 +8,15 @@ Pure. A session's *tail* is its messages after some seq, up to its last committe
    requested for a dropped tail is ignored: the store may have read it before the change.
 3. A tail keeps about as many messages as its deepest read asked for, within `session_bytes_max`.
 4. Beyond `bytes_max` or `sessions_max`, the tail that was read least recently is dropped.
+5. A writer that was replaced without noticing misses its successor's trims and edits. A commit proves that it was not replaced
+   when the run was numbered. So a tail is used only for `LEASE_US` after that time, or after its admission. Times are log time.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -30,6 +32,9 @@ TAIL_MESSAGES_MAX: Final = 1_000
 
 TAIL_MESSAGES_MIN: Final = 16
 """A tail collects at least so many messages, for readers that poll for what is new."""
+
+LEASE_US: Final = 250_000
+"""Shorter than the silence after which a writer is replaced."""
 
 TAIL_OVERHEAD_BYTES: Final = 1024
 RUN_OVERHEAD_BYTES: Final = 96
@@ -49,9 +54,10 @@ class Hit(NamedTuple):
 class Tail:
     """One session's cached runs. Run k has the messages after `bounds[k]`, up to `bounds[k + 1]`."""
 
-    __slots__ = ("bounds", "depth", "runs", "size_bytes")
+    __slots__ = ("admitted_us", "bounds", "depth", "runs", "size_bytes")
 
-    def __init__(self, head: int, depth: int) -> None:
+    def __init__(self, head: int, depth: int, now_us: int) -> None:
+        self.admitted_us = now_us
         self.bounds = [head]
         self.runs: list[bytes] = []
         self.depth = depth  # how many messages it keeps
@@ -71,18 +77,22 @@ class Tails:
         self._bytes_max, self._session_bytes_max, self._sessions_max = bytes_max, session_bytes_max, sessions_max
         self._messages_min = messages_min
         self._tails: OrderedDict[str, Tail] = OrderedDict()  # the one that was read least recently first
+        self._confirmed_us = 0  # when the last committed run was numbered
         self.size_bytes = 0
 
     def __len__(self) -> int:
         return len(self._tails)
 
-    def read(self, session: str, after: int | None, limit: int, size_bytes: int) -> Hit | None:
+    def read(self, session: str, after: int | None, limit: int, size_bytes: int, now_us: int) -> Hit | None:
         """At most `limit` messages after `after`, or the newest if that is None. None unless the first of them is cached.
 
         As a store's page does, it ends with the run that reaches `size_bytes`.
         """
         tail = self._tails.get(session)
         if tail is None:
+            return None
+        if now_us - self._confirmed_us > LEASE_US and now_us - tail.admitted_us > LEASE_US:
+            self.drop(session)
             return None
         bounds = tail.bounds
         head = bounds[-1]
@@ -108,7 +118,7 @@ class Tails:
             runs[-1] = _cut(runs[-1], after, upto)
         return Hit(runs, upto - after, head)
 
-    def admit(self, session: str, head: int, depth: int) -> Tail | None:
+    def admit(self, session: str, head: int, depth: int, now_us: int) -> Tail | None:
         """Keep the newest `depth` messages of a session whose last committed seq is `head` at this moment.
 
         Returns the tail, for `fill`; None if `depth` is too large.
@@ -117,7 +127,7 @@ class Tails:
             return None
         tail = self._tails.get(session)
         if tail is None:
-            tail = self._tails[session] = Tail(head, self._messages_min)
+            tail = self._tails[session] = Tail(head, self._messages_min, now_us)
             self.size_bytes += TAIL_OVERHEAD_BYTES
         tail.depth = max(tail.depth, depth)
         self._tails.move_to_end(session)
@@ -143,9 +153,9 @@ class Tails:
         self._grow(tail, size_bytes)
         self._evict()
 
-    def extend(self, runs: Iterable[Run]) -> None:
+    def extend(self, runs: Sequence[Run]) -> None:
         """Append these runs, which were just committed, to the tails of their sessions. They may be plain tuples."""
-        tails = self._tails
+        tails, self._confirmed_us = self._tails, runs[-1][5]
         if not tails:
             return
         for run in runs:

@@ -54,6 +54,7 @@ class Readers:
 
     def __init__(self, limits: Limits, counts: Counts, load: Load, page: Page, tails: Tails) -> None:
         self._tails = tails
+        self.now_us: Callable[[], int] = int  # log time, for the cache's lease: `Reads` sets it
         self._limits, self._counts, self._load, self._page = limits, counts, load, page
         self._page_again_s = limits.page_again_ms / 1000
         self._subscriptions = Subscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)
@@ -171,7 +172,7 @@ class Readers:
         session, after = page.session, page.after
         while self._subscriptions.awaits(session, after):
             try:
-                hit = self._tails.read(session, after, page.messages, page.size_bytes)
+                hit = self._tails.read(session, after, page.messages, page.size_bytes, self.now_us())
                 cached = [*map(msgpack.unpackb, hit.runs)] if hit else None
                 raw = cached or await self._page(session, after, page.messages, page.size_bytes)
                 if isinstance(raw, int):

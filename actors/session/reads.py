@@ -2,8 +2,8 @@
 
 The sequencer says up to which seq a session may be read (`Wanted`). Rules:
 
-1. Only committed messages are shown; they come from a store. A client that reads very much asks the stores itself (`HOLDERS`),
-   and so holds up no writer.
+1. Only committed messages are shown; they come from the cache (``protocol.tails``), at once, or from a store. A client that
+   reads very much asks the stores itself (`HOLDERS`), and so holds up no writer.
 2. A subscription begins in the same turn of the event loop in which its sessions' last seqs are known, right after its answer:
    so no run is missed between them. It takes credit as soon as it was asked for: a client may give more before it has the
    answer.
@@ -26,13 +26,14 @@ from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import TRIM, Trim, Unnumbered
 from trilogue.actors.protocol.submissions import Wanted
-from trilogue.actors.protocol.tails import Tails
+from trilogue.actors.protocol.tails import Tail, Tails
 from trilogue.actors.protocol.vocabulary import Code, Say
 from trilogue.actors.server import answer_later
 from trilogue.actors.session.readers import Page, Readers
-from trilogue.actors.wire import Connection
+from trilogue.actors.wire import Connection, array_head, pack_item
 
 T = TypeVar("T")
+_NEWEST, _HISTORY = int(Say.NEWEST), int(Say.HISTORY)
 
 Note = Callable[[Unnumbered], Awaitable[None]]
 """Log a record; return when it is committed."""
@@ -58,12 +59,15 @@ class Reads:
         self._limits, self._readers, self._want, self._page, self._note = limits, readers, want, page, note
         self._counts, self._now_us = counts, now_us
         self._holders, self._tails = holders, tails
+        readers.now_us = now_us
         self._owns, self._hot_heads = owns, hot_heads
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
         self._beginning: set[tuple[Connection, int, int]] = set()  # subscriptions whose sessions are being looked up
 
     def on_request(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> None:
         """Answer a request. Raises `ProtocolError` for one of unknown shape."""
+        if self._answer_from_cache(connection, say, request, arguments):
+            return
         try:
             match say, arguments:
                 case Say.HISTORY, [session, after, limit]:
@@ -132,9 +136,35 @@ class Reads:
 
     # ------------------------------------------------------------------ answers
 
+    def _answer_from_cache(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> bool:
+        """Answer a valid HISTORY or NEWEST whose messages are cached. Only sessions that have passed the checks have a tail."""
+        limits, types = self._limits, [*map(type, arguments)]
+        size = limits.history_bytes_max
+        if say == _NEWEST and types == [str, int]:
+            (session, limit), after = arguments, None
+        elif say == _HISTORY and types in ([str, int, int], [str, int, int, int]) and arguments[1] >= 0:
+            session, after, limit, *sizes = arguments
+            size = min([size, *sizes])
+        else:
+            return False
+        if size <= 0 or not 0 < limit <= limits.history_messages_max:
+            return False
+        if (hit := self._tails.read(session, after, limit, size, self._now_us())) is None:
+            return False
+        runs, messages, head = hit
+        self._counts.lookups += 1
+        self._counts.messages_out += messages
+        connection.reply_packed(request, array_head(2), array_head(len(runs)), *runs, pack_item(head))
+        return True
+
     async def _history(self, session: str, after: int | None, limit: int, size: int = 0) -> list[Any]:
         """The answer to HISTORY: a page after the seq `after`; or to NEWEST, if that is None."""
-        [head] = await self.load([session], lambda heads: heads)
+
+        def admit(heads: list[int]) -> tuple[int, Tail | None]:
+            depth = limit if after is None else heads[0] - after
+            return heads[0], self._tails.admit(session, heads[0], depth, self._now_us()) if depth <= limit else None
+
+        head, tail = await self.load([session], admit)
         start = max(0, head - limit) if after is None else after
         if start >= head:
             return [[], head]
@@ -142,7 +172,10 @@ class Reads:
         page = await self._page(session, start, min(limit, head - start), size)
         if isinstance(page, int) and after is None:
             page = await self._page(session, page - 1, limit, size) if page <= head else []
-        self._counts.messages_out += sum([len(run[7]) for run in page]) if isinstance(page, list) else 0
+        if isinstance(page, list):
+            self._counts.messages_out += sum([len(run[7]) for run in page])
+            if tail is not None:
+                self._tails.fill(session, tail, page)
         return [page, head]
 
     async def _trim(self, session: str, before: int) -> int:

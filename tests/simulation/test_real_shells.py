@@ -15,6 +15,7 @@ from bug_table import TABLE, known_seeds
 from real_shells.bugs import A_STORE_IS_GIVEN_UP, REAL_BUGS, first_real_anomaly
 from real_shells.gateways import GATEWAY_BUGS, GatewaysStory, first_anomaly_with
 from real_shells.handlers import HandlersStory
+from real_shells.recent import CACHE_BUGS, RecentStory, first_anomaly_with_cache_bug
 from real_shells.story import FAULTS, play
 from soak import play_real_chunk
 
@@ -50,6 +51,13 @@ def test_each_bug_planted_in_relays_is_noticed(pool: ProcessPoolExecutor) -> Non
     assert [
         name for name, found in zip(GATEWAY_BUGS, pool.map(first_anomaly_with, GATEWAY_BUGS), strict=True) if not found
     ] == []
+
+
+def test_recent_messages_are_read_as_they_were_left_by_edits_and_trims_under_the_same_faults_G7(pool) -> None:
+    outcomes = [*pool.map(partial(play, kind=RecentStory), range(HANDLERS_SEEDS // 4))]
+    assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
+    assert sum(one.covered["recent reads"] for one in outcomes) >= 50 * len(outcomes)
+    assert all(pool.map(first_anomaly_with_cache_bug, CACHE_BUGS))
 
 
 def test_first_ack_after_a_store_was_given_up_says_how_many_copies_there_are_G1_G8(pool: ProcessPoolExecutor) -> None:

@@ -1,0 +1,90 @@
+"""The same faults for readers of recent messages, which come from the SessionActor's cache across edits and trims."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from functools import partial
+
+from real_shells.gateways import WithoutPrograms
+from real_shells.story import FAULTS_END_S, PATIENCE_S, Story, play
+from real_shells.system import PORT, TOKEN
+from real_shells.world import BEGIN_S, Process
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.sequencer import Sequencer
+from trilogue.actors.protocol.tails import Tails
+from trilogue.client import Client
+from trilogue.cluster.files import SUPERVISOR
+
+
+class RecentStory(Story):
+    """Each session has an owner, who changes it and compares its newest messages with a model, and a second reader."""
+
+    SYSTEM = WithoutPrograms
+
+    def play(self):
+        self._found = []
+        user = Process(self.world, "user", lambda _: None, self.system.network).create_task(self._use())
+        self.suffer()
+        self.world.run(4 * PATIENCE_S, until=lambda: user.done() or bool(self._found))
+        return [*self.world.problems, *(self._found[:1] or (user.result() if user.done() else ["stuck: no answer"]))]
+
+    async def _use(self):
+        async with Client("user", address=f"{SUPERVISOR}:{PORT}", token=TOKEN, connect_timeout_s=100) as client:
+            await asyncio.gather(*(work(client, session) for session in "ab" for work in (self._own, self._disturb)))
+        return []
+
+    async def _goes_on(self):
+        await asyncio.sleep(self.world.dice.uniform(0, 0.25))
+        return self.world.now < BEGIN_S + FAULTS_END_S + 1 and not self._found
+
+    async def _disturb(self, client, session):
+        """Keep pages on their way while the owner's changes are committed."""
+        while await self._goes_on():
+            await _answer(client.history, session, last=self.world.dice.randint(1, 40))
+
+    async def _own(self, client, session):
+        dice, texts, model, head = self.world.dice, (b"%d" % k for k in itertools.count()), {}, 0
+        while await self._goes_on():
+            what, seq = dice.choice("ssssssret"), dice.choice([*model][-8:] or [0])
+            if what == "s" or not seq:
+                bodies = [*itertools.islice(texts, dice.choice((1, 1, 5)))]
+                await asyncio.gather(*(client.post(session, body) for body in bodies))
+                model.update((head + k, (body, "")) for k, body in enumerate(bodies, 1))
+                head += len(bodies)
+            elif what == "t":
+                await _answer(client.trim, session, before=seq)
+                model = {kept: one for kept, one in model.items() if kept >= seq}
+            elif what == "e":
+                await _answer(client.erase, session, seq)
+                model[seq] = b"", "erased"
+            elif model[seq][1] != "erased":
+                await _answer(client.replace, session, seq, body := next(texts))
+                model[seq] = body, "replaced"
+            last = dice.randint(1, 12)
+            wanted = [(seq, *one) for seq, one in model.items()][-last:]
+            for how in ({"last": last}, {"after": wanted[0][0] - 1}):
+                found = [(one.seq, one.body, one.edit) for one in await _answer(client.history, session, **how)]
+                self.world.covered["recent reads"] += 1
+                if found != wanted:
+                    self._found.append(f"{session} with {how}: {found} instead of {wanted}")
+
+
+async def _answer(call, *arguments, **named):
+    while True:
+        with contextlib.suppress(Unavailable):
+            return await call(*arguments, **named)
+        await asyncio.sleep(0.1)
+
+
+CACHE_BUGS = {
+    "a trim leaves the cache as it is": (Sequencer, "_noted", lambda *_: None),
+    "nothing leaves the cache": (Tails, "drop", lambda *_: None),
+}
+
+
+def first_anomaly_with_cache_bug(bug):
+    """Plant the bug, and play stories until one has an anomaly. Return that; empty if none has."""
+    outcomes = (play(seed, before=partial(setattr, *CACHE_BUGS[bug]), kind=RecentStory) for seed in range(10))
+    return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")

@@ -62,9 +62,7 @@ def _chosen(option: str, given: str | None, known: Sequence[str]) -> list[str]:
     return [name for name in known if name in names]
 
 
-WorkloadSeconds = Annotated[
-    int, seconds_option("Duration of each workload.", least=1, most=limits.WORKLOAD_S_MAX, whole=True)
-]
+WorkloadSeconds = Annotated[int, seconds_option("Duration of each workload.", least=1, most=limits.WORKLOAD_S_MAX, whole=True)]
 Messages = Annotated[int, _count("How many messages are measured.", limits.MESSAGES_MAX)]
 Sessions = Annotated[int, _count("How many sessions they go to.", limits.SESSIONS_MAX)]
 BodyBytes = Annotated[int, bytes_option("Size of each body.", least=limits.BODY_BYTES_MIN, most=limits.BODY_BYTES_MAX)]

@@ -449,7 +449,8 @@ class Client:
             self._file, self._outbox = file, file.outbox
         else:
             self._outbox = Outbox(limits, _fresh_id, self._wake, sender)
-        self._outbox.new_pacer = partial(Pacer, limits.submit_linger_ms / 1000, self._linger.at, self._poll_soon)
+        lingers_s = limits.send_linger_ms / 1000, limits.post_linger_ms / 1000
+        self._outbox.new_pacer = partial(Pacer, *lingers_s, self._linger.at, self._poll_soon)
         self._deadlines = Deadlines(self._outbox)
         found = await self._find()
         self._presence.begin()
@@ -518,7 +519,7 @@ class Client:
 
     def _poll(self, pacer: Pacer) -> None:
         self._outbox.save()
-        if pacer.is_ready(self._loop.time()):
+        if pacer.is_ready():
             self._pump()
         else:
             self._poll_soon(pacer)

@@ -418,8 +418,10 @@ class Outbox:
         if key is not None:
             lane.keys[lane.next_n - 1 + lane.shift] = key
         # A short cut for a single message: no turn of the loop, no `save` and no `take` (3.2 µs of the client's work, not 5.5).
-        if awaited and self.messages == 1 and not self.durable and lane.flow is not None and lane.flow.submit_now(lane):
-            return lane
+        if awaited and (flow := lane.flow) is not None:
+            if self.messages == 1 and not self.durable and flow.submit_now(lane):
+                return lane
+            flow.pacer.is_awaited = True
         if not lane.dirty:
             lane.dirty = True
             self.dirty.append(lane)

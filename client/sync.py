@@ -417,6 +417,8 @@ class SyncClient:
                     continue
                 try:
                     lane = self._client._outbox.hand_over(session, body, sender, future, time_ns() // 1000, key)
+                    if lane.flow is not None:
+                        lane.flow.pacer.is_awaited = True  # A thread may be blocked on any of these futures.
                     if deadline_s is not None:
                         self._client._watch(lane, future, deadline_s, monotonic() - at)
                 except Exception as error:

@@ -329,7 +329,8 @@ class Limits:
     gateways_listed_max: int = field(default=1_024, kw_only=True)
 
     # the client's submissions, continued
-    submit_linger_ms: int = field(default=20, kw_only=True)  # the longest that a busy client accumulates messages
+    send_linger_ms: int = field(default=25, kw_only=True)  # the longest that a busy client delays a message of `send`
+    post_linger_ms: int = field(default=100, kw_only=True)  # the same while only messages of `post` are waiting
 
     # deprecated
     redis_page_bytes: int = field(default=_Default(2 * MIB), kw_only=True)

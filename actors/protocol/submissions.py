@@ -194,7 +194,10 @@ def check_runs(runs: list[Any], limits: Limits) -> bool:
             if (
                 type(session) is str and type(sender_id) is str and type(first_n) is int and first_n > 0
                 and type(sent_at_us) is list and type(bodies) is list and 0 < len(bodies) == len(sent_at_us) <= run_messages_max
-                and {*map(type, bodies)} == _BYTES and {*map(type, sent_at_us)} == _INTS
+                and (
+                    type(bodies[0]) is bytes and type(sent_at_us[0]) is int if len(bodies) == 1  # a third of the sets' time
+                    else {*map(type, bodies)} == _BYTES and {*map(type, sent_at_us)} == _INTS
+                )
             ):  # fmt: skip
                 if len(run) == 5:
                     continue

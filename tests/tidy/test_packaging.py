@@ -92,7 +92,18 @@ def test_public_names_of_the_client_are_those_of_the_contract_and_every_error() 
 
 
 def test_public_names_of_the_cluster_are_those_of_the_contract() -> None:
-    names = {"launch", "Cluster", "read_sessions", "App", "Workers", "Event", "Context", "RetryPolicy", "TerminalError", "DeadLetter"}
+    names = {
+        "launch",
+        "Cluster",
+        "read_sessions",
+        "App",
+        "Workers",
+        "Event",
+        "Context",
+        "RetryPolicy",
+        "TerminalError",
+        "DeadLetter",
+    }
     assert set(importlib.import_module("trilogue.cluster").__all__) == names
 
 

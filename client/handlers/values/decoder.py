@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import pydantic
 
-from trilogue.client.handlers.classes import class_named, set_attributes
-from trilogue.client.handlers.encoder import (
+from trilogue.client.handlers.values.classes import class_named, set_attributes
+from trilogue.client.handlers.values.encoder import (
     BASES,
     FACTORIES,
     SECRETS,
@@ -27,10 +27,10 @@ from trilogue.client.handlers.encoder import (
     item_hints,
     record_for,
 )
-from trilogue.client.handlers.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
-from trilogue.client.handlers.records import Record
-from trilogue.client.handlers.scalars import SCALARS
-from trilogue.client.handlers.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw
+from trilogue.client.handlers.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
+from trilogue.client.handlers.values.records import Record
+from trilogue.client.handlers.values.scalars import SCALARS
+from trilogue.client.handlers.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw
 
 _BY_TAG: Final = {tag: cls for cls, tag in TAGS.items()}
 _NO_MARK: Final = (None, None, None)

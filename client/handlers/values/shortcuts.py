@@ -9,10 +9,10 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from trilogue.client.handlers.hints import Hint, Option, is_record
-from trilogue.client.handlers.records import record_of
-from trilogue.client.handlers.scalars import SCALARS
-from trilogue.client.handlers.value_format import PRIMITIVES
+from trilogue.client.handlers.values.hints import Hint, Option, is_record
+from trilogue.client.handlers.values.records import record_of
+from trilogue.client.handlers.values.scalars import SCALARS
+from trilogue.client.handlers.values.value_format import PRIMITIVES
 
 Convert = Callable[[Any], Any]
 _DEPTH_MAX: Final = 6

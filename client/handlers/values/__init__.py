@@ -1,1 +1,1 @@
-"""Stores Python values in states and step results with their types. ``codec`` is the entry point, ``value_format`` the layout."""
+"""Stores values of states and steps with their types. ``codec`` is the entry point, and ``value_format`` has the layout."""

@@ -1,8 +1,8 @@
 """The *journal* of one store: its log on disk, with the frames of all partitions in the order in which they came.
 
 ``journal`` appends and reads, ``records`` has the records beside frames, ``scan`` reads the log when it is opened, ``summary``
-makes that quick, ``compaction`` writes a segment again without trimmed messages. The bytes lie on a ``medium``: in files, on a
-Redis server, or in memory (``media``). ``identity`` says which store it is.
+and ``stretches`` make that quick, ``compaction`` writes a segment again without trimmed messages. The bytes lie on a
+``medium``: in files, on a Redis server, or in memory (``media``). ``identity`` says which store it is.
 """
 
 from trilogue.actors.journal.identity import directory_mark, open_identity, try_lock
@@ -17,6 +17,7 @@ from trilogue.actors.journal.records import (
     FrameFilled,
     FrameFound,
     FrameKey,
+    FramesFilled,
     FramesFound,
     FrameUnreadable,
     IncarnationRaised,
@@ -37,6 +38,7 @@ __all__ = [
     "FrameFound",
     "FrameFilled",
     "FramesFound",
+    "FramesFilled",
     "FrameKey",
     "FrameUnreadable",
     "ChainBroken",

@@ -67,7 +67,7 @@ class FrameFound(NamedTuple):
 
 
 class FramesFound(NamedTuple):
-    """Replayed frames from the summary of a closed segment (``summary``): at least one, each chaining to the one before.
+    """Frames that are replayed together (``summary``, ``stretches``): at least one, each chaining to the one before.
 
     `committed_upto` is the highest that one of them carries.
     """
@@ -125,6 +125,12 @@ class FrameFilled(NamedTuple):
     payload: memoryview
 
 
+class FramesFilled(NamedTuple):
+    """Frames that were filled in, and are replayed together: they end right below the base, and lie above all older frames."""
+
+    frames: FramesFound
+
+
 class FrameUnreadable(NamedTuple):
     """A frame of the chain with an intact header and a damaged payload: it must be filled in again. Replayed."""
 
@@ -171,7 +177,17 @@ class HeadRecord(NamedTuple):
         return "" if 0 <= self.end <= self.original_bytes else f"it ends at {self.end}, and at {self.original_bytes} before"
 
 
-Entry = FrameFound | FramesFound | FrameFilled | FrameUnreadable | ChainBroken | FenceRecord | JoinRecord | IncarnationRaised
+Entry = (
+    FrameFound
+    | FramesFound
+    | FrameFilled
+    | FramesFilled
+    | FrameUnreadable
+    | ChainBroken
+    | FenceRecord
+    | JoinRecord
+    | IncarnationRaised
+)
 ControlRecord = FenceRecord | JoinRecord | FillRecord | IncarnationRaised | HeadRecord | SegmentClosed | Gap
 SEGMENT_FORMAT = 4
 

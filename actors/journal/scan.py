@@ -66,6 +66,7 @@ from trilogue.actors.journal.records import (
     decode_control,
     follows,
 )
+from trilogue.actors.journal.stretches import Stretch
 from trilogue.actors.journal.summary import FILL, Summary, load_summary
 from trilogue.actors.protocol.compaction import FLAG_COMPACTED, header_of, inner_of, payload_of_records
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError
@@ -142,7 +143,7 @@ class Scanner:
     medium: Medium
     identity: Identity
     replay: Callable[[Entry], None]
-    summaries: bool = False  # whether to use the summaries of closed segments (``summary``)
+    summaries: bool = False  # whether to use summaries (``summary``), and to replay frames together (``stretches``)
     fences: dict[int, FenceRecord] = field(default_factory=dict)
     incarnation: int = 0
     older_bytes: int = 0  # how many bytes the records of all segments but the last take
@@ -253,18 +254,25 @@ class Scanner:
     def _summarised_segment(self, number: int, head: HeadRecord, summary: Summary) -> None:
         """As `_closed_segment`, from its summary."""
         self.incarnation = max(self.incarnation, head.incarnation)
+        stretch = Stretch(number, self.partitions)
         for item in summary.items:
+            if not isinstance(item, FramesFound) and item[0] == FILL:
+                _, offset, _, inner, size = item
+                header = decode_header(inner, 0, _ANY_BYTES)
+                if not stretch.filled(header, offset + HEADER_BYTES, size):
+                    self._take_stretch(stretch)
+                    self._take_fill(header, Position(number, offset + HEADER_BYTES, size), _NONE)
+                continue
+            self._take_stretch(stretch)
             try:
                 if isinstance(item, FramesFound):
                     self._take_run(item)
-                elif item[0] == FILL:
-                    _, offset, _, inner, size = item
-                    self._take_fill(decode_header(inner, 0, _ANY_BYTES), Position(number, offset + HEADER_BYTES, size), _NONE)
                 elif item[1]:  # the head, at 0, was read
                     data = memoryview(item[2])
                     self._take(number, item[1], decode_header(data, 0, _ANY_BYTES), data)
             except _Unread as unread:
                 self._lose(number, unread.offset, unread.behind, unread.what)
+        self._take_stretch(stretch)
         self.older_bytes += summary.end
 
     def _walk(self, segment: _Segment, end: int, *, last: bool) -> tuple[int, str]:
@@ -273,7 +281,13 @@ class Scanner:
         file = segment.file
         assert file is not None
         offset = 0 if segment.head is not None else self._next_record(file, _Unread(0, ""), end)
+        stretch = Stretch(file.number, self.partitions)
         while offset < end:
+            if self.summaries:
+                offset = stretch.read(file, self.identity.log_id, offset, end)
+                self._take_stretch(stretch)
+                if offset >= end:
+                    break
             try:
                 found = self._record(file, offset)
                 if found is None:
@@ -462,6 +476,15 @@ class Scanner:
             state.bad.add(index)
             self._unread.append((partition, index))
             self.replay(FrameUnreadable(header, position))
+
+    def _take_stretch(self, stretch: Stretch) -> None:
+        for entry in stretch.take():
+            if isinstance(entry, FramesFound):
+                self._take_run(entry)
+            else:
+                run = entry.frames
+                self.partitions[run.partition].fill_run(run.first, run.prev_crc, run.committed_upto, run.epochs, run.crcs)
+                self.replay(entry)
 
     def _take_run(self, run: FramesFound) -> None:
         state = self._partition(run.partition)

@@ -400,6 +400,16 @@ class PartitionState:
         self.bad.discard(index)
         return True
 
+    def fill_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
+        """As `fill`, for consecutive frames that end right below the base of a chain that is not empty, and lie above all older
+        frames. `committed_upto` is the highest that they carry."""
+        piece = Piece(first, prev_crc, Row(crcs), Row(epochs))
+        is_above = not self.older or self.older[-1].last < first
+        require(is_above and (piece.last, piece.last_crc) == self.lacks, "frames from {} on do not lead to the base", first)
+        self.chain.put_before(piece)
+        self.absorb()
+        self.committed_upto = max(self.committed_upto, committed_upto)
+
     def absorb(self) -> None:
         """Make the older frames that connect to the base part of the chain (rule 6)."""
         chain, older = self.chain, self.older

@@ -16,6 +16,7 @@ from trilogue.actors.journal import (
     FenceRecord,
     FrameFilled,
     FrameFound,
+    FramesFilled,
     FramesFound,
     FrameUnreadable,
     JoinRecord,
@@ -96,6 +97,11 @@ class StoreContents:
             partition = entry.header.partition
             state.replay_fill(entry.header)
             self._fill(partition, entry.header.index, entry.position, state.partition(partition).base)
+        elif isinstance(entry, FramesFilled):
+            run, held = entry.frames, state.partition(entry.frames.partition)
+            held.fill_run(run.first, run.prev_crc, run.committed_upto, run.epochs, run.crcs)
+            self._places_of(run.partition).fill_run(run.segment, run.offsets, run.sizes, held.base)
+            self._note_filled(run.partition, run.segment)
         elif isinstance(entry, FenceRecord):
             state.replay_fence(entry.partition, Fence(entry.epoch, entry.writer, entry.address))
         elif isinstance(entry, JoinRecord):
@@ -111,8 +117,11 @@ class StoreContents:
 
     def _fill(self, partition: int, index: int, position: Position, base: int) -> None:
         self._places_of(partition).fill(index, position, base)
-        if position.segment not in (segments := self.filled.get(partition, set())):
-            self.filled[partition] = segments | {position.segment}  # a new set: another thread may have taken the old one
+        self._note_filled(partition, position.segment)
+
+    def _note_filled(self, partition: int, segment: int) -> None:
+        if segment not in (segments := self.filled.get(partition, set())):
+            self.filled[partition] = segments | {segment}  # a new set: another thread may have taken the old one
 
     def _places_of(self, partition: int) -> FramePlaces:
         places = self.places.get(partition)

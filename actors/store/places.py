@@ -308,6 +308,16 @@ class FramePlaces:
                 self._connect(at)
             self._settle(base)
 
+    def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
+        """As `fill`, for consecutive frames of one segment that end right below the chain, and lie above all older frames."""
+        places = Places()
+        places.extend(segment, offsets, sizes)
+        with self._lock:
+            self._sums.clear()
+            self._chain.put_before(places)
+            self.base -= len(places)
+            self._settle(base)
+
     def _connect(self, at: int) -> None:
         """Join the older piece number `at` with the next one, if there is no hole between them."""
         if at + 1 == len(self._older):

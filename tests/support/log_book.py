@@ -21,6 +21,7 @@ from trilogue.actors.journal import (
     FillRecord,
     FrameFilled,
     FrameFound,
+    FramesFilled,
     FramesFound,
     FrameUnreadable,
     IncarnationRaised,
@@ -59,6 +60,8 @@ class Written(NamedTuple):
 
 def key_of(entry: Entry) -> Key:
     """What a replayed entry says, without where it lies."""
+    if isinstance(entry, FramesFilled):
+        return ("fills", *key_of(entry.frames)[1:])
     if isinstance(entry, FramesFound):
         return ("frames", entry.partition, entry.first, len(entry.crcs))
     if isinstance(entry, FrameFound | FrameFilled | FrameUnreadable):

@@ -182,6 +182,7 @@ async def serve(parent: Parent, endpoint: Endpoint, process: int, processes: int
                 parent.say(None)
                 if (job := await parent.receive()) is None:
                     break
+                connection.tune(job.shape.callers)
                 receipts = by_prefix[job.prefix] = Receipts(noise, counts_from_one=endpoint.counts_from_one)
                 parent.say(await Share(connection, receipts, job, process, processes, seed).run())
         owners = {session: receipts for receipts in by_prefix.values() for session in set(receipts.sessions)}

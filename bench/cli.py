@@ -62,7 +62,11 @@ def _chosen(option: str, given: str | None, known: Sequence[str]) -> list[str]:
     return [name for name in known if name in names]
 
 
-WorkloadSeconds = Annotated[int, seconds_option("Duration of each workload.", least=1, most=limits.WORKLOAD_S_MAX, whole=True)]
+def _duration(what: str) -> Any:
+    return seconds_option(what, least=1, most=limits.WORKLOAD_S_MAX, whole=True)
+
+
+WorkloadSeconds = Annotated[int, _duration("Duration of each workload.")]
 Messages = Annotated[int, _count("How many messages are measured.", limits.MESSAGES_MAX)]
 Sessions = Annotated[int, _count("How many sessions they go to.", limits.SESSIONS_MAX)]
 BodyBytes = Annotated[int, bytes_option("Size of each body.", least=limits.BODY_BYTES_MIN, most=limits.BODY_BYTES_MAX)]
@@ -156,6 +160,7 @@ def peers(
     configurations: Annotated[str | None, _names("Run only these configurations of the peers", PEER_CONFIGURATIONS)] = None,
     workloads: Annotated[str | None, _names("Run only these workloads", PEER_WORKLOADS)] = None,
     seconds: WorkloadSeconds = 6,
+    warm_up: Annotated[int | None, _duration("Warm-up of each system (a third of --seconds; for Kafka at least 45 s).")] = None,
     seed: Seed = 1,
     data: Data = None,
     json: Json = None,
@@ -164,8 +169,8 @@ def peers(
     _run(
         "compare", module="peers.comparison", peers=None if peers is None else _chosen("--peers", peers, PEERS),
         configurations=_chosen("--configurations", configurations, PEER_CONFIGURATIONS),
-        workloads=_chosen("--workloads", workloads, PEER_WORKLOADS), seconds=seconds, seed=seed, data=data, json=json,
-        plot=plot,
+        workloads=_chosen("--workloads", workloads, PEER_WORKLOADS), seconds=seconds, warm_up=warm_up, seed=seed, data=data,
+        json=json, plot=plot,
     )  # fmt: skip
 
 

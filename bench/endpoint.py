@@ -30,6 +30,9 @@ class Connection(Protocol):
     burst_messages: int
     bursts_in_flight: int
 
+    def tune(self, callers: int) -> None:
+        """Choose the client's best settings for this many concurrent callers."""
+
     async def send(self, session: str, number: int, body: bytes) -> int:
         """Store one message exactly once, also across a failover, and return its position."""
 
@@ -74,6 +77,9 @@ class _TrilogueConnection:
 
     def __init__(self, client: Client, copies: int) -> None:
         self._client, self._copies = client, copies
+
+    def tune(self, callers: int) -> None:
+        """No setting depends on the number of callers."""
 
     async def send(self, session: str, number: int, body: bytes) -> int:
         ack = await self._client.send(session, body)

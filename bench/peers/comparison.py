@@ -31,8 +31,9 @@ BEFORE_KILL_S: Final = 1.0
 
 
 def compare(
-    bench: Bench, *, peers: Collection[str] | None, configurations: Collection[str], workloads: Collection[str], seconds: int
-) -> Outcome:
+    bench: Bench, *, peers: Collection[str] | None, configurations: Collection[str], workloads: Collection[str], seconds: int,
+    warm_up: int | None,
+) -> Outcome:  # fmt: skip
     """Compare the named systems, or all that are installed. Raises `Unavailable` if a named one is not installed."""
     chosen = [peer for peer in PEERS if peers is None or peer.name in peers]
     missing = {peer.name: advice for peer in chosen if (advice := peer.missing())}
@@ -46,8 +47,9 @@ def compare(
         for peer in chosen:
             # A system with a single configuration runs it whichever is chosen.
             for configuration in [] if peer.name in missing else [c for c in peer.acks if c in configurations] or peer.acks:
+                warm_up_s = warm_up or max(seconds / 3, peer.warm_up_s_min)
                 try:
-                    results.append(_measure(bench, peer, configuration, shapes, seconds))
+                    results.append(_measure(bench, peer, configuration, shapes, seconds, warm_up_s))
                 except (Unavailable, LaunchError) as error:  # the other systems' results are still worth having
                     failures[f"{peer.name}, {configuration}"] = str(error)
         bench.progress.about = ""
@@ -63,10 +65,12 @@ def compare(
     return output.outcome(run, shapes, results, missing, failures)
 
 
-def _measure(bench: Bench, peer: Peer, configuration: str, shapes: Sequence[Shape], seconds: int) -> SystemResult:
+def _measure(
+    bench: Bench, peer: Peer, configuration: str, shapes: Sequence[Shape], seconds: int, warm_up_s: float
+) -> SystemResult:
     bench.progress.about = f"{peer.name}, {configuration}: "
     bench.progress.phase("starting the system")
-    warm_up_s, measurements = seconds / 3 * peer.warm_up_factor, {}
+    measurements = {}
     with ExitStack() as stack:
         directory = stack.enter_context(scratch_directory(bench.where))
         deployment = stack.enter_context(peer.deploy(directory, configuration, bench.progress))
@@ -81,4 +85,4 @@ def _measure(bench: Bench, peer: Peer, configuration: str, shapes: Sequence[Shap
             measurements[shape.name] = (
                 trial.run(shape, BEFORE_KILL_S, deployment.leader()) if is_kill else trial.run(shape, seconds)
             )
-        return SystemResult(peer, configuration, deployment.version, measurements, trial.verify())
+        return SystemResult(peer, configuration, deployment.version, warm_up_s, measurements, trial.verify())

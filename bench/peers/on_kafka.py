@@ -30,23 +30,18 @@ JVM_OPTIONS: Final = (
 )  # fmt: skip
 CLIENT_SETTINGS: Final = {"enable.metrics.push": False, "log_level": 0, "socket.nagle.disable": True}
 PRODUCER_SETTINGS: Final = {"acks": "all", "enable.idempotence": True}
+LINGER_MS: Final = {1: 0, 64: 1, 256: 5}  # from this many callers on; each was the fastest of the three
 POLL_S: Final = 0.1
 
 
-class _KafkaConnection:
-    """Callers that wait use a producer that sends at once. Bursts use one that lingers to fill its batches."""
-
-    burst_messages = 1_000
-    bursts_in_flight = 64
+class _AsyncProducer:
+    """A producer whose deliveries can be awaited. A thread polls for them."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         from confluent_kafka import Producer
 
-        self._settings, self._loop = settings, asyncio.get_running_loop()
-        self._prompt = Producer(settings | PRODUCER_SETTINGS | {"linger.ms": 0})
-        self._batching = Producer(settings | PRODUCER_SETTINGS | {"linger.ms": 5})
+        self._producer, self._loop = Producer(settings), asyncio.get_running_loop()
         self._reports: list[tuple[asyncio.Future[int], Any, Any]] = []  # belongs to the polling thread
-        self._polls_bursts = asyncio.Lock()
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._poll_reports, daemon=True)
         self._thread.start()
@@ -55,10 +50,10 @@ class _KafkaConnection:
         self._closing.set()
         self._thread.join()
 
-    async def send(self, session: str, number: int, body: bytes) -> int:
+    def send(self, session: str, body: bytes) -> asyncio.Future[int]:
         future: asyncio.Future[int] = self._loop.create_future()
-        self._prompt.produce(TOPIC, body, session, on_delivery=partial(self._on_delivery, future))
-        return await future
+        self._producer.produce(TOPIC, body, session, on_delivery=partial(self._on_delivery, future))
+        return future
 
     def _on_delivery(self, future: asyncio.Future[int], error: Any, message: Any) -> None:
         self._reports.append((future, error, message))
@@ -66,7 +61,7 @@ class _KafkaConnection:
     def _poll_reports(self) -> None:
         """Wake the event loop once for all delivery reports of a poll."""
         while not self._closing.is_set():
-            self._prompt.poll(POLL_S)
+            self._producer.poll(POLL_S)
             if self._reports:
                 reports, self._reports = self._reports, []
                 self._loop.call_soon_threadsafe(self._resolve, reports)
@@ -79,6 +74,30 @@ class _KafkaConnection:
                 future.set_result(message.offset() + 1)
             else:
                 future.set_exception(Unavailable(str(error)))
+
+
+class _KafkaConnection:
+    burst_messages = 1_000
+    bursts_in_flight = 64
+
+    def __init__(self, settings: dict[str, Any]) -> None:
+        from confluent_kafka import Producer
+
+        self._settings, producing = settings, settings | PRODUCER_SETTINGS
+        self._producers = {callers: _AsyncProducer(producing | {"linger.ms": ms}) for callers, ms in LINGER_MS.items()}
+        self._current = self._producers[1]
+        self._batching = Producer(producing | {"linger.ms": max(LINGER_MS.values())})
+        self._polls_bursts = asyncio.Lock()
+
+    def close(self) -> None:
+        for producer in self._producers.values():
+            producer.close()
+
+    def tune(self, callers: int) -> None:
+        self._current = self._producers[max(least for least in LINGER_MS if least <= callers)]
+
+    async def send(self, session: str, number: int, body: bytes) -> int:
+        return await self._current.send(session, body)
 
     async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
         produce, positions, errors = self._batching.produce, dict[int, int](), list[Any]()
@@ -243,5 +262,5 @@ KAFKA: Final = Peer(
     missing=_missing,
     deploy=_deploy,
     unsupported={"history": "no request returns the last 20 messages of a key"},
-    warm_up_factor=5,  # the JVM compiles while it runs
+    warm_up_s_min=45,  # on two cores, the JIT compiler keeps raising the rate for about 40 s
 )

@@ -52,6 +52,9 @@ class _NatsConnection:
 
         self._client, self._stream, self._error = client, client.jetstream(timeout=limits.STUCK_S), Error
 
+    def tune(self, callers: int) -> None:
+        """No setting depends on the number of callers."""
+
     async def send(self, session: str, number: int, body: bytes) -> int:
         subject, headers = f"{STREAM}.{session}", {"Nats-Msg-Id": f"{session}-{number}"}
         deadline = time.monotonic() + limits.STUCK_S

@@ -35,6 +35,9 @@ class _RedisConnection:
     def __init__(self, client: Any) -> None:
         self._client = client
 
+    def tune(self, callers: int) -> None:
+        """No setting depends on the number of callers."""
+
     async def send(self, session: str, number: int, body: bytes) -> int:
         return (await self._append([(session, number, body)]))[0]
 

@@ -30,6 +30,7 @@ class SystemResult:
     peer: Peer
     configuration: str
     version: str
+    warm_up_s: float
     measurements: Mapping[str, Measurement]
     verdict: Verdict
 
@@ -45,6 +46,7 @@ class SystemResult:
             "system": self.peer.name, "configuration": self.configuration, "version": self.version,
             "ack_means": self.peer.acks[self.configuration], "stall_ms": failover.stall_ms if failover else None,
             "workloads": [one.as_json() for one in self.measurements.values()], "unsupported": self.peer.unsupported,
+            "warm_up_s": round(self.warm_up_s, 2),
         }  # fmt: skip
 
 
@@ -55,6 +57,8 @@ def outcome(
     """`missing` has the installation advice for each absent system, and `failures` the error of each one that broke off."""
     result = run.result("peers", systems=[one.as_json() for one in results], not_installed=missing, failures=failures)
     notes = [Text(f"{name} was skipped. {line}", "yellow") for name, advice in missing.items() for line in advice]
+    cold = [one for one in results if one.warm_up_s < one.peer.warm_up_s_min]
+    notes += [Text(f"{one.label} needs a warm-up of {one.peer.warm_up_s_min} s to reach its full speed.") for one in cold]
     names = list(dict.fromkeys(one.peer.name for one in results))
     panels = [_panel(shape, results) for shape in shapes]
     columns: list[Any] = [panels[0::2], panels[1::2]] if len(panels) > 1 else panels

@@ -50,7 +50,7 @@ class Peer:
     missing: Callable[[], list[str]]
     deploy: Callable[[Path, str, Progress], AbstractContextManager[Deployment]]
     unsupported: Mapping[str, str] = field(default_factory=dict)
-    warm_up_factor: int = 1
+    warm_up_s_min: int = 0
 
 
 def is_program(path: Path | None) -> bool:

@@ -46,7 +46,7 @@ def test_bench_chat_runs_every_workload_in_two_processes():
 def test_bench_peers_runs_every_supported_workload_in_each_configuration(peer):
     if advice := peer.missing():
         pytest.skip("; ".join(advice))
-    systems = bench(f"peers --peers {peer.name}")["systems"]
+    systems = bench(f"peers --peers {peer.name} --warm-up 1")["systems"]
     assert [one["configuration"] for one in systems] == (["default"] if peer.name == "trilogue" else ["default", "syncing"])
     for system in systems:
         measured = {one["workload"] for one in system["workloads"] if one["operations"]}

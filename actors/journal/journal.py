@@ -268,7 +268,7 @@ class Journal:
         return self.read_row([position])[0]
 
     def read_row(self, positions: Sequence[Position]) -> list[bytes]:
-        """As `read`, for frames that lie right behind each other, with a single read."""
+        """As `read`, for frames of one segment in the order of their offsets, with a single read."""
         number, start, _ = positions[0]
         _, last, size = positions[-1]
         data = self._medium.read(number, start, last + size - start)

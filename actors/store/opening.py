@@ -17,11 +17,10 @@ import secrets
 import uuid
 from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal import FilesMedium, Identity, Journal, open_identity, try_lock
-from trilogue.actors.journal.media.redis import RedisMedium, RefusedStore
 from trilogue.actors.journal.media.redis_place import parse_place
 from trilogue.actors.locks import DirectoryLock
 from trilogue.actors.platforms import platform_problem
@@ -33,6 +32,9 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
 )
 from trilogue.actors.store.contents import StoreContents
+
+if TYPE_CHECKING:  # The Redis client is slow to import, and a store in files does not need it.
+    from trilogue.actors.journal.media.redis import RedisMedium, RefusedStore
 
 logger = logging.getLogger(__name__)
 
@@ -103,12 +105,16 @@ def refused(config: StoreConfig, problem: DataError) -> RefusedStore | None:
     """Watches data on a Redis server that was refused, until it may be tried again; None for a store in files."""
     if not config.url:
         return None
+    from trilogue.actors.journal.media.redis import RefusedStore
+
     directory = Path(config.directory)
     return RefusedStore(parse_place(config.url), config.credentials, directory, config.cluster_id, config.name, config.limits)
 
 
 def _open_redis(config: StoreConfig) -> tuple[Journal, StoreContents]:
     """Try once. Raises `ServerUnusable` for problems that may pass."""
+    from trilogue.actors.journal.media.redis import RedisMedium
+
     medium = RedisMedium(
         parse_place(config.url),
         config.credentials,

@@ -107,7 +107,7 @@ class LogWriter:
         self._fills = self._joins = 0
         self._bad: dict[str, str] = {}  # stores that cannot be members now, and why
         self._pace = Pace(limits.member_lag_ms, limits.member_grace_ms, silent)
-        self._met: set[str] = set()  # stores that this writer has fenced or joined
+        self._met: set[str] = set()  # stores that this writer has fenced, joined or lost
         self._now_ms = 0
         self._progress: tuple[int, int] = (committed, 0)  # the last committed frame, and since when another one is waited for
         if tail:
@@ -273,6 +273,10 @@ class LogWriter:
         return [effect]
 
     # ------------------------------------------------------------------ stores come and go
+
+    def note_lost(self, stores: Iterable[str]) -> None:
+        """This process has lost a connection to each of these stores, so none of them is merely still starting."""
+        self._met.update(stores)
 
     def _on_up(self, member: Member, machine: str) -> list[Effect]:
         key = member.key

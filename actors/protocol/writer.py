@@ -77,6 +77,7 @@ class PartitionWriter:
         )
         self._stage: Takeover | Founding | LogWriter = self._taking
         self._up: dict[str, StoreUp] = {}
+        self._lost: set[str] = set()  # until there is a log: it replaces these members without waiting for their start
         self._wished: tuple[Wished, ...] = ()
         self._now_ms = 0
 
@@ -99,8 +100,9 @@ class PartitionWriter:
             return "copying what its stores lack", []
         return "", []
 
-    def begin(self, up: Iterable[StoreUp]) -> list[Effect]:
-        """The first step; `up` are the stores that are connected."""
+    def begin(self, up: Iterable[StoreUp], lost: Iterable[str] = ()) -> list[Effect]:
+        """The first step. `up` are the connected stores; `lost` has the keys of those whose connection has ended."""
+        self._lost.update(lost)
         effects: list[Effect] = list(self._taking.begin())
         for event in up:
             effects += self.handle(event)
@@ -115,6 +117,8 @@ class PartitionWriter:
                 self._up[member.key] = event
             case StoreLost(store):
                 self._up.pop(store, None)
+                if self.log is None:
+                    self._lost.add(store)
             case Wished():
                 self._wished = (event,)
             case Tick(now_ms):
@@ -130,6 +134,7 @@ class PartitionWriter:
                     effects += self._go_over_to(writer)
                     for store, answer in answers.items():
                         effects += self.handle(Fenced(store, answer))
+                    writer.note_lost(self._lost)
                     effects += self.handle(Tick(self._now_ms))
                 case Ended(text):
                     self.ended = text

@@ -142,7 +142,7 @@ class ReplicatedLog:
         )
         order = WriterOrder(attempt, partition, self.writer, self._own_address())
         self._requests = StoreRequests(order, self._limits, self._links, self._register, self)
-        self._run(attempt, attempt.begin(map(self._store_up, self._links.members)))
+        self._run(attempt, attempt.begin(map(self._store_up, self._links.members), self._links.last_lost.values()))
         spawn(self._tick(attempt), "ticks")
 
     @property

@@ -38,6 +38,7 @@ class StoreLinks:
         self._on_message, self._on_up, self._on_lost = on_message, on_up, on_lost
         self.by_key: dict[str, Connection] = {}  # others only read this and `keys`
         self.keys: dict[Connection, str] = {}
+        self.last_lost: dict[str, str] = {}  # by name, the key of the store whose connection ended last
         self._by_name: dict[str, Connection] = {}
         self._members: dict[str, Member] = {}
         self._problems: dict[str, str] = {}
@@ -101,6 +102,7 @@ class StoreLinks:
             self._problems[store] = await lost
             asked_s = loop.time()
             del self.by_key[key], self.keys[connection], self._by_name[store], self._members[key]
+            self.last_lost[store] = key
             self._on_lost(key)
         self._sought.remove(store)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from small_log import LIMITS, LOG_ID, PARTITION, A, B, C, Desk, chain, head
+from small_log import LIMITS, LOG_ID, PARTITION, A, B, C, D, Desk, chain, head
 from trilogue.actors.protocol.ensemble import Wish
 from trilogue.actors.protocol.messages import pack_records
 from trilogue.actors.protocol.ranges import Member, PartitionRecord, Range
@@ -29,13 +29,19 @@ from trilogue.actors.protocol.takeover import AskHeard, Fetch, Fetched, Heard, R
 from trilogue.actors.protocol.vocabulary import Code
 from trilogue.actors.protocol.writer import Inspect, Inspected, PartitionWriter, Recovered
 
-ORDER = (A.name, B.name, C.name)
+ORDER = (A.name, B.name, C.name, D.name)
 
 
 class Calm:
     """A writer whose register and stores answer at once. `mute` is a store, or a kind of question, that waits until `speak`."""
 
-    def __init__(self, *desks: Desk, record: PartitionRecord | None = None, mute: Member | type[Any] | None = None) -> None:
+    def __init__(
+        self,
+        *desks: Desk,
+        record: PartitionRecord | None = None,
+        mute: Member | type[Any] | None = None,
+        lost: tuple[str, ...] = (),
+    ) -> None:
         self.desks = {desk.key: desk for desk in desks}
         self.register = (int(record is not None), record)
         self.effects: list[Any] = []
@@ -47,7 +53,7 @@ class Calm:
             log_id=LOG_ID, partition=PARTITION, writer="w", address="h:1", stores=stores, wish=Wish(copies, copies, ORDER),
             limits=LIMITS,
         )  # fmt: skip
-        self._carry_out(self.machine.begin([StoreUp(desk.member) for desk in desks]))
+        self._carry_out(self.machine.begin([StoreUp(desk.member) for desk in desks], lost))
 
     def feed(self, event: Any) -> None:
         self._carry_out(self.machine.handle(event))
@@ -141,6 +147,15 @@ def test_members_that_the_takeover_has_fenced_are_not_fenced_twice() -> None:
     assert calm.machine.why_waiting == ("", [])
     assert sorted(effect.store for effect in calm.found(AskFence)) == [A.key, B.key, C.key]
     assert calm.found(Inspect) == []
+
+
+def test_a_member_that_was_lost_before_the_takeover_is_replaced_without_a_grace_period_G11() -> None:
+    def joined(lost: tuple[str, ...]) -> list[str]:
+        desks = Desk(A, chain(1), epoch=1), Desk(B, chain(1), epoch=1), Desk(D)
+        return [one.store for one in Calm(*desks, record=record_of((1, (A, B, C))), lost=lost).found(AskJoin)]
+
+    assert joined(()) == []
+    assert joined((C.key,)) == [D.key]
 
 
 def test_sessions_are_read_once_and_only_when_all_that_was_taken_over_is_committed_G2() -> None:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import gc
 import itertools
 import math
 import os
@@ -27,11 +26,12 @@ import socket
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from types import FrameType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import pytest
 import uvloop
@@ -42,21 +42,31 @@ TURN_S = 1e-5
 BEGIN_S = 1_000_000.0
 NO_SLEEP = "a unit test never sleeps: wait for a condition in an event loop, whose clock is virtual (see tests/README.md)"
 
-_WAIT = threading.Condition.wait.__code__
-_JOIN = {
-    getattr(threading.Thread, name).__code__ for name in ("join", "_wait_for_tstate_lock") if hasattr(threading.Thread, name)
-}
+# Threads record what they wait for. Reading their stacks instead (`sys._current_frames`) can crash Python 3.11, when another
+# thread has released the GIL while it leaves a function.
+_blocked: WeakKeyDictionary[threading.Thread, Callable[[], bool]] = WeakKeyDictionary()
+"""For each thread, a function that says whether its last wait still lasts."""
+_join = threading.Thread.join
 
 
-def _frames() -> dict[int, FrameType]:
-    """Where every thread stands. Python 3.11 can deadlock if it collects garbage meanwhile (CPython's issue 106883)."""
-    was_enabled = gc.isenabled()
-    gc.disable()
+class _Waiters(deque[Any]):
+    """The waiters of a `threading.Condition`. A thread adds a lock here before it waits; a notification removes it."""
+
+    def append(self, lock: Any) -> None:
+        _blocked[threading.current_thread()] = lambda: lock in self
+        super().append(lock)
+
+
+def _recorded_join(thread: threading.Thread, timeout: float | None = None) -> None:
+    _blocked[threading.current_thread()] = lambda: thread in threading.enumerate()
     try:
-        return sys._current_frames()
+        _join(thread, timeout)
     finally:
-        if was_enabled:
-            gc.enable()
+        _blocked.pop(threading.current_thread(), None)
+
+
+threading._deque = _Waiters
+threading.Thread.join = _recorded_join
 
 
 class Clock:
@@ -68,9 +78,8 @@ class Clock:
         self.ports = itertools.count(20_001)
         self._waiting: dict[int, tuple[Selector, float]] = {}  # by the loop's thread: until when it waits
         self._jumping = threading.Lock()
-        # Threads of before are nobody's. A number alone does not say so: a new thread may get that of one that has ended.
+        # Threads of before are not this test's.
         self._foreign = set(threading.enumerate()) - {threading.current_thread()}
-        self._nameless = _frames().keys() - {thread.ident for thread in threading.enumerate()}
         self.is_over = False
 
     def wait(self, selector: Selector, timeout_s: float) -> list[Any]:
@@ -93,11 +102,13 @@ class Clock:
     def _jump(self, me: int) -> bool:
         """Go on to the next timer, if everybody waits and there is one."""
         with self._jumping:
-            frames = _frames()
-            foreign = {thread.ident for thread in self._foreign if thread.is_alive()}
-            others = frames.keys() - foreign - self._nameless - {me}
-            is_beginning = any(thread.ident is None for thread in threading.enumerate())
-            if is_beginning or not all(self._waits(thread, frames[thread], frames) for thread in others):
+            # All waits are noted before any is checked, so a thread cannot wake another one and then begin to wait unnoticed.
+            others = [
+                (thread.ident, _blocked.get(thread))
+                for thread in threading.enumerate()
+                if thread not in self._foreign and thread.ident != me and not isinstance(thread, threading._DummyThread)
+            ]
+            if not all(self._waits(*other) for other in others):
                 return False
             if self._waiting[me][0].has_news():  # from one that has only just begun to wait
                 return False
@@ -106,15 +117,11 @@ class Clock:
                 self.now = max(self.now, upto)
             return upto < math.inf
 
-    def _waits(self, thread: int, frame: FrameType, frames: dict[int, FrameType]) -> bool:
+    def _waits(self, thread: int | None, is_blocked: Callable[[], bool] | None) -> bool:
         if (loop := self._waiting.get(thread)) is not None:
             selector, until = loop
             return self.now < until and not selector.has_news()
-        if not isinstance(frame, FrameType):
-            return False  # Python 3.11 may show the function of a call that is just beginning
-        if frame.f_code is _WAIT:
-            return frame.f_locals.get("waiter") in frame.f_locals["self"]._waiters
-        return frame.f_code in _JOIN and frame.f_locals["self"].ident in frames
+        return is_blocked is not None and is_blocked()
 
 
 class Selector(selectors.EpollSelector):

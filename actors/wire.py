@@ -332,11 +332,6 @@ class Connection(asyncio.Protocol):
         """Handle the peer's other messages in the next turn of the loop: this one has taken long."""
         self._turn_is_over = True
 
-    @property
-    def is_behind(self) -> bool:
-        """Whether more messages of the peer wait for the next turn of the loop."""
-        return self._is_behind and not self._is_held
-
     def pause_reading(self) -> None:
         """Read nothing more from the peer, until `resume_reading`: then its socket fills up, and it waits."""
         self._is_paused = True

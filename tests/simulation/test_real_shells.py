@@ -61,9 +61,10 @@ def test_recent_messages_are_read_as_they_were_left_by_edits_and_trims_under_the
 
 
 def test_first_ack_after_a_store_was_given_up_says_how_many_copies_there_are_G1_G8(pool: ProcessPoolExecutor) -> None:
-    outcome = pool.submit(play, 0, A_STORE_IS_GIVEN_UP).result()
-    assert outcome.anomalies == []
-    assert min(outcome.covered["ack: 2 copies"], outcome.covered["ack: 3 copies"]) > 0
+    """With some seeds the store is back before the writer has given it up."""
+    outcomes = [*pool.map(play, range(3), [A_STORE_IS_GIVEN_UP] * 3)]
+    assert [one.anomalies for one in outcomes] == [[], [], []]
+    assert any(one.covered.get("ack: 2 copies") and one.covered.get("ack: 3 copies") for one in outcomes)
 
 
 def test_same_seed_tells_the_same_story_of_the_real_processes_whatever_the_hash_seed() -> None:

@@ -12,7 +12,7 @@
    the next turn, and the socket is not read meanwhile.
 7. An acceptor *holds* a peer's frames back while the peer reads no answers, has too many requests under way, or has used up its
    budget. A connector never does, so the two cannot wait for each other.
-8. Responses to the requests of one received chunk share a write. So do the requests of one turn, while others are unanswered.
+8. Responses to the requests of one received chunk share a write. So do the requests of one turn, while callers are concurrent.
    Any other message is written at once, behind those that were gathered: the order never changes.
 """
 
@@ -165,6 +165,7 @@ class Connection(asyncio.Protocol):
         "_trust",
         "_turn_is_over",
         "_unread",
+        "_was_concurrent",
         "_write",
         "answers_max",
         "authenticated",
@@ -211,6 +212,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
         self._gathered = bytearray()  # frames that wait to share a write (rule 8)
+        self._was_concurrent = False  # whether the last request had company; then the first of the next group waits for its own
         self._has_more = False  # whether more was received behind the frame that is being handled
         self._turn_is_over = False
         self._is_behind = False  # frames wait in the buffer for the next turn of the loop
@@ -301,9 +303,10 @@ class Connection(asyncio.Protocol):
         self._requests[request_id] = future, say, due_s
         self._late.at(due_s)
         try:
-            if len(self._requests) == 1:
+            if len(self._requests) == 1 and not self._was_concurrent:
                 self.send([say, request_id, *items])
             else:
+                self._was_concurrent = len(self._requests) > 1
                 if not self._gathered:
                     self._loop.call_soon(self._flush)
                 self._gather(pack([say, request_id, *items]))

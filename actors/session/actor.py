@@ -70,6 +70,7 @@ logger = logging.getLogger(__name__)
 
 SPARE = "it is a spare: it owns no partition"
 _RELAYS_SINCE = SINCE[Say.RELAY]  # older stores cannot read their records
+_PAGES = int(Say.NEWEST), int(Say.HISTORY)
 _FEED_TYPES = [[int, int, above, str, str, int, int] for above in (int, type(None))]
 
 
@@ -307,6 +308,9 @@ class SessionActor:
             elif not self._cut_is_due:  # `_schedule_cut` without the call: that takes 0.1 µs, in cold caches 0.3
                 self._cut_is_due = True
                 self._loop.call_soon(self._cut)
+            return
+        if say in _PAGES and self._open and len(message) > 1 and type(message[1]) is int:  # before the slow `match` below
+            self._reads.on_request(connection, say, message[1], message[2:])
             return
         if say == WRITE and self._open and [*map(type, message)] == [int, int, list]:
             self._write(connection, *message[1:])

@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 import signal
+import sys
 import tarfile
 from pathlib import Path
 from types import SimpleNamespace
@@ -293,7 +294,8 @@ def test_an_interrupted_repair_of_the_earlier_release_is_completed_first(old, st
     assert old.verified_counts()["sessions"] == len(old.sent)
 
 
-def test_stores_on_several_machines_need_their_ray_cluster(old):
+def test_stores_on_several_machines_need_their_ray_cluster(old, monkeypatch):
+    monkeypatch.delitem(sys.modules, "ray", raising=False)  # Other tests in this process may be connected to one.
     places = json.loads((old.data / "places.json").read_bytes())
     places["hosts"]["store-1"] = "127.0.0.2"
     (old.data / "places.json").write_text(json.dumps(places))

@@ -358,7 +358,7 @@ class Connection(asyncio.Protocol):
     def close(self, reason: str = "") -> None:
         """End the connection, and tell the peer why. Messages that were sent before still go out."""
         if not self.closed and self._transport is not None:
-            if not self._transport.is_closing():  # uvloop closes that of a cancelled `connect`, and says nothing
+            if not self._transport.is_closing():  # uvloop closes that of a cancelled `connect` silently
                 self.send([Say.GOODBYE, reason]) if reason else self._flush()
             self._transport.close()
         self._end(reason or "closed here")

@@ -1,6 +1,6 @@
 """Parses durations and sizes as people type them, and formats them so that they can be typed again.
 
-Retention deletes data for good, so an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with its cause, and a small number
+Retention deletes permanently, so an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with its cause, and a small number
 without a unit gets a `UnitWarning`.
 """
 

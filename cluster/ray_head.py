@@ -179,7 +179,7 @@ def start_head(
         temp_dir.mkdir(mode=0o700)
         deadline = time.monotonic() + timeout_s
         assert process.stdin is not None
-        with contextlib.suppress(BrokenPipeError), process.stdin:  # If it has ended already, its exit code says so.
+        with contextlib.suppress(BrokenPipeError), process.stdin:  # The exit code reports an early exit.
             process.stdin.write(b"start\n")
         meanwhile(ray_run)
         if process.wait(max(0.0, deadline - time.monotonic())) != 0:

@@ -4,7 +4,7 @@ Rules:
 
 1. A store is found by its name, and identified by its key: (UUID, incarnation). Another store may answer at an old address.
 2. A lost connection is made again at once, then every `store_find_ms`, at the old address: a restarted store usually has the
-   same one, and is there before Ray knows it. Every `store_ask_ray_ms` the address book is asked, in the background: it can
+   same one, and exists before Ray knows it. Every `store_ask_ray_ms` the address book is asked, in the background: it can
    take seconds to answer for a store that has restarted, and the partition may need that store as its only spare.
 """
 

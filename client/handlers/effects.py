@@ -20,7 +20,7 @@ class Waiting(NamedTuple):
 
 
 class Result(NamedTuple):
-    """What a call has done since its last result. With a `waiter` the call goes on, when it is told to (`Resume`)."""
+    """What a call has done since its last result. With a `waiter` the call resumes when it is told to (`Resume`)."""
 
     cursor: int
     state: bytes
@@ -39,7 +39,7 @@ class Claiming(Enum):
 
     ON_DEMAND = auto()  # before its first step, or when it turns out to be slow
     FIRST = auto()  # before the handler runs, which may kill the worker
-    NEVER = auto()  # an unresponsive worker has a claim and may still finish: whoever commits first wins
+    NEVER = auto()  # an unresponsive worker has a claim and may still finish: the first commit wins
 
 
 class Cell:

@@ -1,7 +1,7 @@
 """`trilogue export`: writes the new messages of the chosen sessions as Parquet files to a directory or an object store.
 
 1. A file belongs to the export as soon as the manifest names it. The manifest is written after each file, so the next export
-   goes on where an interrupted one ended. First it removes the files that the manifest does not name.
+   resumes where an interrupted one ended. First it removes the files that the manifest does not name.
 2. One export at a time writes to a place. If the place has locks, a second one is refused. If not, each run writes a random id
    into the manifest and its files' names, and ends as soon as it finds another id in the manifest. A file that the manifest
    does not name may then be about to be named by the previous run. So a run takes the manifest over, waits, and removes such

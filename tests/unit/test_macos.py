@@ -1,4 +1,4 @@
-"""Without the names that only Linux has, the client works, and commands that need Linux say so in one line."""
+"""Without the names that only Linux has, the client works, and commands that need Linux fail with one line."""
 
 import subprocess
 import sys

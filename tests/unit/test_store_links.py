@@ -50,7 +50,7 @@ class Link(SimpleNamespace):
 def test_restarted_store_is_found_at_its_old_address_while_the_book_is_silent_or_else_by_the_book(
     monkeypatch: pytest.MonkeyPatch, moves: bool
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World()
         monkeypatch.setattr(store_links, "connect", world.connect)
         links = store_links.StoreLinks(CONFIG, world, lambda *_: None, lambda _: None, lambda _: None)
@@ -66,4 +66,4 @@ def test_restarted_store_is_found_at_its_old_address_while_the_book_is_silent_or
         assert [member.name for member in links.members] == ["store-1"]
         assert world.questions.empty() or moves, "there is one question at a time"
 
-    asyncio.run(asyncio.wait_for(story(), 20))
+    asyncio.run(asyncio.wait_for(scenario(), 20))

@@ -29,7 +29,7 @@ FAULTS = {
     "pause": 1, "unpark": 1, "expire": 1, "die_at_work": 4, "deploy": 4,
 }  # fmt: skip
 CALM = {"message": 3, "deploy": 2}
-"""The only events of some stories, in which no step may run twice."""
+"""The only events of some seeded runs, in which no step may run twice."""
 DEATHS_MAX = 12  # that one message may cause, on average
 POLICIES = (
     RetryPolicy(2), RetryPolicy(2), RetryPolicy(4, first_delay_s=2, backoff=20),

@@ -40,7 +40,7 @@ class RecentStory(Story):
         return self.world.now < BEGIN_S + FAULTS_END_S + 1 and not self._found
 
     async def _disturb(self, client, session):
-        """Keep pages on their way while the owner's changes are committed."""
+        """Keep pages in flight while the owner's changes are committed."""
         while await self._goes_on():
             await _answer(client.history, session, last=self.world.dice.randint(1, 40))
 
@@ -85,6 +85,6 @@ CACHE_BUGS = {
 
 
 def first_anomaly_with_cache_bug(bug):
-    """Plant the bug, and play stories until one has an anomaly. Return that; empty if none has."""
+    """Plant the bug, and try seeded runs until one has an anomaly. Return it, or empty if none has."""
     outcomes = (play(seed, before=partial(setattr, *CACHE_BUGS[bug]), kind=RecentStory) for seed in range(10))
     return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")

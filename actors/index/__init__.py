@@ -1,11 +1,11 @@
-"""Where each session's messages lie in a store's journal. It is derived from the journal, and can be thrown away.
+"""Maps each session's messages to their locations in a store's journal. The index is derived data and can be discarded.
 
-entries     where one record lies, packed into bytes
-recent      the index of the newest frames, in memory
-catalogue   the index of all frames before them, in an SQLite file
-filters     which of the catalogue's newer segments cannot have a session; in memory
-partition   one partition's index, made of both
-keeper      the indexes of all partitions of a store: writes them to the file, and throws wrong ones away
+entries     the packed location of one record
+recent      the in-memory index of the newest frames
+catalogue   the on-disk (SQLite) index of all older frames
+filters     in-memory Bloom filters that rule out the newer on-disk segments for a session
+partition   one partition's index, combining the in-memory and on-disk parts
+keeper      manages a store's indexes: flushes them to disk and discards invalid ones
 """
 
 from __future__ import annotations

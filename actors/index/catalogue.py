@@ -1,31 +1,31 @@
-"""The index of all but the newest frames: an SQLite file, `index.db` in the store's directory. One thread uses it.
+"""The on-disk index of all but the newest frames: the SQLite file `index.db` in the store's directory. Not thread-safe.
 
-1. It can be made again from the journal. A file of another store, incarnation, log or format, or one that SQLite cannot read,
-   is removed.
-2. A *segment* (not one of the journal) has the entries of a partition's frames, from the end of the segment before up to its
-   `upto`. Its rows are written first, in several transactions. They count when another transaction has added the segment to the
-   table `segments`. After a merge, the same transaction removes the old segments there.
-3. A job that ends early leaves rows that do not count. They are removed later, and the segment's number is not used again.
-4. `index_merge_segments_max` segments of one level are merged into one of the next level, up to level `LEVELS_MAX`. So a row is
-   written a few times at most. A merge leaves out idempotency keys that have expired by log time.
-5. Each row has a CRC. A row that fails it, or that does not follow the one before, is `CatalogueDamaged`: then the whole file
-   is removed.
-6. The write-ahead log is synced before the file is written from it (`synchronous=NORMAL`). So a power cut may remove the newest
-   segments, but never parts of one.
-7. The last `index_filters_max` segments that this process has written leave a filter of their sessions in memory
-   (``filters``). For a session without entries, SQLite makes one look-up in each older segment. When merges have caught up,
-   there are fewer than `index_merge_segments_max` of each level.
-8. Other queries read only the rows that they return; `CROSS JOIN` says which table comes first.
+1. The index can be rebuilt from the journal. A file that is unreadable, or belongs to another store, incarnation, log or
+   format, is deleted.
+2. An index *segment* (unrelated to a journal segment) covers a partition's frames from the end of the previous segment to its
+   `upto`. Its rows are written first, in several transactions, and become live when a final transaction adds it to the table
+   `segments`. For a merge, that transaction also removes the old segments from the table.
+3. An interrupted job leaves orphaned rows. They are deleted later, and their segment id is not reused.
+4. `index_merge_segments_max` segments of one level are merged into one of the next level, up to `LEVELS_MAX`, so a row is
+   written only a few times. A merge drops idempotency keys that have expired by log time.
+5. Each row has a CRC. A row that fails its CRC or does not follow the previous row raises `CatalogueDamaged`, and the whole
+   file is deleted.
+6. The write-ahead log is synced before each checkpoint (`synchronous=NORMAL`), so a power failure can lose the newest segments
+   but never part of one.
+7. The last `index_filters_max` segments written by this process keep a Bloom filter of their sessions in memory (``filters``).
+   For an unknown session, SQLite does one lookup per older segment. Once merging has caught up, each level has fewer than
+   `index_merge_segments_max` segments.
+8. Other queries read only the rows that they return; `CROSS JOIN` fixes the join order.
 
-    identity  mark: what rule 1 compares
-    segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, floor (messages in frames up
-              to it are gone), leaps (of the log's time, as msgpack)
-    parts     (segment, session, first_seq, at) -> last_seq, entries: up to `PART_ENTRIES` of them, packed (``entries``)
-    senders   (segment, session, sender_id, first_n) -> last_n, and in which part these numbers are
+    identity  mark: the value that rule 1 compares
+    segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, floor (low watermark:
+              messages in frames up to it are trimmed), leaps (jumps of the log clock, as msgpack)
+    parts     (segment, session, first_seq, at) -> last_seq, entries: up to `PART_ENTRIES` packed entries (``entries``)
+    senders   (segment, session, sender_id, first_n) -> last_n, and the part that holds these sender numbers
     keys      (segment, session, key, seq) -> stored_at_us, digest: the idempotency keys of the session's messages
-    trims     (segment, session, before): the session's messages below this seq are gone
+    trims     (segment, session, before): the session's messages below this seq are trimmed
     properties (segment, session, revision) -> the session's properties, as msgpack
-    edits     (segment, session, revision) -> seq, and where the edit lies (`EditEntry`)
+    edits     (segment, session, revision) -> seq, and the edit's location (`EditEntry`)
     counted   one row: the compactor's counts (``keeper``)
 """
 
@@ -60,7 +60,7 @@ NO_LEAPS: Final = msgpack.packb([])
 PAGE_BYTES: Final = 8192
 CACHE_KIB: Final = 8192
 PART_ENTRIES: Final = 40
-"""How many entries fit a page of SQLite, beside their key."""
+"""The number of entries that fit in one SQLite page together with their key."""
 
 _SCHEMA: Final = (
     "CREATE TABLE identity (mark TEXT NOT NULL) STRICT",
@@ -163,7 +163,7 @@ SLICE_ROWS: Final = 128
 MERGE_ROWS: Final = 1024
 SORTED_AT_ONCE: Final = 1024
 FREE_SHARE: Final = 4
-"""When a quarter of the pages is free, some disk space is freed."""
+"""The file is shrunk when more than 1 / FREE_SHARE of its pages are free."""
 FREE_PAGES_MIN: Final = 64
 SHRUNK_PAGES: Final = 16
 _TABLES: Final = {"parts": "session, first_seq, at, last_seq, entries, crc",
@@ -180,15 +180,15 @@ ABOVE_ALL_NAMES: Final = chr(0x10FFFF) * 64
 
 
 Job = Iterator[None]
-"""Work in small steps: the thread can do other things at each `yield`."""
+"""Incremental work: the thread can do other things at each `yield`."""
 
 
 class CatalogueDamaged(Exception):
-    """The catalogue contradicts itself, or the journal: it must be thrown away. The journal itself may be fine."""
+    """The on-disk index contradicts itself or the journal, and must be discarded. The journal itself may be intact."""
 
 
 class Segment(NamedTuple):
-    """A row of `segments`."""
+    """A row of the table `segments`."""
 
     id: int
     partition: int
@@ -201,31 +201,31 @@ class Segment(NamedTuple):
 
     @property
     def leaps(self) -> Times:
-        """The leaps of the log's time up to its end."""
+        """The jumps of the log clock up to the end of this segment."""
         leaps: Times = msgpack.unpackb(self.packed_leaps)
         return leaps
 
     @property
     def row(self) -> tuple[int | bytes, ...]:
-        """The row to write, with its CRC."""
+        """The segment as a table row, including its CRC."""
         return (*self, crc_of(*self))
 
 
 class Catalogue:
-    """One open file."""
+    """An open on-disk index. Create it with `Catalogue.open`."""
 
     def __init__(self, path: Path | None, database: sqlite3.Connection) -> None:
-        """Use `open`."""
         self.path = path
         self.database = database
-        self.segments: list[Segment] = []  # those that count, oldest first
-        self.filters: list[Filter] = []  # oldest first; those of a partition reach to its newest segment without a gap
-        self._filled: dict[tuple[str, int], list[int]] = {}  # (table, partition) -> the segments with rows in it
-        self._filtered: dict[int, tuple[int, list[OfSegment]]] = {}  # partition -> its `_filters_of`
+        self.segments: list[Segment] = []  # The live segments, oldest first.
+        # Oldest first. A partition's filters cover a contiguous range up to its newest segment.
+        self.filters: list[Filter] = []
+        self._filled: dict[tuple[str, int], list[int]] = {}  # (table, partition) -> the segments with rows in that table
+        self._filtered: dict[int, tuple[int, list[OfSegment]]] = {}  # Caches `_filters_of` per partition.
 
     @classmethod
     def open(cls, path: Path | None, mark: str) -> Catalogue:
-        """Open the catalogue at `path`, or make a new one if that has another `mark`. Without a path, it is in memory."""
+        """Open the index at `path`, or in memory if `path` is None. Recreate a file that is damaged or has another `mark`."""
         if path is not None:
             with contextlib.suppress(sqlite3.Error, CatalogueDamaged, OtherFile, NewerFormat):
                 return cls._opened(path, mark)
@@ -254,12 +254,12 @@ class Catalogue:
             self.segments.append(segment)
 
     def close(self) -> None:
-        """Close the file. Harmless when called twice."""
+        """Close the file. Idempotent."""
         self.database.close()
 
     @property
     def size_bytes(self) -> int:
-        """How much disk space it takes."""
+        """The disk space used by the index files, in bytes."""
         if self.path is None:
             return 0
         return sum(path.stat().st_size for path in _files_of(self.path) if path.exists())
@@ -267,17 +267,17 @@ class Catalogue:
     # ------------------------------------------------------------------ reading
 
     def newest(self, partition: int) -> Segment | None:
-        """The partition's newest segment: the catalogue has all frames up to its `upto`."""
+        """Return the partition's newest segment, or None. The index covers all frames up to that segment's `upto`."""
         return next((segment for segment in reversed(self.segments) if segment.partition == partition), None)
 
     def segments_with(self, partition: int, session: str) -> list[int]:
-        """The segments with entries of the session, oldest first. Rarely one of them has none."""
+        """Return the ids of the segments that hold the session, oldest first. Rare false positives are possible."""
         upto, filters = self._filtered.get(partition) or self._filtered.setdefault(partition, self._filters_of(partition))
         older = [row[0] for row in self.database.execute(_SEGMENTS_WITH, (partition, session, upto))] if upto else []
         return older + perhaps_in(filters, session)
 
     def _filters_of(self, partition: int) -> tuple[int, list[OfSegment]]:
-        """Up to which frame SQLite must be asked; and the filters of the later segments."""
+        """Return the last frame index that no filter covers, and the filters of the segments after that frame."""
         filters = [one for one in self.filters if one.partition == partition]
         upto, below, found = 0, 0, list[OfSegment]()
         for segment in (one for one in self.segments if one.partition == partition):
@@ -289,25 +289,25 @@ class Catalogue:
         return upto, found
 
     def names(self, partition: int, above: str, count: int) -> list[str]:
-        """The names of sessions above `above`: the first `count` of each segment, so that some may come several times."""
+        """Return the first `count` session names after `above` from each segment. The result may contain duplicates."""
         segments = [segment.id for segment in self.segments if segment.partition == partition]
         return [row[0] for segment in segments for row in self.database.execute(_NAMES, (segment, above, count))]
 
     def last_seq(self, segments: list[int], session: str) -> int:
-        """The session's last seq in these segments, 0 if there is none."""
+        """Return the session's last seq in these segments, or 0 if it has none."""
         for segment in reversed(segments):
             for row in self.database.execute(_NEWEST_PART, (segment, session)):
                 return self._part(session, row).last_seq
         return 0
 
     def parts(self, segments: list[int], session: str, seq: int) -> Iterator[Part]:
-        """The session's entries in these segments, from the part with `seq` on, or from an earlier one."""
+        """Yield the session's parts in these segments, starting at or before the part that contains `seq`."""
         for segment in segments:
             for row in self.database.execute(_PARTS_FROM, (segment, session, seq)):
                 yield self._part(session, row)
 
     def senders(self, segments: list[int], session: str, count: int) -> dict[str, int]:
-        """The session's senders with their last numbers: all of them if they are fewer than `count`."""
+        """Return up to `count` of the session's senders, each with its last sender number."""
         found: dict[str, int] = {}
         for segment in reversed(segments):
             below = ABOVE_ALL_NAMES
@@ -318,14 +318,14 @@ class Catalogue:
         return found
 
     def last_n(self, segments: list[int], session: str, sender_id: str) -> int:
-        """The sender's last number in the session, 0 if there is none."""
+        """Return the sender's last number in the session, or 0 if it has none."""
         for segment in reversed(segments):
             if row := self._one(_NEWEST_OF_SENDER, segment, session, sender_id):
                 return self._last_n(session, row)
         return 0
 
     def numbers(self, segments: list[int], session: str, sender_id: str, first_n: int, last_n: int) -> Iterator[Place]:
-        """The records that hold the sender's numbers from `first_n` to `last_n`, in their order."""
+        """Yield, in order, the locations of the records with the sender's numbers from `first_n` to `last_n`."""
         crc = sender_crc(sender_id)
         for segment in segments:
             rows = self.database.execute(_NUMBERS, (segment, session, sender_id, first_n, last_n)).fetchall()
@@ -340,7 +340,7 @@ class Catalogue:
                         yield place
 
     def trimmed(self, partition: int, session: str) -> int:
-        """The seq below which trims have removed the session's messages; 0 if there was no trim."""
+        """Return the seq below which the session's messages are trimmed, or 0 if it was never trimmed."""
         row = self._one(_TRIMS, partition, session) if self.filled("trims", partition) else None
         if row is None:
             return 0
@@ -350,7 +350,7 @@ class Catalogue:
         return int(before)
 
     def trimmed_sessions(self, partition: int, after: str, count: int) -> list[tuple[str, int]]:
-        """At most `count` trimmed sessions with names above `after`, in order, each with its `trimmed`."""
+        """Return (session, `trimmed` seq) for up to `count` trimmed sessions after `after`, sorted by name."""
         found: dict[str, int] = {}
         for segment in self.segments:
             if segment.partition == partition:
@@ -359,7 +359,7 @@ class Catalogue:
         return sorted(found.items())[:count]
 
     def filled(self, table: str, partition: int) -> list[int]:
-        """The segments that have any row in this table. Most have no trims, properties or edits: that saves their queries."""
+        """Return the segments that have rows in `table`. Most have no trims, properties or edits, so this saves queries."""
         if (found := self._filled.get((table, partition))) is None:
             own = [one.id for one in self.segments if one.partition == partition]
             query = f"SELECT 1 FROM {table} WHERE segment = ? LIMIT 1"
@@ -367,15 +367,15 @@ class Catalogue:
         return found
 
     def use(self, segments: list[Segment]) -> None:
-        """These segments count from now on."""
+        """Replace the list of live segments."""
         self.segments, self._filled, self._filtered = sorted(segments, key=lambda one: one.upto), {}, {}
 
     def add_filter(self, new: Filter, most: int) -> None:
-        """Add the filter of the segment that was just written, and keep the newest `most`."""
+        """Add the filter of a newly written segment, keeping only the newest `most` filters."""
         self.filters, self._filtered = [*self.filters, new][-most:], {}
 
     def properties(self, partition: int, segments: list[int], session: str) -> Properties:
-        """The session's newest properties in these segments."""
+        """Return the session's newest properties in these segments."""
         for segment in reversed(self.filled("properties", partition)):
             if segment in segments and (row := self._one(_PROPERTIES, segment, session)):
                 if crc_of(session, row[0]) != row[1]:
@@ -384,13 +384,13 @@ class Catalogue:
         return NO_PROPERTIES
 
     def edits_below(self, partition: int, session: str, bound: tuple[int, ...]) -> list[EditEntry]:
-        """The session's greatest entry below this (seq, erases, revision), of each segment."""
+        """From each segment, return the session's greatest edit entry below `bound`, a (seq, erases, revision) tuple."""
         return [entry for _, entry in self._edits(self.filled("edits", partition), _EDIT_BELOW, session, *bound)]
 
     def edits_behind(
         self, partition: int, above: int, after: tuple[str, int], last: str, count: int
     ) -> list[tuple[str, EditEntry]]:
-        """The next `count` edits after this (session, revision), up to the session `last`, of each segment above that frame."""
+        """Return up to `count` edits from each segment ending after frame `above`, from `after` through session `last`."""
         segments = [one.id for one in self.segments if one.upto > above and one.id in self.filled("edits", partition)]
         return [*self._edits(segments, _EDITS_BEHIND, *after, last, count)]
 
@@ -402,27 +402,27 @@ class Catalogue:
                 yield session, EditEntry(*says)
 
     def counted(self) -> bytes | None:
-        """The compactor's counts, as `Segments.note_counted` has written them."""
+        """Return the compactor's counts stored by `Segments.note_counted`, or None if there are none."""
         row = self._one("SELECT says, crc FROM counted")
         if row is not None and crc32(row[0]) != row[1]:
-            raise CatalogueDamaged("what was counted fails its CRC")
+            raise CatalogueDamaged("the compactor's counts fail their CRC")
         return row[0] if row is not None else None
 
     def parts_behind(self, segments: list[int], session: str, at: int) -> Iterator[Part]:
-        """The session's entries in these segments, from the part on that has the first one behind the place `at`."""
+        """Yield the session's parts in these segments, starting at the part that spans the log location `at`."""
         for segment in segments:
             for row in self.database.execute(_FIRST_BEHIND, (segment, session, at)):
                 yield self._part(session, row)
 
     def key(self, segments: list[int], session: str, key: str) -> KnownKey | None:
-        """The newest message of the session with this key; None if there is none."""
+        """Return the session's newest message with this idempotency key, or None if there is none."""
         for segment in reversed(segments):
             if row := self._one(_NEWEST_OF_KEY, segment, session, key):
                 return self._known_key(session, row)
         return None
 
     def keys(self, segments: list[int], session: str, count: int) -> tuple[dict[str, KnownKey], bool]:
-        """The session's keys, at most `count` from each segment, and whether these are all."""
+        """Return the session's idempotency keys, limited by `count` per segment, and True if the result is complete."""
         found: dict[str, KnownKey] = {}
         whole = True
         for segment in segments:
@@ -439,7 +439,7 @@ class Catalogue:
         return KnownKey(seq, stored_at_us, digest)
 
     def written_in(self, partition: int, frame_index: int) -> Iterator[tuple[str, str, list[Place]]]:
-        """The places of one frame's records: (session, sender_id, places) each. Reads all rows of the frame's segment."""
+        """Yield (session, sender_id, record locations) for one frame. Scans all rows of the frame's segment."""
         segment = next((one.id for one in self.segments if one.partition == partition and one.upto >= frame_index), None)
         rows = "SELECT session, first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ? AND at >> ? <= ?"
         for session, *row in self.database.execute(rows, (segment, POSITION_BITS, frame_index)).fetchall():
@@ -475,7 +475,7 @@ class Catalogue:
 
 
 class Segments:
-    """All changes of a catalogue: writes segments, merges them, and removes rows that do not count."""
+    """Performs all writes to an on-disk index: adds segments, merges them, and deletes orphaned rows."""
 
     def __init__(self, catalogue: Catalogue, limits: Limits) -> None:
         self._catalogue = catalogue
@@ -484,7 +484,7 @@ class Segments:
         self._database = catalogue.database
         there = {id for table in _TABLES for id in self._ids_in(table)}
         self._garbage = there - {segment.id for segment in catalogue.segments}
-        self._has_swept = True  # rows were removed, so there may be free pages
+        self._has_swept = True  # Rows were deleted, so the file may have free pages.
         self._next_id = max((0, *there, *(segment.id for segment in catalogue.segments))) + 1
 
     def _ids_in(self, table: str) -> Iterator[int]:
@@ -494,7 +494,7 @@ class Segments:
             yield found
 
     def _new_id(self) -> int:
-        """The number of a new segment. Its rows are garbage until it is in the table `segments`."""
+        """Allocate a segment id. Its rows count as garbage until the segment is added to the table `segments`."""
         self._next_id += 1
         self._garbage.add(self._next_id - 1)
         return self._next_id - 1
@@ -502,7 +502,7 @@ class Segments:
     # ------------------------------------------------------------------ jobs
 
     def flush(self, partition: int, recent: Recent) -> Job:
-        """Write `recent` as the partition's newest segment. It must not change meanwhile."""
+        """Write `recent` as the partition's newest segment. `recent` must not change until the job has finished."""
         newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, recent.floor, msgpack.packb(recent.leaps)
         segment = Segment(self._new_id(), partition, 0, *newest)
         names = yield from _sorted(recent.sessions)
@@ -526,7 +526,7 @@ class Segments:
         self._catalogue.add_filter(made, self._filters_max)
 
     def merge(self) -> Job | None:
-        """The next merge that is due; None if none is."""
+        """Return the job for the next merge, or None if no merge is due."""
         segments = self._catalogue.segments
         for partition in {segment.partition for segment in segments}:
             for level in range(LEVELS_MAX):
@@ -547,7 +547,7 @@ class Segments:
         self._register(new, old)
 
     def sweep(self) -> Job | None:
-        """Remove rows that do not count; None if there are none."""
+        """Return a job that deletes orphaned rows, or None if there are none."""
         return self._sweep(min(self._garbage)) if self._garbage else None
 
     def _sweep(self, segment: int) -> Job:
@@ -562,7 +562,7 @@ class Segments:
         self._has_swept = True
 
     def shrink(self) -> Job | None:
-        """Free disk space that is not used any more; None if there is little."""
+        """Return a job that releases free pages to the file system, or None if too few are free."""
         if self._has_swept and self._is_sparse():
             return self._shrink()
         self._has_swept = False
@@ -584,7 +584,7 @@ class Segments:
         self._take_out(gone)
 
     def note_counted(self, says: bytes) -> None:
-        """Write the compactor's counts, in the place of the old ones."""
+        """Replace the stored counts of the compactor."""
         self._database.execute("REPLACE INTO counted VALUES (1, ?, ?)", (says, crc32(says)))
 
     # ------------------------------------------------------------------ statements
@@ -596,7 +596,7 @@ class Segments:
             yield
 
     def _copy(self, table: str, old: list[int], new: int, after: str, only: str) -> str | None:
-        """Copy the rows of some sessions with names above `after`. Returns the last of these names; None if none is left."""
+        """Copy the rows of the next batch of sessions after `after`. Return the batch's last name, or None when finished."""
         end = self._end_of_slice(table, old, after)
         until = only if end is None else f"{only} AND session <= ?3"
         columns = _TABLES[table]
@@ -608,7 +608,7 @@ class Segments:
         return end
 
     def _end_of_slice(self, table: str, segments: list[int], after: str) -> str | None:
-        """The session up to which there are about `MERGE_ROWS` rows behind `after`; None if there are fewer."""
+        """Return the session name about `MERGE_ROWS` rows after `after`, or None if fewer rows remain."""
         ends = [
             row[0]
             for segment in segments
@@ -650,7 +650,7 @@ class _transaction:
 
 
 def _sorted(names: Iterable[str]) -> Generator[None, None, list[str]]:
-    """Sort the names, in small steps. In their order, each page of the file is written only once."""
+    """Sort the names in small steps. Inserting in sorted order writes each page of the file only once."""
     all_names, some = iter(names), list[list[str]]()
     while part := sorted(islice(all_names, SORTED_AT_ONCE)):
         some.append(part)
@@ -680,7 +680,7 @@ def _part_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tup
 def _sender_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
     whole = entry.part
     for sender_id, own in entry.senders.items():
-        if len(whole) <= PART_ENTRIES:  # most sessions: a third of the time
+        if len(whole) <= PART_ENTRIES:  # Fast path for most sessions; it takes a third of the time.
             groups = [(0, own)]
         else:
             groups = [(number, array("I", group)) for number, group in groupby(own, lambda k: k // PART_ENTRIES)]
@@ -697,17 +697,17 @@ def _key_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tupl
 
 
 def crc_of(*says: Any) -> int:
-    """The CRC of a row with these values."""
+    """Return the CRC of a row with these values."""
     return crc32(repr(says).encode())
 
 
 def part_crc(session: str, first_seq: int, at: int, last_seq: int, entries: bytes) -> int:
-    """The CRC of a row of `parts`."""
+    """Return the CRC of a row of the table `parts`."""
     return crc32(entries, crc_of(session, first_seq, at, last_seq))
 
 
 def remove(path: Path) -> None:
-    """Remove the file, and those that SQLite keeps beside it."""
+    """Delete the database file and SQLite's auxiliary files."""
     for file in _files_of(path):
         file.unlink(missing_ok=True)
 

@@ -1,9 +1,9 @@
-"""The entries of an index: each says where one record of a session lies.
+"""Index entries. Each entry gives the location of one record of a session.
 
-1. A *part* has consecutive entries of one session, in the order of the log. An entry's messages go up to the next one's
-   `first_seq`, those of the last one up to the part's `last_seq`. A skip has no messages, and takes one number.
-2. An entry has the CRC of its record's bytes, taken from a frame that was checked as a whole.
-3. It names its sender by a CRC of the sender_id. So the sender_id must be compared when the record is read.
+1. A *part* holds consecutive entries of one session, in log order. An entry's messages end before the next entry's `first_seq`,
+   and the last entry's end at the part's `last_seq`. A skip has no messages and consumes one sender number.
+2. An entry holds the CRC of its record's bytes, computed from a fully verified frame.
+3. An entry stores only a CRC of the sender_id, so the full sender_id must be compared when the record is read.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from trilogue.actors.protocol.compaction import NO_SENDER
 _ENTRY: Final = struct.Struct("<QQQIIII")
 ENTRY_BYTES: Final = _ENTRY.size
 _FIRST_SEQ: Final = struct.Struct("<Q")
-POSITION_BITS: Final = 24  # more than a frame has bytes
+POSITION_BITS: Final = 24  # Enough for any byte offset within a frame.
 
 _new = tuple.__new__
 
 pack_entry = _ENTRY.pack
-"""(first_seq, first_n, frame_index, offset, size, crc, sender) as bytes."""
+"""Pack (first_seq, first_n, frame_index, offset, size, crc, sender) into bytes."""
 
 
 class Place(NamedTuple):
-    """One record: its numbers, and where it lies in the frame `frame_index`."""
+    """One record's seq and sender number, and its location within frame `frame_index`."""
 
     first_seq: int
     first_n: int
@@ -35,24 +35,24 @@ class Place(NamedTuple):
     offset: int
     size: int
     crc: int
-    sender: int  # `sender_crc` of its id
-    messages: int  # 0: a skip
+    sender: int  # The `sender_crc` of the sender_id.
+    messages: int  # The message count; 0 for a skip.
 
     @property
     def last_n(self) -> int:
-        """The last of its sender's numbers in it."""
+        """The last sender number in the record."""
         return self.first_n + max(self.messages, 1) - 1
 
     @property
     def at(self) -> int:
-        """Its place in the log as one number, which grows from record to record."""
+        """The record's location in the log as a single integer, which increases from record to record."""
         return self.frame_index << POSITION_BITS | self.offset
 
 
 class EditEntry(NamedTuple):
-    """Where an edit lies. Of the entries of one message, the greatest is in force.
+    """The location of an edit. Among the entries of one message, the greatest is in effect.
 
-    A revision below 0 stands for a body that was taken out of its run: its edit comes later.
+    A negative revision marks a body that was removed from its run; the corresponding edit comes later in the log.
     """
 
     seq: int
@@ -65,12 +65,12 @@ class EditEntry(NamedTuple):
 
     @property
     def place(self) -> Place:
-        """Its record's place."""
+        """The location of the edit's record."""
         return Place(self.seq, self.revision, self.frame_index, self.offset, self.size, self.crc, NO_SENDER, 0)
 
 
 class Part(NamedTuple):
-    """Consecutive entries of one session: at least one."""
+    """One or more consecutive entries of one session."""
 
     entries: bytes | bytearray
     last_seq: int
@@ -80,11 +80,11 @@ class Part(NamedTuple):
 
     @property
     def first_seq(self) -> int:
-        """The first seq of its first entry."""
+        """The first seq of the part's first entry."""
         return seq_at(self.entries, 0)
 
     def place(self, k: int) -> Place:
-        """Entry number `k`, unpacked."""
+        """Unpack entry number `k`."""
         at = k * ENTRY_BYTES
         fields = _ENTRY.unpack_from(self.entries, at)
         at += ENTRY_BYTES
@@ -92,7 +92,7 @@ class Part(NamedTuple):
         return _new(Place, (*fields, end - fields[0]))
 
     def from_seq(self, seq: int) -> int:
-        """The number of the entry that holds `seq`, or of the nearest one before it; 0 if there is none before it."""
+        """Return the number of the last entry that starts at or before `seq`, or 0 if there is none."""
         low, high = 0, len(self)
         while low < high:
             middle = (low + high) // 2
@@ -103,16 +103,16 @@ class Part(NamedTuple):
         return max(0, low - 1)
 
     def places(self) -> Iterator[Place]:
-        """All entries, unpacked."""
+        """Unpack all entries."""
         return map(self.place, range(len(self)))
 
 
 def seq_at(entries: bytes | bytearray, at: int) -> int:
-    """The first seq of the entry that begins at byte `at`."""
+    """Return the first seq of the entry at byte offset `at`."""
     first: int = _FIRST_SEQ.unpack_from(entries, at)[0]
     return first
 
 
 def sender_crc(sender_id: str) -> int:
-    """The CRC by which an entry names its sender."""
+    """Return the CRC that represents a sender in index entries."""
     return crc32(sender_id.encode())

@@ -1,8 +1,8 @@
-"""The *journal* of one store: its log on disk, with the frames of all partitions in the order in which they came.
+"""A store's *journal*: its on-disk log, which holds the frames of all partitions in arrival order.
 
-``journal`` appends and reads, ``records`` has the records beside frames, ``scan`` reads the log when it is opened, ``summary``
-and ``stretches`` make that quick, ``compaction`` writes a segment again without trimmed messages. The bytes lie on a
-``medium``: in files, on a Redis server, or in memory (``media``). ``identity`` says which store it is.
+``journal`` appends and reads, ``records`` defines the control records, ``scan`` replays the log at startup, ``summary`` and
+``stretches`` speed up the replay, and ``compaction`` rewrites a segment without trimmed messages. ``medium`` is the storage
+backend interface; ``media`` implements it for files, Redis and memory. ``identity`` identifies the store.
 """
 
 from trilogue.actors.journal.identity import directory_mark, open_identity, try_lock

@@ -1,12 +1,12 @@
-"""Writes a closed segment again without the bodies of trimmed messages.
+"""Rewrites a closed segment without the bodies of trimmed messages.
 
-1. Each record is read and checked before it is copied, in the same order. Frames may be compacted (``protocol.compaction``),
-   all other records stay the same, but for the place that they name.
-2. The new segment is complete, and was read back, before it replaces the old one in one step. It has exactly the frames of the
-   old one, in the same order.
-3. Records that cannot be read, or do not belong there, are left out, and a GAP takes their place. Behind a gap, replaced frames
-   are left out, too. The caller makes sure that nobody needs these. So a damaged or missing segment becomes whole again.
-4. The last segment is never compacted, since it still grows.
+1. Each record is read and verified before it is copied, and the order is preserved. Frames may be compacted
+   (``protocol.compaction``); other records are unchanged except for their embedded location.
+2. The new segment is completely written and read back before it atomically replaces the old one. It has exactly the same frames
+   in the same order.
+3. Unreadable or misplaced records are replaced by a GAP. After a gap, superseded frames are dropped too. The caller must ensure
+   that none of them is needed. This repairs a damaged or missing segment.
+4. The last segment is never compacted, because it is still growing.
 """
 
 from __future__ import annotations
@@ -37,29 +37,28 @@ from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024
 RECORD_COST_BYTES: Final = 32 * 1024
-"""What a record counts beside its bytes: it takes 0.1 ms and more, and a step should take a few ms at most."""
+"""The cost charged per record on top of its size. A record takes at least 0.1 ms, and a step should last only a few ms."""
 _ANY_BYTES: Final = 1 << 33
 _MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]
-"""(partition, index, place, frame) -> the compacted frame; the same bytes if nothing of it is gone."""
+"""(partition, index, position, frame) -> the compacted frame, or the same bytes if none of its messages was trimmed."""
 
 IsHeld = Callable[[int, int, Position], bool]
-"""(partition, index, place) -> whether the store's frame of this index lies at this place."""
+"""(partition, index, position) -> True if the store's current frame with this index is at this position."""
 
 Record = tuple[int, Header, bytes]
-"""Where it lies, its header, its bytes."""
+"""A record's offset, header and bytes."""
 
 
 class Moves:
-    """Where each frame lies in the new segment, by partition, in their order there. Packed, since there may be hundreds of
-    thousands."""
+    """The new location of each frame, per partition, in segment order. Packed, because there can be hundreds of thousands."""
 
     def __init__(self) -> None:
         self._rows: dict[int, tuple[array[int], ...]] = {}
 
     def add(self, partition: int, index: int, old_offset: int, offset: int, size: int) -> None:
-        """Add one frame."""
+        """Record the move of one frame."""
         rows = self._rows.get(partition)
         if rows is None:
             rows = self._rows[partition] = array("Q"), array("Q"), array("Q"), array("I")
@@ -72,33 +71,34 @@ class Moves:
         return list(self._rows)
 
     def of(self, partition: int) -> Iterator[tuple[int, int, int, int]]:
-        """The moves of one partition's frames: (index, old offset, new offset, new size) each."""
+        """Return (index, old offset, new offset, new size) for each frame of the partition."""
         indexes, old_offsets, offsets, sizes = self._rows[partition]
         return zip(indexes, old_offsets, offsets, sizes, strict=True)
 
 
 class Compaction:
-    """The compaction of one segment. `write` does it in small steps. Then look at `freed_bytes`, and call `take_place` or
-    `give_up`."""
+    """The compaction of one segment. Exhaust `write`, check `freed_bytes`, then call `take_place` or `give_up`."""
 
     def __init__(self, medium: Medium, number: int, identity: Identity, left_of: LeftOf, is_held: IsHeld) -> None:
         self.number = number
         self.moves = Moves()
         self.freed_bytes = 0
         self.gaps = 0
-        """How often something was left out. `moves` has all frames that were not."""
+        """The number of gaps written. `moves` lists every frame that was kept."""
         self._medium, self._identity = medium, identity
         self._left_of, self._is_held = left_of, is_held
         self._draft: Draft | None = None
 
     def write(self) -> Iterator[None]:
-        """Write the new segment beside the old one. Raises `Corrupt` (the new one is damaged), `OSError` or `Unavailable`: then
-        call `give_up`."""
+        """Write the new segment next to the old one, in small steps.
+
+        Raises `Corrupt` (the new segment is damaged), `OSError` or `Unavailable`; the caller must then call `give_up`.
+        """
         draft = self._draft = self._medium.draft(self.number)
         own, following = self._head_of(self.number), self._head_of(self.number + 1)
-        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)  # later heads repeat what it had said
+        head = own or HeadRecord(SEGMENT_FORMAT, self._identity.store, 1, 0, 0)  # Later heads repeat a lost head's contents.
         should_end = head.end if head.original_bytes else following.previous_bytes if following is not None else 0
-        first = self._encoded(head, 0)  # the final head has the same size
+        first = self._encoded(head, 0)  # A placeholder of the same size as the final head.
         draft.write(first)
         at = old_end = len(first)
         since = 0
@@ -120,25 +120,25 @@ class Compaction:
         yield from self._read_back(SegmentReader(draft, self.number), at)
 
     def take_place(self) -> None:
-        """Replace the old segment by the new one. From then on the frames lie where `moves` says.
+        """Replace the old segment with the new one. Frames are then at the locations in `moves`.
 
-        Raises `OSError` or `Unavailable` if nothing has changed. Raises `JournalBroken` if it is not known which segment is
-        there: then the process must end.
+        Raises `OSError` or `Unavailable` if nothing changed. Raises `JournalBroken` if the outcome is unknown; the process must
+        then exit.
         """
         assert self._draft is not None
         self._draft.take_place()
         with contextlib.suppress(OSError):
-            summary_path(self._medium.directory, self.number).unlink()  # it does not fit the new segment
+            summary_path(self._medium.directory, self.number).unlink()  # The summary describes the old segment.
 
     def give_up(self) -> None:
-        """Throw the new segment away."""
+        """Discard the new segment."""
         if self._draft is not None:
             self._draft.discard()
 
     # ------------------------------------------------------------------ records
 
     def _head_of(self, number: int) -> HeadRecord | None:
-        """The head of a segment; None if it cannot be read, or is of another store."""
+        """Return a segment's HEAD record, or None if it is unreadable or belongs to another store."""
         with contextlib.suppress(Corrupt, ProtocolError):
             found = record_at(SegmentReader(self._medium, number), self._identity.log_id, 0)
             record = decode_control(found[0], payload_of(found[1], found[0]), segment=number, offset=0) if found else None
@@ -164,7 +164,7 @@ class Compaction:
                 break
             header, data = found
             if offset == 0 and header.flags == FLAG_HEAD:
-                yield None  # this is a segment of another store
+                yield None  # The segment belongs to another store.
                 return
             is_left_out = (header.flags or self.gaps) and not self._belongs(offset, header)
             yield None if is_left_out else (offset, header, bytes(data))
@@ -173,8 +173,7 @@ class Compaction:
             yield None
 
     def _next_record(self, old: SegmentReader, offset: int) -> int:
-        """Where the next record begins, after damage: a control record that names this place, or a frame that the store has
-        there."""
+        """Return the offset of the first intact header after damage that passes `_belongs`, or the segment's size."""
         while offset < old.size:
             block = old.read(offset, BLOCK_BYTES + HEADER_BYTES)
             at = block.find(_MAGIC_BYTES)
@@ -194,13 +193,13 @@ class Compaction:
         return header.log_id == self._identity.log_id and self._belongs(offset, header)
 
     def _belongs(self, offset: int, header: Header) -> bool:
-        """Whether this is a control record that names this place, or a frame that the store has there."""
+        """Return True for a control record that embeds this location, or a frame that the store expects at this location."""
         if header.flags:
             return (header.count, header.index) == (self.number, offset)
         return self._is_held(header.partition, header.index, Position(self.number, offset, header.frame_bytes))
 
     def _copied(self, offset: int, header: Header, data: bytes, at: int) -> bytes:
-        """The record's bytes for the place `at` in the new segment."""
+        """Return the record's bytes, encoded for offset `at` in the new segment."""
         if header.flags in (0, FLAG_COMPACTED):
             frame = self._left(Position(self.number, offset, len(data)), data, at)
             return placed(frame, self.number, at) if is_compacted(frame) else frame
@@ -214,7 +213,7 @@ class Compaction:
     def _left(self, place: Position, frame: bytes, at: int) -> bytes:
         header = header_of(frame, _ANY_BYTES)
         left = self._left_of(header.partition, header.index, place, frame)
-        require(header_of(left, _ANY_BYTES) == header, "a frame stays what it is when bodies are taken out")
+        require(header_of(left, _ANY_BYTES) == header, "removing bodies does not change a frame's header")
         self.moves.add(header.partition, header.index, place.offset, at, len(left))
         return left
 
@@ -222,7 +221,7 @@ class Compaction:
         return encode_control(record, log_id=self._identity.log_id, segment=self.number, offset=offset)
 
     def _read_back(self, new: SegmentReader, end: int) -> Iterator[None]:
-        """Read the new segment back, and compare it. Raises `Corrupt` unless it has exactly the frames that were copied."""
+        """Read the new segment back. Raises `Corrupt` unless it contains exactly the frames that were copied."""
         said = {partition: self.moves.of(partition) for partition in self.moves.partitions}
         since = reached = 0
         for offset, header, data in records_in(new, self._identity.log_id):
@@ -233,7 +232,7 @@ class Compaction:
                 found = header_of(bytes(data[at : at + size]), _ANY_BYTES)
                 index, _, *place = next(said.get(found.partition, iter(())), (0, 0, 0, 0))
                 if [index, *place] != [found.index, offset + at, size]:
-                    raise new.damaged(offset + at, "it holds another frame than was copied there")
+                    raise new.damaged(offset + at, "it holds a different frame from the one that was copied there")
             since += len(data) + RECORD_COST_BYTES
             if since >= STEP_BYTES:
                 since = 0

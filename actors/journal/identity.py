@@ -1,12 +1,12 @@
-"""The identity of a store: its UUID and its incarnation. Also checks and locks its directory.
+"""A store's identity (its UUID and incarnation), and the checks and lock for its directory.
 
-The identity lies in `store.json`, or on the Redis server:
+The identity is stored in `store.json`, or on the Redis server:
 
     {"format": 3, "store": "…32 hex digits…", "incarnation": 1, "cluster": "…", "log_id": 123, "crc32": 456}
 
-`crc32` covers the other fields, in each format. `incarnation` is 0 until the first segment is on disk. If it is higher and
-there is no segment, all data was lost, and this is a new store. If the identity is damaged or missing, it is made again from
-the log, whose segments name their store; the next incarnation is a random number higher then, since the last one is not known.
+In every format, `crc32` covers the other fields. `incarnation` is 0 until the first segment is on disk. If it is higher and no
+segment exists, all data was lost and the store is treated as new. A damaged or missing identity is rebuilt from the segment
+heads, which name their store. The last incarnation is then unknown, so the next one is raised by a random amount.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 def try_lock(directory: Path, *, allow_tmpfs: bool = False) -> DirectoryLock:
-    """Make the directory if there is none, check that it can be written, and lock it, without waiting.
+    """Create the directory if necessary, check that it is writable, and lock it without blocking.
 
-    Raises `DirectoryUnusable`, or `DirectoryInUse` with the id of the other process.
+    Raises `DirectoryUnusable`, or `DirectoryInUse` with the id of the process that holds the lock.
     """
     try:
         directory.mkdir(parents=True, exist_ok=True)
         kind = filesystem_of(directory)
         if kind in _MEMORY_FILESYSTEMS and not allow_tmpfs:
             raise DirectoryUnusable(
-                f"{directory} lies on {kind}, which keeps nothing when the machine stops: "
-                "give a directory on a disk, or allow tmpfs if that is what you want"
+                f"{directory} is on {kind}, which loses its contents when the machine stops: "
+                "use a directory on a disk, or allow tmpfs explicitly"
             )
         lock = lock_directory(directory)
     except OSError as error:
@@ -56,7 +56,7 @@ def try_lock(directory: Path, *, allow_tmpfs: bool = False) -> DirectoryLock:
 
 
 def directory_mark(path: str) -> tuple[int, ...]:
-    """Identifies the directory and its `store.json`: another result means that one of them was replaced."""
+    """Return the device and inode numbers of the directory and its `store.json`, which change if either is replaced."""
     found: list[int] = []
     for name in (path, os.path.join(path, "store.json")):
         try:
@@ -69,14 +69,14 @@ def directory_mark(path: str) -> tuple[int, ...]:
 
 
 def open_identity(medium: Medium, *, cluster: str, log_id: int, fresh_store: str, jump: int = 0) -> Identity:
-    """Become the owner of the log, and return its identity. A log without data becomes the new store `fresh_store` (a UUID).
+    """Take ownership of the log and return its identity. An empty log becomes a new store with the UUID `fresh_store`.
 
-    `jump` is a random number, for a lost identity. Raises what `read_identity` raises, or `DirectoryUnusable` (no space for a
-    new store).
+    `jump` is a random number that is added to the incarnation if the identity was lost. Raises the errors of `read_identity`,
+    or `DirectoryUnusable` if there is no space for a new store.
     """
     identity = read_identity(medium, cluster=cluster, log_id=log_id)
     if identity is not None and identity.incarnation and not medium.segments():
-        identity = None  # its data is gone: this is a new store
+        identity = None  # All data was lost, so this is a new store.
     medium.lock(identity)
     try:
         if identity is None:
@@ -91,9 +91,9 @@ def open_identity(medium: Medium, *, cluster: str, log_id: int, fresh_store: str
 
 
 def read_identity(medium: Medium, *, cluster: str, log_id: int) -> Identity | None:
-    """The identity of a log, None for a new store. If it is damaged or missing, the log's newest head says it. Changes nothing.
+    """Return the log's identity, or None for a new store. If the identity is unreadable, use the newest segment head.
 
-    Raises `WrongCluster`, `NewerFormat`, `DirectoryUnusable` (an older format), or `Corrupt` if not even the log says it.
+    Read-only. Raises `WrongCluster`, `NewerFormat`, `DirectoryUnusable` (older format), or `Corrupt` if no head is readable.
     """
     said = medium.read_identity()
     if said is None and not medium.segments():
@@ -119,17 +119,17 @@ def _named_in_log(medium: Medium, cluster: str, log_id: int) -> Identity:
             head = decode_control(header, payload_of(data, header), segment=number, offset=0)
             if header.log_id == log_id and isinstance(head, HeadRecord) and head.store:
                 return Identity(head.store, head.incarnation, cluster, log_id)
-    raise medium.damaged(0, 0, "nothing says which store this is; move it away, and a new store is filled in its place")
+    raise medium.damaged(0, 0, "the store cannot be identified; move it away, and a new store is backfilled in its place")
 
 
 def encode_identity(identity: Identity) -> bytes:
-    """The identity as JSON, with a CRC."""
+    """Encode the identity as JSON with a CRC."""
     fields: dict[str, Any] = {"format": FORMAT, **asdict(identity)}
     return json.dumps({**fields, "crc32": _crc_of(fields)}).encode()
 
 
 def parse_identity(encoded: bytes) -> tuple[int, Identity | None] | None:
-    """Return the format of an encoded identity, and the identity if it has today's fields; None if it is damaged."""
+    """Return (format, identity), or None if the data is damaged. The identity is None if it lacks the current fields."""
     try:
         fields = json.loads(encoded)
     except ValueError:
@@ -147,7 +147,7 @@ def _crc_of(fields: dict[str, Any]) -> int:
 
 
 def _decode(medium: Medium, said: bytes) -> Identity | None:
-    """The identity; None if it is damaged."""
+    """Return the decoded identity, or None if it is damaged."""
     version, identity = parse_identity(said) or (FORMAT, None)
     if version > FORMAT:
         raise NewerFormat(f"{medium.name} has format {version}; this program knows format {FORMAT}: upgrade it")
@@ -160,12 +160,12 @@ def _decode(medium: Medium, said: bytes) -> Identity | None:
 
 
 def no_space(name: str) -> DirectoryUnusable:
-    """The error for a disk or server that is too full for a new store."""
+    """Return the error for a disk or server that is too full for a new store."""
     return DirectoryUnusable(f"{name} has no space for a new store: free some, or give another directory")
 
 
 def unusable(directory: Path, error: OSError) -> DirectoryUnusable:
-    """The error for a directory that cannot be written."""
+    """Return the error for a directory that is not writable."""
     if error.errno in _FULL:
         return no_space(str(directory))
     why = error.strerror
@@ -173,7 +173,7 @@ def unusable(directory: Path, error: OSError) -> DirectoryUnusable:
 
 
 def _try_to_write(directory: Path) -> None:
-    """Make and remove a file: for root, or on a read-only file system, the file mode says nothing. A full disk is no error."""
+    """Create and remove a file, because permission bits mislead for root and read-only mounts. A full disk is tolerated."""
     probe = directory / "probe.tmp"
     try:
         os.close(os.open(probe, os.O_WRONLY | os.O_CREAT, 0o600))

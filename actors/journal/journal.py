@@ -1,13 +1,13 @@
-"""Appends to a store's log, and reads from it. What was appended is on disk when `append` returns.
+"""Appends to and reads from a store's log. Appended data is on disk when `append` returns.
 
-The log is a row of segments. One thread appends; any thread reads. Rules:
+The log is a sequence of segments. One thread appends; any thread may read. Rules:
 
-1. Each `append` is one write and one sync, in one segment. If needed, that segment is made larger.
-2. After `JournalBroken` nothing is written any more, and nothing is tried again.
+1. Each `append` is one write and one sync to a single segment, which is enlarged if necessary.
+2. After `JournalBroken`, nothing is written or retried.
 3. After `JournalFull`, the segment ends where the last successful append ended.
-4. Each segment begins with the fences that are obeyed at that time.
-5. If the store may have lost something that it had confirmed, because of damage or because the medium says so, its incarnation
-   is raised on disk before anything is cut or appended.
+4. Each segment starts with the fences in effect when it was created.
+5. If the store may have lost acknowledged data (the log is damaged, or the backend reports a loss), its incarnation is raised
+   on disk before any truncation or append.
 """
 
 from __future__ import annotations
@@ -49,25 +49,24 @@ from trilogue.actors.protocol.invariants import require, violated
 _new = tuple.__new__
 
 Record = FenceRecord | JoinRecord | FillRecord
-"""The records that are appended beside frames."""
+"""The record types that can be appended in addition to frames."""
 Copied = Buffer | Record | IncarnationRaised | Gap
 """The entries that can be copied from another log."""
 
 
 class Journal:
-    """One store's log. Made by `Journal.open`."""
+    """One store's log. Create it with `Journal.open`."""
 
     def __init__(self, medium: Medium, identity: Identity, scanner: Scanner, tail: Tail) -> None:
-        """Use `Journal.open`."""
         self.identity = identity
-        self.full = False  # the last append, or the opening, found no space
-        self.bytes_written = 0  # since it was opened
+        self.full = False  # True if the last append, or `open`, ran out of space.
+        self.bytes_written = 0  # Counted since the journal was opened.
         self.fdatasyncs = 0
-        self.freed_bytes = 0  # of closed segments, since it was opened
+        self.freed_bytes = 0  # Bytes freed in closed segments since the journal was opened.
         self.damage = scanner.damage
-        """What could not be read when it was opened."""
+        """The byte ranges that were unreadable when the journal was opened."""
         self._medium = medium
-        self._read_part: Callable[[int, int, int], bytes] = getattr(medium, "read_part", medium.read)  # only files have one
+        self._read_part: Callable[[int, int, int], bytes] = getattr(medium, "read_part", medium.read)  # Only files have it.
         self._fences = scanner.fences
         self._joins = {partition: state.joins for partition, state in scanner.partitions.items() if state.joins}
         self._number = tail.segment
@@ -75,17 +74,17 @@ class Journal:
         self._older_bytes = scanner.older_bytes
         self._must_roll = tail.closed
         self._owes_incarnation = scanner.incarnation < identity.incarnation
-        self._stopped: JournalFull | JournalBroken | None = None  # why nothing may be written any more
+        self._stopped: JournalFull | JournalBroken | None = None  # The error that permanently stopped all writes.
         self._closed = False
 
     @classmethod
     def open(cls, medium: Medium, identity: Identity, replay: Callable[[Entry], None], *, summaries: bool = False) -> Journal:
-        """Open the log of `medium`, and replay its entries in order. The caller must be its owner (`open_identity`).
+        """Open the log on `medium` and replay its entries in order. The caller must own the log (see `open_identity`).
 
-        A damaged log opens, too: what cannot be read is left out, and `IncarnationRaised` is replayed last if the store cannot
-        tell any more what it held. If the medium is full, the journal opens for reading, with `full` set. With `summaries`,
-        closed segments that have one are not read. Raises `NewerFormat` (nothing was changed), `DirectoryUnusable` (an
-        older format, or no space for a new log), `Unavailable`, or `JournalBroken`.
+        A damaged log still opens: unreadable records are skipped, and `IncarnationRaised` is replayed last if the store no
+        longer knows what it held. If the backend is full, the journal opens read-only with `full` set. With `summaries`, closed
+        segments are replayed from their summaries where possible. Raises `NewerFormat` (nothing was changed),
+        `DirectoryUnusable` (older format, or no space for a new log), `Unavailable` or `JournalBroken`.
         """
         numbers, lost = medium.segments(), medium.next_incarnation
         if identity.incarnation == 0:
@@ -93,13 +92,14 @@ class Journal:
         scanner = Scanner(medium, identity, replay, summaries)
         tail = scanner.run(numbers)
         no_room = None
-        if scanner.lost or lost or scanner.incarnation > identity.incarnation:  # the last: an old identity was put back
+        # If the log has a higher incarnation than the identity, an old identity was restored.
+        if scanner.lost or lost or scanner.incarnation > identity.incarnation:
             raised = max(identity.incarnation, scanner.incarnation) + 1
             identity = replace(identity, incarnation=max(raised, lost))
             try:
                 medium.write_identity(identity)
             except JournalFull as full:
-                no_room = JournalFull(f"{full}; until then nothing can be written behind the damage: {scanner.lost}")
+                no_room = JournalFull(f"{full}; until then nothing can be written after the damage: {scanner.lost}")
                 no_room.final = True
         journal = cls(medium, identity, scanner, tail)
         if no_room is None:
@@ -112,7 +112,7 @@ class Journal:
 
     @classmethod
     def create(cls, medium: Medium, identity: Identity) -> Journal:
-        """Begin an empty log for a store that already has an identity. The caller writes the identity when the log is complete.
+        """Create an empty log for a store that has an identity. The caller writes the identity once the log is complete.
 
         Raises `JournalFull` or `JournalBroken`.
         """
@@ -124,7 +124,7 @@ class Journal:
 
     @property
     def incarnation(self) -> int:
-        """1 for a new store. It is raised whenever the store may have lost something that it had confirmed."""
+        """The store's incarnation number: 1 at first, and raised whenever acknowledged data may have been lost."""
         return self.identity.incarnation
 
     @property
@@ -135,13 +135,13 @@ class Journal:
     # ------------------------------------------------------------------ appending
 
     def copy(self, entries: Sequence[Copied]) -> list[Position]:
-        """As `append`, for entries of another log. Its frames may be compacted, and then get their new location."""
+        """Like `append`, but for entries from another log. Compacted frames are rewritten with their new location."""
         return self._append(entries, are_copies=True)
 
     def append(self, entries: Sequence[Buffer | Record]) -> list[Position]:
-        """Write frames, fences, joins and fills to disk, in this order. Returns the place of each (of a fill: of its frame).
+        """Durably write frames, fences, joins and fills in order. Return each entry's position (for a fill, its frame's).
 
-        Raises `JournalFull` (none of them counts) or `JournalBroken` (the process must end). Frames are not checked.
+        Frames are not validated. Raises `JournalFull` (no entry was written) or `JournalBroken` (the process must exit).
         """
         if self._owes_incarnation:
             self._append([IncarnationRaised(self.incarnation)])
@@ -155,7 +155,7 @@ class Journal:
             raise self._stopped.with_traceback(None)
         total, controls = 0, []
         for entry in entries:
-            # The len() of a control record counts its fields: being a tuple tells it from a buffer.
+            # Control records are tuples, so len() would count their fields instead of their bytes.
             if isinstance(entry, tuple):
                 controls.append(entry)
                 total += control_bytes(entry)
@@ -188,7 +188,7 @@ class Journal:
         return positions
 
     def _encoded(self, entries: Sequence[Copied]) -> list[Buffer]:
-        """The bytes of the entries, to be written at the end of the log: a control record says where it lies."""
+        """Encode the entries for the current end of the log. Control records embed their own location."""
         buffers: list[Buffer] = []
         at = self._offset
         for entry in entries:
@@ -201,7 +201,7 @@ class Journal:
         return buffers
 
     def _with(self, controls: Sequence[Record | IncarnationRaised | Gap]) -> tuple[dict[int, FenceRecord], dict[int, int]]:
-        """The fences, and the joins under them, after these records. An older fence or join breaks an invariant."""
+        """Return the fences and join numbers in effect after these records. A stale fence or join violates an invariant."""
         in_force, joins = dict(self._fences), dict(self._joins)
         for record in controls:
             if not isinstance(record, FenceRecord | JoinRecord):
@@ -220,7 +220,7 @@ class Journal:
         return in_force, joins
 
     def _roll(self, total: int) -> None:
-        """Begin a new segment, with the present fences and room for `total` bytes."""
+        """Start a new segment with the current fences and room for `total` bytes."""
         number, end = self._number + 1, self._offset
         try:
             if not self._must_roll:
@@ -231,7 +231,7 @@ class Journal:
             try:
                 self._medium.append(number, 0, [head], len(head), total + CLOSED_BYTES)
             except JournalFull:
-                if not self._must_roll:  # remove CLOSED again: otherwise the next opening would miss a segment
+                if not self._must_roll:  # Remove the CLOSED record, or the next `open` would report a missing segment.
                     self._medium.resume(self._number, self._offset, cut=True)
                 raise
         except (JournalFull, JournalBroken) as trouble:
@@ -242,7 +242,7 @@ class Journal:
         self._number, self._offset = number, len(head)
 
     def _make_ready(self, *, cut: bool) -> None:
-        """Cut a torn end, and write down a raised incarnation."""
+        """Truncate a torn write, and record a raised incarnation in the log."""
         try:
             if not self._must_roll:
                 self._medium.resume(self._number, self._offset, cut=cut)
@@ -261,14 +261,14 @@ class Journal:
     # ------------------------------------------------------------------ reading
 
     def read(self, position: Position) -> bytes:
-        """Read the frame at `position` (from `append` or a replay), and check it. It may be compacted. Any thread may call it.
+        """Read and verify the frame at `position` (from `append` or a replay). The frame may be compacted. Thread-safe.
 
-        Raises `Corrupt` if the bytes are not what was stored there, or `Unavailable` if the medium cannot be asked now.
+        Raises `Corrupt` if the bytes differ from what was stored, or `Unavailable` if the backend is unreachable.
         """
         return self.read_row([position])[0]
 
     def read_row(self, positions: Sequence[Position]) -> list[bytes]:
-        """As `read`, for frames of one segment in the order of their offsets, with a single read."""
+        """Like `read`, but fetch several frames of one segment, sorted by offset, in a single read."""
         number, start, _ = positions[0]
         _, last, size = positions[-1]
         data = self._medium.read(number, start, last + size - start)
@@ -286,9 +286,9 @@ class Journal:
         return frames
 
     def read_part(self, position: Position, offset: int, size: int, crc: int) -> bytes:
-        """Read `size` bytes at `offset` in the frame at `position`, and check them by `crc`.
+        """Read `size` bytes at `offset` within the frame at `position`, and verify them against `crc`.
 
-        Any thread may call it. Raises what `read` raises.
+        Thread-safe. Raises the same errors as `read`.
         """
         require(offset + size <= position.size, "a part lies inside its frame")
         data = self._read_part(position.segment, position.offset + offset, size)
@@ -297,9 +297,9 @@ class Journal:
         return data
 
     def check_frame(self, position: Position, key: FrameKey) -> None:
-        """Raise `Corrupt` unless the frame `key` lies at `position` on the medium itself, not only in a cache.
+        """Raise `Corrupt` unless the frame `key` is stored at `position`, bypassing any cache.
 
-        Does nothing if the medium cannot be asked now. Any thread may call it.
+        Thread-safe. Does nothing if the backend is unreachable.
         """
         with contextlib.suppress(Unavailable):
             data = self._medium.read(*position, cached=False)
@@ -310,41 +310,41 @@ class Journal:
 
     @property
     def segment_bytes(self) -> int:
-        """About how large a segment becomes."""
+        """The target size of a segment, in bytes."""
         return self._medium.segment_bytes
 
     def closed_segments(self) -> range:
-        """The numbers of all segments but the last."""
+        """Return the numbers of all segments except the last."""
         return range(1, self._number)
 
     def close_segment(self, segment: int) -> None:
-        """Begin a new segment if this is the last one, and there is room. Raises `JournalBroken`."""
+        """If `segment` is the last segment and space is available, start a new one. Raises `JournalBroken`."""
         if segment == self._number and not self.full and self._stopped is None and not self._owes_incarnation:
             with contextlib.suppress(JournalFull):
                 self._roll(0)
-            self.full = self._stopped is not None  # otherwise the present segment still takes frames
+            self.full = self._stopped is not None  # Unless writes have stopped, the current segment still accepts frames.
 
     def size_of(self, segment: int) -> int:
-        """The size of a closed segment."""
+        """Return the size of a closed segment, in bytes."""
         return self._medium.sync(segment)
 
     def summarise(self, segment: int) -> Iterator[None]:
-        """Make the summary of a closed segment, in small steps, if it has none (``summary``)."""
+        """Write the summary of a closed segment in small steps, unless it already exists (see ``summary``)."""
         if not summary_path(self.directory, segment).exists():
             yield from summarise(self._medium, segment, self.identity)
 
     def compaction(self, segment: int, left_of: LeftOf, is_held: IsHeld) -> Compaction:
-        """Begin the compaction of a closed segment (``compaction``)."""
+        """Start compacting a closed segment (see ``compaction``)."""
         return Compaction(self._medium, segment, self.identity, left_of, is_held)
 
-    # ------------------------------------------------------------------ watching
+    # ------------------------------------------------------------------ monitoring
 
     def reason_to_end(self) -> str:
-        """Why the process must end, so that the next one opens the journal again; usually empty. Any thread may ask. Blocks."""
+        """Return why the process must restart and reopen the journal, or "" if it need not. Blocking and thread-safe."""
         return self._medium.reason_to_end(self.full)
 
     def status(self) -> dict[str, Any]:
-        """Its state, for people."""
+        """Return the journal's state for status output."""
         return {
             "directory": str(self.directory),
             "store": self.identity.store,
@@ -359,13 +359,13 @@ class Journal:
         }
 
     def close(self) -> None:
-        """Close the medium. All that was appended is on disk already. Harmless when called twice."""
+        """Close the backend. All appended data is already on disk. Idempotent."""
         self._closed = True
         self._medium.close()
 
 
 def _begin(medium: Medium, identity: Identity, numbers: Sequence[int]) -> Identity:
-    """Make a new store's first segment; then set its incarnation to 1, which says that there is one."""
+    """Create a new store's first segment, then set the incarnation to 1 to record that the segment exists."""
     identity = replace(identity, incarnation=1)
     try:
         if not numbers:
@@ -378,7 +378,7 @@ def _begin(medium: Medium, identity: Identity, numbers: Sequence[int]) -> Identi
 
 
 def _head(identity: Identity, number: int, previous_bytes: int, fences: Sequence[FenceRecord]) -> bytes:
-    """The start of segment `number`: its HEAD record, and the present fences."""
+    """Encode the start of segment `number`: its HEAD record and the current fences."""
     head = HeadRecord(SEGMENT_FORMAT, identity.store, identity.incarnation, previous_bytes, len(fences))
     data = encode_control(head, log_id=identity.log_id, segment=number, offset=0)
     for fence in fences:
@@ -387,14 +387,14 @@ def _head(identity: Identity, number: int, previous_bytes: int, fences: Sequence
 
 
 def _inside(position: Position, entry: object) -> Position:
-    """The place of the frame inside a FILL; for any other entry, its own place."""
+    """Return the position of the frame inside a FILL record, or `position` itself for any other entry."""
     if not isinstance(entry, FillRecord):
         return position
     return Position(position.segment, position.offset + HEADER_BYTES, position.size - HEADER_BYTES)
 
 
 def _difference(frame: bytes, position: Position, key: FrameKey) -> str:
-    """Why these bytes are not the frame `key`, which was stored at `position`; empty if they are."""
+    """Describe how these bytes differ from the frame `key` stored at `position`, or return "" if they match."""
     try:
         header = header_of(frame, position.size)
     except ProtocolError as error:

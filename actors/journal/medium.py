@@ -1,12 +1,12 @@
-"""The interface of a *medium*: the place where a log's bytes lie. ``media`` has three: files, a Redis server, and memory.
+"""The interface of a *medium*, the storage backend of a log. ``media`` implements it for files, Redis and memory.
 
-A log is a row of *segments*, numbered from 1. The last one grows; all others are closed. Every medium promises:
+A log is a sequence of *segments*, numbered from 1. Only the last one grows; the others are closed. Every backend guarantees:
 
-1. After `lock`, only this process changes the log. Every change checks that in the same step: so a former owner that wakes up
-   late changes nothing.
-2. When a change has returned, it is on disk. After `JournalFull` it did not happen. After `JournalBroken` nobody knows whether
-   it did: nothing is written any more, and the process ends.
-3. Any thread reads. One thread appends. The thread that reads also replaces closed segments.
+1. After `lock`, only this process can modify the log. Each write checks ownership atomically, so a paused former owner that
+   resumes cannot change anything.
+2. A write that has returned is on disk. After `JournalFull`, the write did not happen. After `JournalBroken`, its outcome is
+   unknown: all further writes stop, and the process exits.
+3. Any thread may read. One thread appends. The reader thread also replaces closed segments.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ ZEROS = bytes(BLOCK_BYTES)
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The identity of a store. `incarnation` is raised when it may have lost something that it had confirmed: then it is not a
-    member of any partition any more, until it has joined again."""
+    """A store's identity. `incarnation` is raised when the store may have lost acknowledged data; the store is then no longer a
+    replica of any partition until it rejoins."""
 
     store: str
     incarnation: int
@@ -38,120 +38,120 @@ class Identity:
 
 
 class JournalBroken(InvariantBroken):
-    """A write or a sync has failed. Nobody knows what the medium holds until it is read again. The process must end."""
+    """A write or sync failed. The stored contents are unknown until they are read again, so the process must exit."""
 
     final = True
 
 
 class JournalFull(Exception):
-    """The medium is full. Nothing of the append counts; earlier entries can be read."""
+    """The storage backend is full. Nothing was appended; earlier entries remain readable."""
 
     final = False
-    """Whether the journal must be opened again before anything can be written, also when there is room."""
+    """True if the journal must be reopened before the next write, even once space is available."""
 
 
 class Source(Protocol):
-    """Segments that can be read."""
+    """Read access to segments."""
 
     def sync(self, segment: int) -> int:
-        """Make the next reads come from the medium itself, not from a cache. Returns the segment's size in bytes.
+        """Make subsequent reads bypass stale caches, and return the segment's size in bytes.
 
-        Raises `Corrupt` (it is missing), `JournalBroken` or `Unavailable`.
+        Raises `Corrupt` (the segment is missing), `JournalBroken` or `Unavailable`.
         """
         ...
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
-        """Exactly `size` bytes. Raises `Corrupt` if the medium does not have them, `Unavailable` if it cannot be asked now."""
+        """Read exactly `size` bytes. Raises `Corrupt` if they are missing, or `Unavailable` if the backend is unreachable."""
         ...
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """The error for damage, in one line that says what to do. Segment 0 is the store's identity."""
+        """Return a `Corrupt` error with a one-line, actionable message. Segment 0 denotes the store's identity."""
         ...
 
 
 class Draft(Source, Protocol):
-    """A new version of a closed segment. It can be read before it replaces the old one."""
+    """A new version of a closed segment, readable before it replaces the original."""
 
     def write(self, data: bytes) -> None:
-        """Add `data` at the end. Raises `OSError`."""
+        """Append `data`. Raises `OSError`."""
         ...
 
     def finish(self, head: bytes) -> None:
-        """Write `head` over the beginning, and sync everything. Raises `OSError`."""
+        """Overwrite the start of the draft with `head`, and sync. Raises `OSError`."""
         ...
 
     def take_place(self) -> None:
-        """Replace the segment, in one step.
+        """Atomically replace the segment with this draft.
 
-        Raises `OSError` or `Unavailable` if nothing has changed, `JournalBroken` if it is not known which of the two is there.
+        Raises `OSError` or `Unavailable` if nothing changed, or `JournalBroken` if the outcome is unknown.
         """
         ...
 
     def discard(self) -> None:
-        """Throw the new version away."""
+        """Delete the draft."""
         ...
 
 
 class Medium(Source, Protocol):
-    """One store's log."""
+    """The storage backend of one store's log."""
 
     name: str
-    """Its name in messages to people."""
+    """The backend's name in user-facing messages."""
     directory: Path
     """The store's directory, for files that are derived from the log."""
     segment_bytes: int
-    """About how large a segment becomes."""
+    """The target size of a segment, in bytes."""
     capacity: int
-    """How many bytes fit into the last segment."""
+    """The capacity of the last segment, in bytes."""
     next_incarnation: int
-    """Usually 0. If the medium may have lost something that it had confirmed: an incarnation that was never used before."""
+    """A never-used incarnation number if the backend may have lost acknowledged data, otherwise 0."""
 
     def read_identity(self) -> bytes | None:
-        """The store's identity, as `write_identity` wrote it; None for a new store. Changes nothing."""
+        """Return the identity stored by `write_identity`, or None for a new store."""
         ...
 
     def lock(self, known: Identity | None) -> None:
-        """Become the owner of this store's log. `known`: the identity that was read."""
+        """Take ownership of the log. `known` is the identity that the caller has read."""
         ...
 
     def write_identity(self, identity: Identity) -> None:
-        """Replace the identity, and sync it. Raises `JournalFull`, `JournalBroken` or `DirectoryUnusable`."""
+        """Durably replace the identity. Raises `JournalFull`, `JournalBroken` or `DirectoryUnusable`."""
         ...
 
     def segments(self) -> list[int]:
-        """The numbers of the present segments, in order."""
+        """Return the numbers of the existing segments, in order."""
         ...
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
-        """Prepare to append behind byte `end` of the last segment. `cut`: remove what lies behind it."""
+        """Prepare to append to the last segment at offset `end`. With `cut`, truncate the segment there."""
         ...
 
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
-        """Write `total` bytes at `offset`, which is the log's end, and sync them.
+        """Write `total` bytes at `offset`, the end of the log, and sync them.
 
-        Offset 0 begins a new segment, completely or not at all, with room for `following` more bytes.
+        Offset 0 atomically creates a new segment with room for `following` more bytes.
         """
         ...
 
     def draft(self, segment: int) -> Draft:
-        """Begin a new version of a closed segment. Raises `OSError`."""
+        """Start writing a new version of a closed segment. Raises `OSError`."""
         ...
 
     def reason_to_end(self, full: bool) -> str:
-        """As `Journal.reason_to_end`. `full`: the last append found no room."""
+        """Implement `Journal.reason_to_end`. `full` is True if the last append ran out of space."""
         ...
 
     def status(self) -> dict[str, Any]:
-        """Its state, for people. `bytes_free` is None if there is no bound."""
+        """Return the backend's state for status output. `bytes_free` is None if space is unlimited."""
         ...
 
     def close(self) -> None:
-        """Close it. Harmless when called twice."""
+        """Close the backend. Idempotent."""
         ...
 
 
 class SegmentReader:
-    """Reads one segment in blocks. They begin small and grow, so that a look at the first record reads little."""
+    """Reads one segment in blocks. The block size starts small and grows, so reading only the first record is cheap."""
 
     __slots__ = ("_ahead", "_block", "_source", "_start", "number", "size")
 
@@ -164,7 +164,7 @@ class SegmentReader:
         self._ahead = 4096
 
     def view(self, offset: int, size: int) -> memoryview:
-        """The `size` bytes at `offset`, or fewer at the end of the segment."""
+        """Return the `size` bytes at `offset`, or fewer at the end of the segment."""
         at = offset - self._start
         if at < 0 or at + size > len(self._block):
             self._block = memoryview(self.read(offset, max(size, self._ahead)))
@@ -174,7 +174,7 @@ class SegmentReader:
         return self._block[at : at + size]
 
     def read(self, offset: int, size: int) -> bytes:
-        """As `view`, without keeping the block. Sectors that cannot be read come as bytes 0xFF: no record, and not the end."""
+        """Like `view`, but unbuffered. Unreadable sectors are returned as 0xFF bytes, which parse as damage, not as the end."""
         size = min(size, max(0, self.size - offset))
         try:
             return self._source.read(self.number, offset, size)
@@ -186,7 +186,7 @@ class SegmentReader:
         return b"".join(self.read(start, stop - start) for start, stop in pairwise(starts))
 
     def first_nonzero(self, offset: int) -> int | None:
-        """The offset of the first byte from `offset` on that is not zero."""
+        """Return the offset of the first non-zero byte at or after `offset`, or None if there is none."""
         while offset < self.size:
             block = self.read(offset, BLOCK_BYTES)
             if block != ZEROS[: len(block)]:
@@ -195,5 +195,5 @@ class SegmentReader:
         return None
 
     def damaged(self, offset: int, what: str) -> Corrupt:
-        """The error for damage at `offset`."""
+        """Return the `Corrupt` error for damage at `offset`."""
         return self._source.damaged(self.number, offset, what)

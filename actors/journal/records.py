@@ -1,26 +1,24 @@
-"""The journal's own records, beside frames: *control records*, in the layout of frames with a flag.
+"""The journal's *control records*. They use the frame layout, with a flag set.
 
-1. A record without a flag is a frame of a partition's log; one with exactly one known flag is a control record.
-2. A control record names its own place: the header's `count` is its segment, `index` its offset. So a copy that a disk puts
-   elsewhere is not taken for it. (A frame in a wrong place does not continue its chain.)
-3. HEAD is the first record of each segment. `previous_bytes` says where the records of the segment before end: so it is noticed
-   if the end of a closed segment is lost. `fences` says how many fences follow it: those that were obeyed when the segment
-   began.
-4. A frame that is filled in below a partition's base does not continue the chain. So it lies inside a FILL, which names its
-   place.
-5. A JOIN is a fence, too. Only that fence is repeated at the start of later segments. The JOIN also says with which frame the
-   log goes on, and what was kept below: so this is known even if earlier records go bad.
-6. A compacted frame (``protocol.compaction``) names its place, and is a frame of its partition's chain. Inside a FILL it need
-   not name its place.
-7. The HEAD of a compacted segment says where the segment ended before the compaction, and where it ends now. The next segment's
-   `previous_bytes` is the former (``compaction``).
-8. CLOSED is the last record of each segment but the last: so it is noticed if the last segment is lost.
-9. GAP stands where a compaction has left out what could not be read.
+1. A record without flags is a frame of a partition's log. A record with exactly one known flag is a control record.
+2. A control record embeds its own location: the header's `count` is its segment, and `index` is its offset. This detects a
+   misdirected write. (A misplaced frame is detected because it does not continue its chain.)
+3. HEAD is the first record of each segment. `previous_bytes` is where the previous segment's records end, which reveals a
+   truncated closed segment. `fences` is the number of fence records that follow: those in effect when the segment was created.
+4. A frame that is backfilled below a partition's base does not continue the chain, so it is wrapped in a FILL, which embeds its
+   location.
+5. A JOIN is also a fence; only the fence is repeated at the start of later segments. The JOIN also records the frame at which
+   the log resumes and the ranges kept below it, so both are known even if earlier records are damaged.
+6. A compacted frame (``protocol.compaction``) is part of its partition's chain and embeds its location. Inside a FILL, the
+   embedded location is optional.
+7. The HEAD of a compacted segment records the segment's original end and its current end. The next segment's `previous_bytes`
+   is the original end (``compaction``).
+8. CLOSED is the last record of every segment except the last, which reveals the loss of the last segment.
+9. GAP marks where a compaction dropped unreadable data.
 
-Payloads (msgpack, but for FILL):  HEAD [format, store, incarnation, previous_bytes, fences, original end, present end] (the
-last two of 8 bytes each, 0 if it was never compacted) ·
-FENCE [writer, address] · INCARNATION [incarnation] · JOIN [writer, address, number, first, prev_crc, [[from, to] …]] ·
-FILL: the frame's bytes · CLOSED, GAP [].
+Payloads (msgpack, except FILL):  HEAD [format, store, incarnation, previous_bytes, fences, original end, current end] (the last
+two are 8 bytes each, and 0 if never compacted) · FENCE [writer, address] · INCARNATION [incarnation] · JOIN [writer, address,
+number, first, prev_crc, [[from, to] …]] · FILL: the frame's bytes · CLOSED, GAP [].
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ FLAG_GAP = 128
 
 
 class Position(NamedTuple):
-    """Where a record lies: the segment's number, the first byte, and how many bytes."""
+    """The location of a record: segment number, byte offset and size in bytes."""
 
     segment: int
     offset: int
@@ -51,7 +49,7 @@ class Position(NamedTuple):
 
 
 class FrameKey(NamedTuple):
-    """Identifies a frame. Two whole frames with one key have the same bytes; others with this key are compacted."""
+    """Identifies a frame. Frames with equal keys have identical bytes, unless they were compacted."""
 
     partition: int
     frame_index: int
@@ -59,7 +57,7 @@ class FrameKey(NamedTuple):
 
 
 class FrameFound(NamedTuple):
-    """A replayed frame. `payload` is a view of a large block: copy what you want to keep."""
+    """A replayed frame. `payload` is a view into a large buffer, so copy any data that must be kept."""
 
     header: Header
     position: Position
@@ -67,9 +65,9 @@ class FrameFound(NamedTuple):
 
 
 class FramesFound(NamedTuple):
-    """Frames that are replayed together (``summary``, ``stretches``): at least one, each chaining to the one before.
+    """A non-empty batch of chained frames that is replayed at once (``summary``, ``stretches``).
 
-    `committed_upto` is the highest that one of them carries.
+    `committed_upto` is the highest value in any of their headers.
     """
 
     partition: int
@@ -84,7 +82,7 @@ class FramesFound(NamedTuple):
 
 
 class FenceRecord(NamedTuple):
-    """The store obeys this writer of the partition, and no lower epoch. Appended, and replayed."""
+    """Records that the store accepts this writer for the partition and refuses lower epochs. Appended and replayed."""
 
     partition: int
     epoch: int
@@ -93,7 +91,7 @@ class FenceRecord(NamedTuple):
 
 
 class JoinRecord(NamedTuple):
-    """A fence that also says with which frame, `first`, the partition's log goes on here; `intervals` are kept below it."""
+    """A fence that also resumes the partition's log at frame `first`. `intervals` are the frame ranges kept below `first`."""
 
     partition: int
     epoch: int
@@ -106,19 +104,19 @@ class JoinRecord(NamedTuple):
 
     @property
     def fence(self) -> FenceRecord:
-        """Its fence."""
+        """The fence part of this record."""
         return FenceRecord(*self[:4])
 
 
 class FillRecord(NamedTuple):
-    """A frame that was missing, below its partition's base. Appended; replayed as a `FrameFilled`."""
+    """A backfilled frame below its partition's base. Appended as a FILL and replayed as `FrameFilled`."""
 
     partition: int
     frame: bytes | memoryview
 
 
 class FrameFilled(NamedTuple):
-    """A replayed frame that was filled in. `position` is that of the frame itself, inside its FILL."""
+    """A replayed, backfilled frame. `position` locates the frame itself, inside its FILL record."""
 
     header: Header
     position: Position
@@ -126,20 +124,20 @@ class FrameFilled(NamedTuple):
 
 
 class FramesFilled(NamedTuple):
-    """Frames that were filled in, and are replayed together: they end right below the base, and lie above all older frames."""
+    """A replayed batch of backfilled frames that ends directly below the base and lies above all older frames."""
 
     frames: FramesFound
 
 
 class FrameUnreadable(NamedTuple):
-    """A frame of the chain with an intact header and a damaged payload: it must be filled in again. Replayed."""
+    """A replayed frame with an intact header and a damaged payload, which must be backfilled."""
 
     header: Header
     position: Position
 
 
 class ChainBroken(NamedTuple):
-    """Frames are missing before the partition's next frame, `first`, which names the CRC of the one before it. Replayed."""
+    """Reports during replay that frames are missing before frame `first`. `prev_crc` is the CRC of frame `first - 1`."""
 
     partition: int
     first: int
@@ -147,17 +145,17 @@ class ChainBroken(NamedTuple):
 
 
 class IncarnationRaised(NamedTuple):
-    """At this point the store may have lost something that it had confirmed: it cannot tell what it held before."""
+    """Marks a point at which the store may have lost acknowledged data, so its earlier contents are uncertain."""
 
     incarnation: int
 
 
 class SegmentClosed(NamedTuple):
-    """Another segment follows."""
+    """Marks the end of a segment that has a successor."""
 
 
 class Gap(NamedTuple):
-    """Something here could not be read, and was replaced since."""
+    """Marks unreadable data that a compaction dropped after the data had been replaced."""
 
 
 class HeadRecord(NamedTuple):
@@ -168,12 +166,12 @@ class HeadRecord(NamedTuple):
     incarnation: int
     previous_bytes: int
     fences: int
-    original_bytes: int = 0  # where the records ended before the segment was compacted; 0: it never was
-    end: int = 0  # where they end now
+    original_bytes: int = 0  # End offset of the records before compaction, or 0 if the segment was never compacted.
+    end: int = 0  # End offset of the records after compaction.
 
     @property
     def wrong_end(self) -> str:
-        """Why these two ends make no sense; empty if they do."""
+        """An error message if `end` and `original_bytes` are inconsistent, otherwise ""."""
         return "" if 0 <= self.end <= self.original_bytes else f"it ends at {self.end}, and at {self.original_bytes} before"
 
 
@@ -204,18 +202,18 @@ CLOSED_BYTES = HEADER_BYTES + padded(1)
 
 
 def follows(before: FenceRecord, fence: FenceRecord) -> bool:
-    """Whether `fence` may come after `before` in one partition: it has a higher epoch, or the same epoch and writer."""
+    """Return True if `fence` may follow `before` in a partition: it has a higher epoch, or the same epoch and writer."""
     return fence.epoch > before.epoch or (fence.epoch, fence.writer) == (before.epoch, before.writer)
 
 
 def control_bytes(record: ControlRecord) -> int:
-    """The size of the encoded record."""
+    """Return the size of the encoded record, in bytes."""
     payload = record.frame if isinstance(record, FillRecord) else _payload(record)
     return HEADER_BYTES + padded(len(payload))
 
 
 def encode_control(record: ControlRecord, *, log_id: int, segment: int, offset: int) -> bytes:
-    """The record's bytes for this place."""
+    """Encode the record for the given segment and offset."""
     flags, partition, epoch = FLAGS[type(record)], 0, 0
     if isinstance(record, FenceRecord | JoinRecord):
         partition, epoch = record.partition, record.epoch
@@ -236,7 +234,7 @@ def encode_control(record: ControlRecord, *, log_id: int, segment: int, offset: 
 
 
 def decode_control(header: Header, payload: bytes | memoryview, *, segment: int, offset: int) -> ControlRecord:
-    """The control record with this intact header and payload. Raises `ProtocolError` if it is none, or belongs elsewhere."""
+    """Decode a control record from a verified header and payload. Raises `ProtocolError` if it is malformed or misplaced."""
     check_place(header, segment=segment, offset=offset)
     if header.flags == FLAG_FILL:
         return FillRecord(header.partition, memoryview(payload))
@@ -266,7 +264,7 @@ def decode_control(header: Header, payload: bytes | memoryview, *, segment: int,
 
 
 def check_place(header: Header, *, segment: int, offset: int) -> None:
-    """Raise `ProtocolError` unless the record names this place."""
+    """Raise `ProtocolError` unless the record's embedded location is this segment and offset."""
     if (header.count, header.index) != (segment, offset):
         raise ProtocolError(f"a control record that belongs in segment {header.count} at byte {header.index}")
 
@@ -281,7 +279,8 @@ def _payload(record: ControlRecord) -> bytes:
     if isinstance(record, JoinRecord):
         items = list(record[2:])
     elif isinstance(record, HeadRecord):
-        items = [*record[:5], *(end.to_bytes(8, "little") for end in record[5:])]  # of a fixed size: the end is known last
+        # Fixed size, since the head is rewritten last.
+        items = [*record[:5], *(end.to_bytes(8, "little") for end in record[5:])]
     else:
         items = [record.writer, record.address] if isinstance(record, FenceRecord) else list(record)
     packed: bytes = msgpack.packb(items, use_bin_type=True)

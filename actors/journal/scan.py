@@ -1,35 +1,33 @@
-"""Reads a log when it is opened, and decides what damage means. It changes nothing: ``journal`` does that afterwards.
+"""Replays a log at startup and classifies any damage. The scan is read-only; ``journal`` makes the repairs afterwards.
 
-A record is *intact* if its header's CRC, its payload's CRC, its padding and its log_id are right, and it lies completely in its
-segment. A control record must also name its place (``records``).
+A record is *intact* if its header CRC, payload CRC, padding and log_id are valid and it lies entirely within its segment. A
+control record must also embed its own location (``records``).
 
-**Damage is a hole.** What cannot be read is left out, and reading goes on behind it:
+**Damage is a hole.** Unreadable bytes are skipped, and the scan resumes after them:
 
-1. Behind a hole, the next frame of each partition may begin a new chain (`ChainBroken`), and so may one of a higher epoch.
-   Other stores fill in the missing frames (``protocol.holdings``). Any other frame that does not continue its chain is a
-   *stray*: a disk has put it into the place of something else. It is left out.
-2. What cannot be read may have been a fence, a join or the log's end. So the incarnation is raised; `lost` says why. Damage
-   before the record of a raised incarnation does not raise it again.
-3. If the damaged record's own header is intact, it says what the record was. A frame stays in its chain, and only its bytes are
-   filled in again (`FrameUnreadable`). A frame that had been filled in, or compacted, is just missing. Neither raises the
-   incarnation, except for a frame that is not known to be committed: a new writer that reaches only this store would wait for
-   it for ever.
-4. Damage at the end of the last segment may be a torn write, which was never confirmed. It is cut, with all that lies behind
-   it, and the incarnation is raised. It is no torn write if something behind it proves that it had been on disk:
-   - an intact header whose `committed_upto` is above the partition's last replayed index; or above all that is known to be
-     committed, not below the base, and in a higher epoch than the last replayed frame's: the missing frames may replace that
-     one;
-   - the record of a raised incarnation (rule 2).
-5. If only zeros follow the last record, or the segment ends there, the end is clean.
+1. After a hole, the next frame of each partition may start a new chain (`ChainBroken`), as may a frame of a higher epoch. The
+   missing frames are backfilled from other stores (``protocol.holdings``). Any other frame that does not continue its chain is
+   a *stray*, the result of a misdirected write, and is skipped.
+2. The unreadable bytes may have been a fence, a join or the end of the log, so the incarnation is raised; `lost` gives the
+   reason. Damage that precedes an INCARNATION record does not raise the incarnation again.
+3. If the damaged record's header is intact, it identifies the record. A frame stays in its chain, and only its bytes are
+   backfilled (`FrameUnreadable`). A backfilled or compacted frame is simply missing. Neither case raises the incarnation,
+   unless the frame is not known to be committed: a new writer that reaches only this store would wait for it forever.
+4. Damage at the end of the last segment may be a torn write, which was never acknowledged. The segment is truncated there, and
+   the incarnation is raised. The damage is not a torn write if a later record proves that the data had reached the disk:
+   - an intact header whose `committed_upto` is above the partition's last replayed index; or is above the known commit index,
+     not below the base, and from a higher epoch than the last replayed frame (the missing frames may replace that frame);
+   - an INCARNATION record (rule 2).
+5. The end is clean if the last record is followed only by zeros or by the end of the segment.
 
-A user's message may contain bytes that look like a record. So after damage, reading goes on behind the damaged record, if its
-own header is intact. Otherwise it goes on at the next intact record that belongs there. A control record names its place. A
-frame belongs there if it continues its partition's chain, has a higher index or epoch, or is known to be missing.
+A user's message may contain bytes that look like a record. So if the damaged record's header is intact, the scan resumes after
+that record. Otherwise it resumes at the next intact record that belongs at its location: a control record that embeds that
+location, or a frame that continues its partition's chain, has a higher index or epoch, or is known to be missing.
 
-What another version wrote is no damage: `NewerFormat`, or `DirectoryUnusable` for an older format.
+Data written by another version is not damage: it raises `NewerFormat`, or `DirectoryUnusable` for an older format.
 
-A closed segment may be replaced by its summary (``summary``), whose records were checked when it was made. Later damage is
-noticed when a frame is read, and by the scrubber. The last segment is always read.
+A closed segment may be replayed from its summary (``summary``), whose records were verified when it was built. Later damage is
+detected by reads and by the scrubber. The last segment is always read.
 """
 
 from __future__ import annotations
@@ -82,15 +80,15 @@ from trilogue.actors.protocol.frames import (
 from trilogue.actors.protocol.holdings import Fence, PartitionState
 
 _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
-_ANY_BYTES = 1 << 33  # above what a header can say: segments bound the frames here, not today's limits
-_NO_LOSS = (FLAG_COMPACTED, FLAG_FILL, FLAG_CLOSED, FLAG_GAP)  # losing one of these does not raise the incarnation
+_ANY_BYTES = 1 << 33  # Exceeds any encodable size: frames are bounded by their segment here, not by the current limits.
+_NO_LOSS = (FLAG_COMPACTED, FLAG_FILL, FLAG_CLOSED, FLAG_GAP)  # Losing one of these records does not raise the incarnation.
 _NO_FRAME = Header._make([0] * len(Header._fields))
 _NO_HEADER = ZEROS[:HEADER_BYTES]
-_NONE = memoryview(b"")  # the payload of a frame that was not read
+_NONE = memoryview(b"")  # Placeholder payload for a frame that was not read.
 
 
 class Damage(NamedTuple):
-    """Bytes that cannot be read: in which segment, from where to where, and why."""
+    """An unreadable byte range of a segment. `what` describes the damage."""
 
     segment: int
     start: int
@@ -99,8 +97,7 @@ class Damage(NamedTuple):
 
 
 class _Unread(Exception):
-    """The record at `offset` is damaged, or a stray. `header` is its own header, if that is intact: then reading goes on behind
-    the record."""
+    """The record at `offset` is damaged or a stray. `header` is set if it is intact; the scan then skips the whole record."""
 
     def __init__(self, offset: int, what: str, header: Header | None = None, *, is_stray: bool = True) -> None:
         super().__init__(what)
@@ -111,14 +108,14 @@ class _Unread(Exception):
 
     @property
     def behind(self) -> int:
-        """Where the next record may begin."""
+        """The first offset at which the next record can start."""
         return self.offset + (self.header.frame_bytes if self.header is not None else ALIGNMENT)
 
 
 @dataclass(frozen=True, slots=True)
 class Tail:
-    """Where the last segment's records end. `torn`: why the bytes behind must be cut; empty if there are none. `closed`:
-    nothing can be appended there, and a new segment must begin."""
+    """The end of the records in the last segment. `torn` is the reason to truncate at `offset`, or "" if the end is clean.
+    `closed` is True if the next append must start a new segment."""
 
     segment: int
     offset: int
@@ -127,7 +124,7 @@ class Tail:
 
 
 class _Segment(NamedTuple):
-    """An opened segment: its file and its head, as far as they can be read, and what is damaged."""
+    """An opened segment. `file` and `head` are None if they are unreadable, and `damage` then gives the reason."""
 
     number: int
     file: SegmentReader | None
@@ -138,29 +135,29 @@ class _Segment(NamedTuple):
 
 @dataclass(slots=True)
 class Scanner:
-    """Replays a log. Call `run` once; then the other fields have the results."""
+    """Replays a log. Call `run` once, then read the results from the fields."""
 
     medium: Medium
     identity: Identity
     replay: Callable[[Entry], None]
-    summaries: bool = False  # whether to use summaries (``summary``), and to replay frames together (``stretches``)
+    summaries: bool = False  # Use summaries (``summary``) and replay frames in batches (``stretches``).
     fences: dict[int, FenceRecord] = field(default_factory=dict)
     incarnation: int = 0
-    older_bytes: int = 0  # how many bytes the records of all segments but the last take
+    older_bytes: int = 0  # Total size of the records in all segments except the last.
     partitions: dict[int, PartitionState] = field(default_factory=dict)
     lost: str = ""
-    """Why the store cannot tell what it held (rule 2); empty if it can."""
+    """The reason why the store may have lost acknowledged data (rule 2), or "" if it lost none."""
     damage: list[Damage] = field(default_factory=list)
-    """All that cannot be read, also before the last raised incarnation."""
-    _may_break: bool = False  # whether there was a hole (rule 1)
-    _settled: set[int] = field(default_factory=set)  # partitions with a frame since the last hole
-    _unread: list[tuple[int, int]] = field(default_factory=list)  # unreadable frames since the last raised incarnation
-    _is_closed: bool = False  # whether the last record says that another segment follows
+    """All unreadable ranges, including those before the last INCARNATION record."""
+    _may_break: bool = False  # True once a hole has been found (rule 1).
+    _settled: set[int] = field(default_factory=set)  # Partitions that have had a frame since the last hole.
+    _unread: list[tuple[int, int]] = field(default_factory=list)  # Unreadable frames since the last INCARNATION record.
+    _is_closed: bool = False  # True if the last record was CLOSED, so another segment must follow.
 
     def run(self, numbers: Sequence[int]) -> Tail:
-        """Replay the segments.
+        """Replay the segments and return the end of the log.
 
-        Raises `NewerFormat`, `DirectoryUnusable` (an older format), or `JournalBroken` (a segment cannot be synced).
+        Raises `NewerFormat`, `DirectoryUnusable` (older format), or `JournalBroken` (a segment cannot be synced).
         """
         if not numbers:
             self._lose(1, 0, 0, "all segments are missing")
@@ -185,7 +182,7 @@ class Scanner:
             self._lose(*segment.damage)
 
     def _opened(self, number: int, there: set[int]) -> _Segment:
-        """Open a segment, and read its head. A segment of another store, or one that cannot be read at all, is lost."""
+        """Open a segment and read its head. A segment that is unreadable or belongs to another store is treated as lost."""
         try:
             if number not in there:
                 raise self.medium.damaged(number, 0, "it is missing")
@@ -226,12 +223,12 @@ class Scanner:
                 return
         reached, _ = self._walk(segment, end or file.size, last=False)
         if end and reached != end:
-            self._lose(file.number, reached, end, f"its records should go on to byte {end}")
+            self._lose(file.number, reached, end, f"its records should extend to byte {end}")
         self.older_bytes += reached
 
     @staticmethod
     def _end_of(head: HeadRecord | None, following: HeadRecord | None) -> int:
-        """Where a closed segment's records end (0: unknown). Its own head says it if it was compacted, else the next one."""
+        """Return a closed segment's end offset: from its own head if compacted, else from the next head. 0 means unknown."""
         if head is not None and head.original_bytes:
             return head.end if not head.wrong_end else 0
         return following.previous_bytes if following is not None else 0
@@ -241,7 +238,7 @@ class Scanner:
             return Tail(segment.number, 0, closed=True)
         self._is_closed = False
         is_compacted = segment.head is not None and segment.head.original_bytes > 0
-        # Damage in a head, or in a compacted segment, is no torn write: both were written completely.
+        # Heads and compacted segments are written atomically, so damage in them cannot be a torn write.
         end, torn = self._walk(segment, segment.file.size, last=segment.head is not None and not is_compacted)
         if torn:
             self._lose(segment.number, end, segment.file.size, torn)
@@ -252,7 +249,7 @@ class Scanner:
         return Tail(segment.number, end, text, closed=segment.head is None)
 
     def _summarised_segment(self, number: int, head: HeadRecord, summary: Summary) -> None:
-        """As `_closed_segment`, from its summary."""
+        """Replay a closed segment from its summary."""
         self.incarnation = max(self.incarnation, head.incarnation)
         stretch = Stretch(number, self.partitions)
         for item in summary.items:
@@ -267,7 +264,7 @@ class Scanner:
             try:
                 if isinstance(item, FramesFound):
                     self._take_run(item)
-                elif item[1]:  # the head, at 0, was read
+                elif item[1]:  # Skip the HEAD at offset 0, which has already been read.
                     data = memoryview(item[2])
                     self._take(number, item[1], decode_header(data, 0, _ANY_BYTES), data)
             except _Unread as unread:
@@ -276,8 +273,7 @@ class Scanner:
         self.older_bytes += summary.end
 
     def _walk(self, segment: _Segment, end: int, *, last: bool) -> tuple[int, str]:
-        """Replay the records up to `end`, without those that cannot be read. Returns where they end; in the `last` segment,
-        also why the rest is a torn write."""
+        """Replay the readable records up to `end`. Return their end offset and, if the `last` segment is torn, the reason."""
         file = segment.file
         assert file is not None
         offset = 0 if segment.head is not None else self._next_record(file, _Unread(0, ""), end)
@@ -308,7 +304,7 @@ class Scanner:
     # ------------------------------------------------------------------ damage
 
     def _lose(self, segment: int, start: int, end: int, what: str) -> None:
-        """Note damage that may have been anything (rule 2)."""
+        """Record damage that may have destroyed any kind of record (rule 2)."""
         self.damage.append(Damage(segment, start, end, what))
         self.lost = self.lost or f"segment {segment} of {self.medium.name} is damaged at byte {start}: {what}"
         self._let_break()
@@ -318,7 +314,7 @@ class Scanner:
         self._settled.clear()
 
     def _leave_out(self, file: SegmentReader, unread: _Unread, behind: int) -> None:
-        """Note a hole. Its own header may say what it was (rule 3)."""
+        """Record a hole, using the damaged record's header, if intact, to identify what was lost (rule 3)."""
         offset, header = unread.offset, unread.header
         if header is not None and not unread.is_stray:
             with contextlib.suppress(_Unread, ProtocolError):
@@ -334,14 +330,14 @@ class Scanner:
         self._lose(file.number, offset, behind, unread.what)
 
     def _next_record(self, file: SegmentReader, unread: _Unread, end: int) -> int:
-        """Where reading goes on after damage."""
+        """Return the offset at which the scan resumes after damage."""
         if unread.header is not None:
             return min(unread.behind, end)
         found = self._intact_headers(file, unread.behind)
         return min(next((at for at, header, whole in found if whole and self._belongs(file.number, at, header)), end), end)
 
     def _belongs(self, number: int, offset: int, header: Header) -> bool:
-        """Whether this header belongs there, and is not part of a message."""
+        """Return True if this header starts a real record at this offset, as opposed to bytes inside a user's message."""
         if header.flags:
             return (header.count, header.index) == (number, offset)
         state = self._partition(header.partition)
@@ -349,7 +345,7 @@ class Scanner:
         return is_newer or state.wants(header) or not state.problem(header)
 
     def _was_on_disk(self, file: SegmentReader, unread: _Unread) -> bool:
-        """Whether something behind the damage proves that it is no torn write (rule 4)."""
+        """Return True if a later record proves that the damage is not a torn write (rule 4)."""
         damaged = unread.header if not unread.is_stray else None
         for offset, header, _ in self._intact_headers(file, unread.behind):
             if header.flags:
@@ -366,7 +362,7 @@ class Scanner:
         return False
 
     def _intact_headers(self, file: SegmentReader, offset: int) -> Iterator[tuple[int, Header, bool]]:
-        """Intact headers of this log from `offset` on, none inside an intact record: (offset, header, is the record intact)."""
+        """Yield (offset, header, payload is intact) for this log's intact headers from `offset`, skipping nested ones."""
         skip_to = offset
         while offset < file.size:
             block = file.read(offset, BLOCK_BYTES + HEADER_BYTES)
@@ -393,7 +389,7 @@ class Scanner:
     # ------------------------------------------------------------------ records
 
     def _record(self, file: SegmentReader, offset: int) -> tuple[Header, memoryview] | None:
-        """The header and bytes of the intact record at `offset`; None if there are zeros."""
+        """Return the header and bytes of the intact record at `offset`, or None if the header is all zeros."""
         head = file.view(offset, HEADER_BYTES)
         if head == _NO_HEADER[: len(head)]:
             return None
@@ -453,15 +449,16 @@ class Scanner:
                 raise _Unread(offset, "a HEAD record inside a segment", header)
 
     def _take_frame(self, offset: int, header: Header, position: Position, payload: memoryview | None) -> None:
-        """Replay a frame of a chain. `payload` is None if it cannot be read."""
+        """Replay a frame of a partition's chain. `payload` is None if it is unreadable."""
         state, partition, index = self._partition(header.partition), header.partition, header.index
         if problem := state.problem(header):
-            if payload is not None and state.wants(header):  # it had been filled in, and the FILL around it is damaged
+            # This is a backfilled frame whose enclosing FILL header is damaged.
+            if payload is not None and state.wants(header):
                 self._take_fill(header, position, payload)
                 return
             may_break = self._may_break and (partition not in self._settled or header.epoch > state.last_epoch)
             if may_break and state.crc_at(index) == header.header_crc:
-                return  # the frame that had replaced it is missing
+                return  # The frame that superseded this one is missing.
             is_committed = state.base <= index <= min(state.committed_upto, state.last_index)
             if not may_break or is_committed or header.committed_upto >= index:
                 raise _Unread(offset, f"{problem} of partition {partition}", header)
@@ -523,12 +520,12 @@ class Scanner:
         except ProtocolError as error:
             raise _Unread(offset, str(error), header) from None
         if (inner.log_id, inner.partition, inner.flags) != (self.identity.log_id, fill.partition, 0):
-            raise _Unread(offset, f"a frame of log {inner.log_id}, partition {inner.partition}, was filled in", header)
+            raise _Unread(offset, f"a frame of log {inner.log_id}, partition {inner.partition}, was backfilled", header)
         position = Position(number, offset + HEADER_BYTES, len(fill.frame))
         self._take_fill(inner, position, payload_of_records(fill.frame))
 
     def _take_fill(self, header: Header, position: Position, payload: memoryview) -> None:
-        """Replay a frame that was filled in. It was part of the chain: if another frame is there now, that one is older."""
+        """Replay a backfilled frame. It was part of the chain, so any different frame at its index is outdated."""
         partition, state, index = header.partition, self._partition(header.partition), header.index
         if index >= state.base and state.crc_at(index) != header.header_crc:
             state.pass_over(index + 1, header.header_crc)
@@ -556,7 +553,7 @@ def _whole(file: SegmentReader, offset: int, header: Header) -> bool:
 
 
 def _is_newer(head: memoryview) -> bool:
-    """Whether this is an intact header of a newer version."""
+    """Return True if this is an intact header of a newer format version."""
     if len(head) < HEADER_BYTES or head[:4] != _MAGIC_BYTES or head[4] <= VERSION:
         return False
     return crc32(head[: HEADER_BYTES - 4]) == int.from_bytes(head[HEADER_BYTES - 4 :], "little")

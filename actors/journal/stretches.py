@@ -1,11 +1,11 @@
-"""Collects the ordinary records of a segment, so that an opening can replay them many at a time.
+"""Collects consecutive ordinary records of a segment (a *stretch*), so that they can be replayed as a batch.
 
-A restarted store is no spare until its journal is open, and replaying frames one by one takes several times as long as checking
-them. Rules:
+A restarted store cannot act as a spare until its journal is open, and replaying frames one by one takes several times as long
+as verifying them. Rules:
 
-1. Only two kinds of records are collected: an intact frame right behind its partition's chain, and an intact FILL right below
-   a chain that is not empty, above all older frames. These two commute, and need no decision.
-2. Any other record ends the stretch. ``scan`` replays what was collected, and then decides about that record.
+1. Only two kinds of records are collected: an intact frame that extends its partition's chain, and an intact FILL directly
+   below a non-empty chain and above all older frames. The two kinds commute and need no special handling.
+2. Any other record ends the stretch. ``scan`` replays the batch and then handles that record.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.frames import HEADER_BYTES, Header, decode_frame, padded
 from trilogue.actors.protocol.holdings import PartitionState
 
-_RECORD_BYTES_MAX = 1024 * 1024  # a length is used here before its CRC is checked; larger records gain nothing
+_RECORD_BYTES_MAX = 1024 * 1024  # Bounds a length field that is used before its CRC is checked. Larger records gain nothing.
 
 
 class _Frames:
-    """Consecutive frames of one partition in the order of the journal. `index`, `crc` and `epoch` describe the open end."""
+    """Consecutive frames of one partition, in journal order. `index`, `crc` and `epoch` describe the end being extended."""
 
     __slots__ = ("committed_upto", "crc", "crcs", "epoch", "epochs", "index", "offsets", "sizes")
 
@@ -50,7 +50,7 @@ class Stretch:
         self._below: dict[int, _Frames] = {}
 
     def read(self, file: SegmentReader, log_id: int, offset: int, end: int) -> int:
-        """Check and collect the records from `offset` on. Returns the offset of the first one that was not collected."""
+        """Verify and collect records starting at `offset`. Return the offset of the first record that was not collected."""
         view = file.view
         try:
             while offset < end:
@@ -93,7 +93,7 @@ class Stretch:
         return is_own and self.filled(inner, offset + HEADER_BYTES, size)
 
     def filled(self, header: Header, offset: int, size: int) -> bool:
-        """Collect a checked frame that was filled in, if it is ordinary. Returns whether it was."""
+        """Collect a verified, backfilled frame if it satisfies rule 1. Return True if it was collected."""
         state, index = self._states.get(header.partition), header.index
         if state is None or index <= (state.older[-1].last if state.older else 0):
             return False
@@ -109,7 +109,7 @@ class Stretch:
         return True
 
     def take(self) -> list[FramesFound | FramesFilled]:
-        """Return what was collected, and forget it."""
+        """Return the collected frames and clear the stretch."""
         found: list[FramesFound | FramesFilled] = []
         for partition, frames in self._behind.items():
             if frames.crcs:

@@ -1,18 +1,19 @@
-"""A summary of a closed segment, `journal-00000001.sum`, so that it need not be read at each opening.
+"""Summaries of closed segments (`journal-00000001.sum`), which avoid reading every segment at startup.
 
-1. It is made from an intact closed segment, after all of its records were read and checked.
-2. It is used only if its own CRC is right, and it fits the segment: the same head, size and last record, and the end that the
-   next segment names.
-3. It has the epoch, CRC and place of each frame. So an opening still checks that frames chain. Damage in an old segment is
-   found later: when a frame is read, or by the scrubber.
-4. It may be deleted: then the segment is read. It lies in the store's directory, also if the log is on a Redis server.
+1. A summary is built from an intact closed segment, after all of its records have been read and verified.
+2. A summary is used only if its own CRC is valid and it matches the segment: same head, size and last record, and the end
+   offset that the next segment records.
+3. A summary holds the epoch, CRC and location of each frame, so the chain is still verified at startup. Damage in an old
+   segment is detected later, by a read or by the scrubber.
+4. A summary may be deleted; the segment is then read instead. Summaries are in the store's directory even if the log is on
+   Redis.
 
-    The file: crc32 u32 of the rest · msgpack [format, store, log_id, number, head_crc, size, end, last_offset, last_crc,
-    records, [item …]]. An item is, in the order of the journal,
-    [0, partition, first, prev_crc, committed_upto, epochs, crcs, offsets, sizes]   consecutive frames that chain (little-endian
-                                                                                    u64, u32, u64, u32; what each takes there)
-    [1, offset, record]                                                             a control record, its bytes
-    [2, offset, partition, header, size]                                            a FILL: its frame's header, and size there
+    File layout: crc32 u32 of the rest · msgpack [format, store, log_id, number, head_crc, size, end, last_offset, last_crc,
+    records, [item …]]. Items are in journal order, and each is one of:
+    [0, partition, first, prev_crc, committed_upto, epochs, crcs, offsets, sizes]   consecutive chained frames (little-endian
+                                                                                    u64, u32, u64, u32; sizes as stored)
+    [1, offset, record]                                                             a control record's bytes
+    [2, offset, partition, header, size]                                            a FILL: its frame's header and stored size
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _STEP_RECORDS: Final = 64
 
 
 class Summary(NamedTuple):
-    """The summary of a segment. `items` are those above; consecutive frames are a `FramesFound`."""
+    """A loaded summary. `items` are as in the module docstring, except that consecutive frames are a `FramesFound`."""
 
     end: int
     records: int
@@ -49,7 +50,7 @@ class Summary(NamedTuple):
 
 
 class _Making:
-    """Collects the items of one segment."""
+    """Collects the summary items of one segment."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -104,18 +105,18 @@ class _Making:
 
 
 def summary_path(directory: Path, number: int) -> Path:
-    """The path of a segment's summary."""
+    """Return the path of a segment's summary file."""
     return directory / f"journal-{number:08d}.sum"
 
 
 def remove_summaries(directory: Path) -> None:
-    """Remove all summaries: the segments will be replaced."""
+    """Remove all summaries, in preparation for replacing the segments."""
     for path in directory.glob("journal-*.sum*"):
         path.unlink(missing_ok=True)
 
 
 def records_in(file: SegmentReader, log_id: int) -> Iterator[tuple[int, Header, memoryview]]:
-    """Read and check the records of a closed segment: (offset, header, bytes). Raises `Corrupt` for a damaged one."""
+    """Yield (offset, header, bytes) for each verified record of a closed segment. Raises `Corrupt` on damage."""
     offset = 0
     while offset < file.size:
         found = record_at(file, log_id, offset)
@@ -126,7 +127,7 @@ def records_in(file: SegmentReader, log_id: int) -> Iterator[tuple[int, Header, 
 
 
 def record_at(file: SegmentReader, log_id: int, offset: int) -> tuple[Header, memoryview] | None:
-    """Read and check the record at `offset`: its header and bytes. None where the records end. Raises `Corrupt`."""
+    """Return the header and bytes of the verified record at `offset`, or None after the last record. Raises `Corrupt`."""
     head = file.view(offset, HEADER_BYTES)
     if not any(head) and file.first_nonzero(offset) is None:
         return None
@@ -173,7 +174,7 @@ def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]
 
 
 def load_summary(medium: Medium, file: SegmentReader, identity: Identity, head_crc: int, end: int) -> Summary | None:
-    """The summary of a segment; None if it cannot be used (rule 2)."""
+    """Return a segment's summary, or None if it is missing or unusable (rule 2)."""
     with contextlib.suppress(OSError, ValueError, TypeError, Corrupt, msgpack.exceptions.UnpackException):
         data = summary_path(medium.directory, file.number).read_bytes()
         if crc32(data[4:]) != int.from_bytes(data[:4], "little"):

@@ -69,7 +69,7 @@ class Location(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Migration:
-    """What the steps need from the current release."""
+    """The functions and data of the current release that the migration steps need."""
 
     location: Location
     manifest_path: str
@@ -106,7 +106,7 @@ def _leave_json_layout(migration: Migration, manifest: Fields) -> Fields:
     location, files = migration.location, manifest["files"]
 
     def check_alone() -> None:
-        """Without locks, another run shows itself by changing or removing the manifest."""
+        """Without locks, a concurrent export is detected by its change or removal of the manifest."""
         stored = json.loads(read_file(location, JSON_MANIFEST) or "null")
         if stored is None or (stored.get("run_id", ""), len(stored.get("files", ()))) != (manifest["run_id"], len(files)):
             raise TrilogueError(f"another export writes to {location.name} now: this one ends; nothing of it was lost")
@@ -247,7 +247,7 @@ def _same_rows(first: pa.Table, second: pa.Table) -> bool:
 
 
 def _remove_folder(location: Location) -> None:
-    """Remove the files of the JSON layout, its manifest first. Other files, and then the folder, stay."""
+    """Remove the files of the JSON layout, manifest first. The folder is kept if it contains other files."""
     system, folder = location.system, f"{location.root}/{FOLDER}"
     if system.get_file_info(folder).type != fs.FileType.Directory:
         return

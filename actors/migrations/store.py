@@ -70,7 +70,7 @@ def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str
                         os.rename(store.old_directory, store.directory)
                         sync_directory(store.directory.parent)
                 if not store.url and not store.directory.is_dir():
-                    continue  # Its disk was lost: a new store is backfilled in its place.
+                    continue  # The store's disk was lost, so a new store is backfilled instead.
                 locks.callback(try_lock(store.directory, allow_tmpfs=True).release)
                 store_files_v1.recover(store.directory)
                 if step := _next_step(store):
@@ -85,7 +85,7 @@ def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str
 
 
 def _identity_of(store: StoreLocation) -> tuple[int, Identity] | None:
-    """Return the store's format and identity; None for a store without either, which its own process handles."""
+    """Return the store's format and identity, or None if it has neither; the store's own process handles that case."""
     encoded = store_redis_v1.read_identity(store) if store.url else FilesMedium(store.directory).read_identity()
     version, identity = parse_identity(encoded or b"") or (1, None if store.url else store_files_v1.identity_in_log(store))
     if identity is not None and (identity.cluster, identity.log_id) != (store.cluster, store.log_id):

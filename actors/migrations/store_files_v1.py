@@ -123,10 +123,10 @@ def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> Non
 def _install(directory: Path) -> None:
     verified = directory / VERIFIED
     if (verified / IDENTITY).exists():
-        # The identity goes first: with it, the earlier release refuses the directory instead of reading a mixture.
+        # Replace the identity first, so that the earlier release refuses the directory instead of reading a mixture.
         os.rename(verified / IDENTITY, directory / IDENTITY)
         sync_directory(directory)
-    # Segments move in ascending order, so the last one still says how many there are after a crash.
+    # Segments move in ascending order, so after a crash the last one still gives their count.
     if numbers := segments_in(verified):
         for path in (*directory.glob("journal-*.sum"), *directory.glob("journal-*.tmp"), *directory.glob("index.db*")):
             path.unlink()

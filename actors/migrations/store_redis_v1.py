@@ -123,7 +123,7 @@ class _OldLog:
         self.has_witnessed_point = witnessed == (0, 0)
 
     def stored_entries(self) -> Iterator[bytes]:
-        """Yield each entry's bytes while `offset` is its own."""
+        """Yield each entry's bytes. During each yield, `offset` is that entry's offset."""
         while self.offset < self.end:
             page = self._connections.request(self._key, "EVAL", _READ_PAGE, 1, self._key, self.offset, PAGE_BYTES)
             if not page:
@@ -159,7 +159,7 @@ class _OldLog:
             raise ProtocolError(f"a record of log {header.log_id}")
         payload = payload_of(stored, header)
         if header.flags == FLAG_COMPACTED and payload[_FLAGS_AT] == FLAG_FILL:
-            # A backfilled frame whose size has changed is stored behind the header of its original FILL.
+            # A backfilled frame whose size has changed is stored after the header of its original FILL.
             entry: _Entry = FillRecord(self._partition, bytes(payload[HEADER_BYTES:]))
         elif header.flags in (0, FLAG_COMPACTED):
             entry = stored

@@ -1,6 +1,6 @@
-"""A store: one copy of the data, in a process of its own.
+"""A store: one copy of the data, served by its own process.
 
-``actor`` is its process, which writes. ``opening`` opens the journal, ``contents`` knows which frames are in it, ``places``
-where each one lies. ``reader`` answers reads, and keeps the indexes. ``scrubber`` looks for damaged frames, ``compactor`` frees
-the disk space of trimmed messages, ``expired`` finds messages that are too old, ``acceptor`` votes in the register.
+``actor`` is the process and handles writes. ``opening`` opens the journal, ``contents`` tracks its frames, and ``places`` their
+locations. ``reader`` serves reads and maintains the indexes. ``scrubber`` detects damaged frames, ``compactor`` frees the disk
+space of trimmed messages, ``expired`` finds messages past their retention, and ``acceptor`` votes in the register.
 """

@@ -1,15 +1,15 @@
-"""A store's acceptor: its votes in the register, in the file `register.db`.
+"""A store's CASPaxos acceptor, which persists its register votes in `register.db`.
 
-It answers CHARTER, FOUND, PREPARE and ACCEPT. ``protocol.register`` has the rules of voting.
+It serves CHARTER, FOUND, PREPARE and ACCEPT requests. ``protocol.register`` defines the voting rules.
 
-1. An answer leaves after the commit of what it says, with `synchronous=FULL` in a write-ahead log: one sync for each commit.
-2. The file and the acceptor's id are made in one transaction. So an emptied directory is another acceptor, and does not vote
-   under charters that name the old one (``protocol.register.charter``, rule 1).
-3. A thread of its own uses the file, with one transaction for all that waits: so the event loop never blocks.
-4. If a row fails its CRC, or SQLite finds the file damaged, votes may be lost: the acceptor never votes again (`Corrupt`).
-5. An acceptor that knows of a rescue does not vote under charters of an earlier era. It still says what it accepted there.
-6. If the disk is full, requests are refused, and nothing of their transaction is done. Any other disk error ends the process:
-   after a failed sync nobody knows what is on disk.
+1. A response is sent only after its transaction has committed. The write-ahead log is synced per commit (`synchronous=FULL`).
+2. The file and the acceptor's id are created in one transaction. A wiped directory therefore yields a different acceptor, which
+   does not vote in voter sets that name the old one (``protocol.register.charter``, rule 1).
+3. A dedicated thread accesses the file and runs all queued requests in one transaction, so the event loop never blocks.
+4. If a row fails its CRC or SQLite reports corruption, votes may be lost, so the acceptor never votes again (`Corrupt`).
+5. An acceptor that knows of a rescue does not vote in voter sets of an earlier era, but still reports what it accepted there.
+6. If the disk is full, the transaction is rolled back and its requests are refused. Any other disk error makes the process
+   exit, because the file's state is unknown after a failed sync.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from trilogue.actors.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 from trilogue.actors.wire import Connection, Refused
 
 VOTES: Final = frozenset((int(Say.CHARTER), int(Say.FOUND), int(Say.PREPARE), int(Say.ACCEPT)))
-"""The requests that an acceptor answers."""
+"""The request types that an acceptor serves."""
 FILE: Final = "register.db"
 _HEAD: Final = b"SQLite format 3\0"
 _SCHEMA: Final = (
@@ -71,7 +71,7 @@ _Work = Callable[[], Any]
 
 
 class Acceptor:
-    """One open acceptor. Call it in the event loop; the file is used in its own thread."""
+    """An open acceptor. Call its methods from the event loop; file access happens in a dedicated thread."""
 
     def __init__(self, path: Path, database: sqlite3.Connection, acceptor: str, charters: Charters, limits: Limits) -> None:
         self.id = acceptor
@@ -80,11 +80,11 @@ class Acceptor:
         self._waiting: list[tuple[_Work, asyncio.Future[Any]]] = []
         self._busy = False
         self._over: Corrupt | Refused | None = None
-        """Why it answers nothing any more."""
+        """The error for all further requests, once the acceptor is damaged or closed."""
 
     @classmethod
     def open(cls, directory: Path, *, cluster: str, fresh_acceptor: str, limits: Limits) -> Acceptor:
-        """Open the acceptor in this directory. If there is none, make one with the id `fresh_acceptor` (a UUID in hex). Blocks.
+        """Open the acceptor in `directory`, or create one with the id `fresh_acceptor` (a hex UUID). Blocking.
 
         Raises `Corrupt`, `NewerFormat`, `WrongCluster` or `DirectoryUnusable`.
         """
@@ -97,7 +97,7 @@ class Acceptor:
             database = open_sqlite(path, _KIND, ("INSERT INTO acceptor VALUES (?, ?)", (fresh_acceptor, cluster)))
             sync_directory(directory)
         except OlderFormat as older:
-            raise DirectoryUnusable(f"{path} is as it was: {older}") from None
+            raise DirectoryUnusable(f"{path} was left unchanged: {older}") from None
         except OtherFile as other:
             raise _corrupt(path, str(other)) from None
         except sqlite3.Error as error:
@@ -116,16 +116,16 @@ class Acceptor:
 
     @property
     def charter(self) -> Charter | None:
-        """The newest charter that it knows."""
+        """The newest voter set known to this acceptor, or None."""
         return self._charters.newest
 
     @property
     def damage(self) -> str:
-        """Why this acceptor must be replaced by a new one; empty while its file is intact."""
+        """The reason why this acceptor must be replaced, or "" while its file is intact."""
         return str(self._over) if isinstance(self._over, Corrupt) else ""
 
     def status(self) -> dict[str, Any]:
-        """Its state, for people."""
+        """Return the acceptor's state for status output."""
         newest = self._charters.newest
         return {
             "acceptor": self.id,
@@ -135,15 +135,15 @@ class Acceptor:
         }
 
     def close(self) -> None:
-        """Finish the running transaction, refuse all other requests, and close the file. Blocks."""
-        self._over = Refused(Code.UNAVAILABLE, "this store is being closed: ask again when it is back")
+        """Finish the running transaction, refuse all other requests, and close the file. Blocking."""
+        self._over = Refused(Code.UNAVAILABLE, "this store is shutting down: try again when it is back")
         self._thread.shutdown()
         self._database.close()
 
-    # ------------------------------------------------------------------ answers
+    # ------------------------------------------------------------------ requests
 
     def serve(self, connection: Connection, request: int, say: int, arguments: list[Any]) -> None:
-        """Answer one of the requests in `VOTES`, later. Raises `ProtocolError` at once if its shape is wrong."""
+        """Serve one of the `VOTES` requests in the background. Raises `ProtocolError` immediately if it is malformed."""
         work = self._work(say, arguments)
 
         async def answer() -> None:
@@ -157,11 +157,11 @@ class Acceptor:
         spawn(answer(), "answer of the acceptor")
 
     async def answer(self, say: int, arguments: list[Any]) -> Any:
-        """As `serve`, but returns the answer. Raises `ProtocolError`, `Refused` or `Corrupt`."""
+        """Like `serve`, but return the response. Raises `ProtocolError`, `Refused` or `Corrupt`."""
         return await self._do(self._work(say, arguments))
 
     def _work(self, say: int, arguments: list[Any]) -> _Work:
-        """Check a request's arguments; return what to do in the thread."""
+        """Validate a request's arguments and return the function that executes it in the acceptor's thread."""
         data_bytes_max = self._limits.register_data_bytes_max
         match [say, *arguments]:
             case [Say.CHARTER]:
@@ -192,7 +192,7 @@ class Acceptor:
         return await future
 
     async def _drain(self) -> None:
-        """Do all requests that wait in one transaction; repeat until none waits."""
+        """Run all queued requests in one transaction, and repeat until the queue is empty."""
         try:
             while self._waiting:
                 jobs, self._waiting = self._waiting, []
@@ -213,7 +213,7 @@ class Acceptor:
     # ------------------------------------------------------------------ in the thread
 
     def _commit(self, works: list[_Work]) -> list[Any]:
-        """Do all of `works` in one transaction; return the result of each, or its refusal."""
+        """Run `works` in one transaction and return the result or refusal of each."""
         results: list[Any] = []
         learned: list[Charter] = []
         self._learned = learned
@@ -229,7 +229,7 @@ class Acceptor:
             with contextlib.suppress(sqlite3.Error):
                 self._database.execute("ROLLBACK")
             if isinstance(error, sqlite3.Error) and error.sqlite_errorcode & 0xFF == sqlite3.SQLITE_FULL:
-                text = f"the disk of {self._path} is full: nothing of this was stored; free some space"
+                text = f"the disk of {self._path} is full: the request was not stored; free some space"
                 return [Refused(Code.FULL, text) for _ in works]
             if isinstance(error, sqlite3.Error) and error.sqlite_errorcode & 0xFF in _DAMAGE:
                 error = _corrupt(self._path, str(error))
@@ -248,14 +248,14 @@ class Acceptor:
     def _found(self, charter: Charter) -> None:
         known = self._known(charter.number)
         if known is not None and known != charter:
-            raise Refused(Code.CANNOT_TELL, f"charter {charter.number} was founded by other acceptors: ask for it again")
+            raise Refused(Code.CANNOT_TELL, f"voter set {charter.number} was founded by other acceptors: fetch it again")
         if known is None:
             data = encode_charter(charter)
             self._database.execute("INSERT INTO charters VALUES (?, ?, ?)", (charter.number, data, crc32(data)))
             self._learned.append(charter)
 
     def _known(self, number: int) -> Charter | None:
-        """The charter of this number, also if the running transaction has just learned it."""
+        """Return the voter set with this number, including one added by the running transaction, or None."""
         return self._charters.get(number) or next((c for c in self._learned if c.number == number), None)
 
     def _prepare(self, number: int, key: str, ballot: Ballot) -> list[Any]:
@@ -272,15 +272,15 @@ class Acceptor:
         return [vote.ok, list(vote.promised)]
 
     def _check_era(self, number: int) -> None:
-        """Refuse to vote under a charter of an earlier era (rule 5)."""
+        """Refuse to vote in a voter set of an earlier era (rule 5)."""
         known = [c for c in (self._charters.newest, *self._learned) if c is not None]
         newest = max(known, key=lambda charter: charter.number, default=None)
         if is_given_up(number, newest):
-            raise Refused(Code.DEPOSED, f"charter {number} was given up: a rescue has founded another one")
+            raise Refused(Code.DEPOSED, f"voter set {number} is disabled: a rescue has replaced it")
 
     def _cell(self, number: int, key: str) -> Cell:
         if not takes_part(self._known(number), self.id):
-            raise Refused(Code.CANNOT_TELL, f"this acceptor does not vote under charter {number}: it may be new or emptied")
+            raise Refused(Code.CANNOT_TELL, f"this acceptor does not vote in voter set {number}: it may be new or wiped")
         row = self._database.execute("SELECT cell, crc FROM cells WHERE charter = ? AND key = ?", (number, key)).fetchone()
         return EMPTY if row is None else _cell_from(self._path, number, key, *row)
 
@@ -294,14 +294,14 @@ _DAMAGE: Final = frozenset((sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB))
 
 
 def set_aside(directory: Path) -> None:
-    """Rename a damaged file, so that a new acceptor can begin."""
+    """Rename a damaged acceptor's files so that a new acceptor can be created."""
     for path in directory.glob(f"{FILE}*"):
         if ".damaged" not in path.name:
             path.rename(path.with_name(f"{path.name}.damaged-{int(path.stat().st_mtime)}"))
 
 
 def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, Charters]:
-    """Check every row; return the acceptor's id, and the charters that it knows."""
+    """Verify every row, and return the acceptor's id and its known voter sets."""
     checks = database.execute("PRAGMA quick_check(1)").fetchall()
     if checks != [("ok",)]:
         raise _corrupt(path, str(checks[0][0]))
@@ -314,7 +314,7 @@ def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, 
     for number, data, crc in database.execute("SELECT number, charter, crc FROM charters ORDER BY number"):
         charter = decode_charter(data) if crc32(data) == crc else None
         if charter is None or charter.number != number:
-            raise _corrupt(path, f"charter {number} fails its check")
+            raise _corrupt(path, f"voter set {number} fails its check")
         charters.learn(charter)
     for number, key, data, crc in database.execute("SELECT charter, key, cell, crc FROM cells"):
         _cell_from(path, number, key, data, crc)
@@ -329,11 +329,11 @@ def _cell_from(path: Path, number: int, key: str, data: bytes, crc: int) -> Cell
                     return Cell(Ballot(*promised), Ballot(*accepted), None if value is None else Value(*value))
     except (ValueError, TypeError):
         pass
-    raise _corrupt(path, f"the cell {key!r} of charter {number} fails its check")
+    raise _corrupt(path, f"the cell {key!r} of voter set {number} fails its check")
 
 
 def _corrupt(path: Path, what: str) -> Corrupt:
-    return Corrupt(f"{path} is damaged: {what}; the register's other keepers have what it held")
+    return Corrupt(f"{path} is damaged: {what}; the other voters of the metadata quorum still have its data")
 
 
 def _disk_error(path: Path, error: sqlite3.Error) -> Corrupt | DirectoryUnusable:
@@ -341,5 +341,5 @@ def _disk_error(path: Path, error: sqlite3.Error) -> Corrupt | DirectoryUnusable
     if code in _DAMAGE:
         return _corrupt(path, str(error))
     if code == sqlite3.SQLITE_FULL:
-        return DirectoryUnusable(f"{path} has no space for the register: free some, or give another directory")
+        return DirectoryUnusable(f"{path} has no space for the metadata quorum's votes: free some, or give another directory")
     return DirectoryUnusable(f"{path} cannot be used ({error}): make it readable and writable")

@@ -1,16 +1,16 @@
-"""Frees the disk space of trimmed messages: decides which segments of a store's journal are compacted, and when.
+"""Frees the disk space of trimmed messages by deciding which journal segments to compact, and when.
 
-It counts how many bytes of each segment are gone. The reader's thread uses it, a little at a time. Rules:
+The compactor counts the reclaimable bytes of each segment. It runs in small steps in the reader thread. Rules:
 
-1. A segment is compacted when about a quarter of it is gone. If the new file turns out to save too little, the old one stays. A
-   damaged segment is compacted as soon as the store has all of its frames again, in later segments.
-2. The indexes say which messages are gone. Only frames are compacted that are in an index, and that this store itself knows to
-   be committed. An index may be ahead of that, and the next writer could still ask for such a frame, to send it on whole.
-3. Each trim is counted once. The index file keeps the counts, also when the process ends. They are estimates; if they are lost,
-   all is counted again.
-4. A segment with an erased body is compacted whatever that saves, and the last one is closed for it. Such segments are
-   collected for `erase_every_ms`: otherwise each erasure would write a whole segment. A frame that is filled in may bring
-   an erased body back.
+1. A segment is compacted when about a quarter of it is reclaimable. If the new file saves too little, the old one is kept. A
+   damaged segment is compacted as soon as all of its frames have been backfilled into later segments.
+2. The indexes determine which messages are trimmed. A frame is compacted only if it is indexed and this store itself knows that
+   it is committed. An index may be further ahead, but the next writer could still need such a frame intact, to replicate it.
+3. Each trim is counted once. The counts are stored in the index file and survive restarts. They are estimates; if they are
+   lost, everything is recounted.
+4. A segment with an erased body is compacted regardless of the saving; if it is the last segment, it is closed first. Such
+   segments are batched for `erase_every_ms`, or each erasure would rewrite a whole segment. A backfilled frame may reintroduce
+   an erased body.
 """
 
 from __future__ import annotations
@@ -36,16 +36,16 @@ from trilogue.actors.store.places import FramePlaces, MovedFrames
 logger = logging.getLogger(__name__)
 
 GAIN_SHARE: Final = 4
-"""A segment is compacted when a quarter of its bytes is gone."""
+"""A segment is compacted when 1 / GAIN_SHARE of its bytes are reclaimable."""
 HAS_ERASED: Final = 1 << 60
-"""A flag in a segment's count of bytes."""
+"""A flag in a segment's reclaimable-byte count: the segment still contains an erased body."""
 ALL_SEGMENTS: Final = range(1 << 32)
 STEP_FRAMES: Final = 256
 STEP_SESSIONS: Final = 64
 
 
 class Compactor:
-    """The compaction of one store's journal."""
+    """Schedules and runs the compaction of one store's journal."""
 
     def __init__(
         self,
@@ -56,36 +56,36 @@ class Compactor:
         compacted: Callable[[int], None],
         found_bad: Callable[[int, int, str], None],
     ) -> None:
-        """Calls `compacted` with a segment, `found_bad` with a frame that cannot be read (partition, index, why)."""
+        """`compacted` is called with each compacted segment, and `found_bad` with (partition, index, reason) of a bad frame."""
         self.segments_compacted = 0
         self._journal, self._held, self._places, self._indexes = journal, held, held.places, indexes
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._gain_bytes = journal.segment_bytes // GAIN_SHARE
         self._compacted, self._found_bad = compacted, found_bad
         self.damaged = {damage.segment for damage in journal.damage}
-        """Segments with something that cannot be read. Any thread may add one."""
-        # partition -> up to which frame trims were counted, and up to which floor; segment -> about how many bytes are gone
+        """The segments that contain unreadable data. Any thread may add to this set."""
+        # partition -> (frame index, low watermark) up to which trims were counted; segment -> estimated reclaimable bytes
         self._counted, self._gone_bytes = indexes.counted()
-        self._put_off: dict[int, int] = {}  # the same for segments that could not be compacted: the next process tries again
-        self._counting: dict[int, Iterator[None]] = {}  # a running count for each partition
+        self._put_off: dict[int, int] = {}  # Reclaimable bytes of segments whose compaction failed; retried after a restart.
+        self._counting: dict[int, Iterator[None]] = {}  # The count in progress for each partition.
         self._jobs_done = 0
-        self._noted: tuple[int, int] | None = None  # (jobs done, newest segment of the index) when the counts were written
+        self._noted: tuple[int, int] | None = None  # (jobs done, newest index segment) when the counts were last saved
         self._job: Generator[None] | None = None
         self._erase_every_s, self._erase_at_s = limits.erase_every_ms / 1000, 0.0
-        self._erasing: set[int] = set()  # the segments whose turn has come (rule 4)
+        self._erasing: set[int] = set()  # The segments in the current erasure batch (rule 4).
 
     @property
     def erases_upto(self) -> int:
-        """The last segment that it erases in now; 0: none. The store closes that one. Any thread may ask."""
+        """The highest segment in the current erasure batch, which the store must close, or 0 if none. Thread-safe."""
         return max(self._erasing, default=0)
 
     def to_erase(self) -> set[int]:
-        """The segments that still hold erased bodies, as far as the indexes know. Any thread may ask."""
+        """Return the segments that still contain erased bodies, according to the indexes. Thread-safe."""
         counts = [*self._gone_bytes.copy().items(), *self._put_off.copy().items()]
         return self._erasing | {segment for segment, gone in counts if gone & HAS_ERASED}
 
     def work(self, deadline: float) -> bool:
-        """Work until the deadline. Returns whether there is more to do."""
+        """Work until the deadline, and return True if more work remains."""
         while monotonic() < deadline:
             if self._job is None and not self._count_a_little():
                 segment = self._due()
@@ -99,7 +99,7 @@ class Compactor:
         return True
 
     def start_again(self) -> None:
-        """The indexes were thrown away: forget all counts, and stop the running job, which uses the old indexes."""
+        """Reset after the indexes were discarded: clear all counts and cancel the running job, which uses the old indexes."""
         if self._job is not None:
             self._job.close()
             self._job = None
@@ -109,10 +109,10 @@ class Compactor:
         self._put_off.clear()
         self._noted = None
 
-    # ------------------------------------------------------------------ counting what is gone
+    # ------------------------------------------------------------------ counting reclaimable bytes
 
     def _count_a_little(self) -> bool:
-        """Do a part of the counting. Returns whether there was something to count."""
+        """Do one step of counting. Return False if there was nothing to count."""
         for partition, index in list(self._indexes.indexes.items()):
             if partition not in self._counting and partition in self._held.filled and self._held.is_whole(partition):
                 self._counting[partition] = self._count_erasures(index, self._held.filled.pop(partition))
@@ -129,7 +129,7 @@ class Compactor:
         return False
 
     def _count(self, index: PartitionIndex, counted: int, floor: int, news: list[News]) -> Iterator[None]:
-        """Count what the floor has removed above `counted`, and what these trims have. If `counted` is -1, count all trims."""
+        """Count the frames from `counted + 1` to `floor` and the trims in `news`. If `counted` is -1, count all trims."""
         for frame_index in range(max(counted, 0) + 1, floor + 1):
             position = self._places[index.partition].at(frame_index)
             if position is not None:
@@ -159,7 +159,7 @@ class Compactor:
     def _count_edit(
         self, index: PartitionIndex, session: str, seq: int, segments: Container[int] = ALL_SEGMENTS
     ) -> Iterator[None]:
-        """Flag those of these segments that still have a body of this message, if it is erased."""
+        """If the message is erased, flag each of `segments` that still contains one of its bodies."""
         for place in index.places_to_erase(session, seq):
             position = self._places[index.partition].at(place.frame_index)
             if position is not None and position.segment in segments:
@@ -194,7 +194,7 @@ class Compactor:
         self._gone_bytes[position.segment] = self._gone_bytes.get(position.segment, 0) + size
 
     def _note_counted(self) -> None:
-        """Write the counts down: all trims are counted, and no segment is being compacted."""
+        """Save the counts. Call this only when all trims are counted and no compaction is running."""
         now = self._jobs_done, max((segment.id for segment in self._indexes.catalogue.segments), default=0)
         if now != self._noted and self._counted:
             counts = self._gone_bytes | self._put_off
@@ -203,7 +203,7 @@ class Compactor:
             self._noted = now
 
     def _due(self) -> int | None:
-        """A closed segment to compact now; None if there is none."""
+        """Return the next closed segment to compact, or None if none is due."""
         journal = self._journal
         closed = journal.closed_segments()
         damaged = self.damaged.intersection(closed)
@@ -235,7 +235,7 @@ class Compactor:
                 return
             if compaction.freed_bytes < self._gain_bytes // 2 and not compaction.gaps and not erases:
                 compaction.give_up()
-                self.damaged.discard(segment)  # it can be read again
+                self.damaged.discard(segment)  # The segment turned out to be fully readable.
                 return
             ready: list[tuple[FramePlaces, MovedFrames]] = []
             for partition in moves.partitions:
@@ -259,7 +259,7 @@ class Compactor:
         journal.freed_bytes += compaction.freed_bytes
         self.segments_compacted += 1
         self._compacted(segment)
-        done = "erased messages are gone from it" if erases else f"{compaction.freed_bytes} bytes were given back"
+        done = "erased messages are gone from it" if erases else f"{compaction.freed_bytes} bytes were freed"
         logger.info("segment %d of the journal is compacted: %s", segment, done)
 
     def _lies_at(self, partition: int, frame_index: int, place: Position) -> bool:
@@ -267,19 +267,19 @@ class Compactor:
         return places is not None and places.at(frame_index) == place
 
     def _lacks(self, segment: int, moves: Moves) -> bool:
-        """Whether the store still needs frames of this segment that cannot be read. Reports them as bad, to be filled in."""
+        """Return True if the store still needs unreadable frames of this segment, and report them for backfill."""
         lacks = False
         for partition, places in list(self._places.items()):
             read = {index for index, *_ in moves.of(partition)} if partition in moves.partitions else set()
             for frame_index in places.in_segment(segment):
                 if frame_index not in read:
                     lacks = True
-                    self._found_bad(partition, frame_index, f"it lay in what cannot be read of segment {segment}")
+                    self._found_bad(partition, frame_index, f"it was in an unreadable part of segment {segment}")
         return lacks
 
     def _left_of(self, erases: bool) -> LeftOf:
-        """Make the function that compacts a frame. It does not change frames that are not in an index yet. Out of a frame that
-        has moved, or was replaced, it takes only erased bodies."""
+        """Return the function that compacts a frame. It leaves unindexed frames unchanged, and removes only erased bodies from
+        frames that have moved or been superseded."""
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
 
         def left_of(partition: int, frame_index: int, place: Position, frame: bytes) -> bytes:

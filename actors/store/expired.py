@@ -1,11 +1,11 @@
-"""Finds out up to which frame a partition's log is too old, or too long, for ``session.retention``.
+"""Finds the last frame of a partition that exceeds the age or size limit, for ``session.retention``.
 
-The reader's thread uses it. It remembers what it found, so that a search costs little however long the log is.
+It runs in the reader thread and caches its results, so a search is cheap regardless of the log's length.
 
-1. A search ends soon after its deadline. The next one goes on from there.
-2. It never ends at a frame without messages. A new floor is itself a frame without messages: an idle partition would get
-   another one each time.
-3. A frame without messages never gets any: for rule 2, each is read only once.
+1. A search stops soon after its deadline, and the next search resumes from there.
+2. The result is never a frame without messages. A new low watermark is itself such a frame, so an idle partition would
+   otherwise get another one after every search.
+3. A frame without messages never gains any, so rule 2 reads each frame only once.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ ReadFrame = Callable[[int], bytes]
 
 
 class Expired:
-    """Finds what is too old, or too much, in one partition."""
+    """Finds the frames of one partition that exceed the retention limits."""
 
     def __init__(self, places: FramePlaces, read_frame: ReadFrame, frame_bytes_max: int) -> None:
         self._places, self._frame, self._frame_bytes_max = places, read_frame, frame_bytes_max
-        self._nothing = 0, 0  # the frames behind the first index, up to the second one, have no messages
+        self._nothing = 0, 0  # Frames after the first index, up to and including the second, are known to have no messages.
 
     def upto(self, floor: int, upto: int, before_us: int, bytes_max: int, deadline: float) -> int:
-        """The last frame with messages, up to `upto`, that is older than `before_us`, or has `bytes_max` bytes behind it.
-        Returns the floor if it finds none above that."""
+        """Return the last frame up to `upto` that has messages and is older than `before_us` or outside the newest `bytes_max`
+        bytes. Return `floor` if there is no such frame above it."""
         old = self._older_than(before_us, floor, upto)
         if bytes_max < (upto - floor) * self._frame_bytes_max:
             old = max(old, self._places.before_last(upto, floor, bytes_max, lambda: monotonic() < deadline))
         return self._last_with_messages(old, floor, deadline)
 
     def _older_than(self, before_us: int, floor: int, upto: int) -> int:
-        low, high = floor, upto  # `low` is old, and all behind `high` is not
+        low, high = floor, upto  # Invariant: frame `low` is expired, and no frame after `high` is.
         while low < high:
             middle = at = (low + high + 1) // 2
             stored_at_us = None
-            while at > low and stored_at_us is None:  # an empty frame is as old as the one before it
+            while at > low and stored_at_us is None:  # An empty frame has the age of the previous frame.
                 stored_at_us = last_stored(self._frame(at))
                 at -= 1
             if stored_at_us is None or stored_at_us < before_us:

@@ -1,12 +1,10 @@
-"""Locks a store's directory, and opens its journal, in files or on a Redis server.
+"""Locks a store's directory and opens its journal, in files or on a Redis server.
 
-Rules:
-
-1. If the process before still holds the directory, it is tried again for a while.
-2. If a server cannot be reached, or cannot promise what a store must, it is tried again every second. Until then the store
-   refuses all requests, and says why.
-3. If the data on a server is refused, it is looked at every second, too: when it was removed or replaced, the process ends and
-   the next one opens it.
+1. If the previous process still holds the directory lock, locking is retried for up to `directory_lock_wait_ms`.
+2. If a server is unreachable or not configured for durability, opening is retried every second. Meanwhile the store refuses all
+   requests and gives the reason.
+3. If the data on a server is unusable, it is polled every second. Once it has been removed or replaced, the process exits and
+   the next process opens it.
 """
 
 from __future__ import annotations
@@ -44,15 +42,15 @@ JUMP_BITS = 40
 
 
 class Watched(Protocol):
-    """Says whether the process must end; asked every second."""
+    """An object that is polled every second for a reason to exit the process."""
 
     def reason_to_end(self) -> str:
-        """Why it must end; usually empty. May block."""
+        """Return why the process must exit, or "" if it need not. May block."""
         ...
 
 
 async def lock_when_free(config: StoreConfig) -> DirectoryLock:
-    """Lock the store's directory. Raises `DirectoryInUse` after a while, or `DirectoryUnusable`."""
+    """Lock the store's directory. Raises `DirectoryInUse` after `directory_lock_wait_ms`, or `DirectoryUnusable`."""
     if problem := platform_problem():
         raise DirectoryUnusable(problem)
     loop = asyncio.get_running_loop()
@@ -67,7 +65,7 @@ async def lock_when_free(config: StoreConfig) -> DirectoryLock:
 
 
 def check_identity(config: StoreConfig) -> Identity | None:
-    """The identity of the store in this directory, or None for a store on Redis. Raises `DataError`."""
+    """Return the identity of the store in the configured directory, or None for a Redis store. Raises `DataError`."""
     if config.url:
         return None
     return _identity(config, FilesMedium(Path(config.directory)))
@@ -86,9 +84,9 @@ def _identity(config: StoreConfig, medium: FilesMedium | RedisMedium) -> Identit
 async def open_journal(
     config: StoreConfig, identity: Identity | None, not_yet: Callable[[ServerUnusable], None]
 ) -> tuple[Journal, StoreContents]:
-    """Open the journal; return it, and its contents. `not_yet` is called with each failure to use a Redis server.
+    """Open the journal and return it with its contents. Each `ServerUnusable` is passed to `not_yet` and retried.
 
-    Raises any other `DataError`; then nothing was changed.
+    Raises any other `DataError`, in which case nothing was changed.
     """
     if identity is not None:
         medium = FilesMedium(Path(config.directory), config.limits.journal_file_bytes)
@@ -102,7 +100,7 @@ async def open_journal(
 
 
 def refused(config: StoreConfig, problem: DataError) -> RefusedStore | None:
-    """Watches data on a Redis server that was refused, until it may be tried again; None for a store in files."""
+    """Return a watcher that detects when unusable Redis data has changed, or None for a file store."""
     if not config.url:
         return None
     from trilogue.actors.journal.media.redis import RefusedStore
@@ -112,7 +110,7 @@ def refused(config: StoreConfig, problem: DataError) -> RefusedStore | None:
 
 
 def _open_redis(config: StoreConfig) -> tuple[Journal, StoreContents]:
-    """Try once. Raises `ServerUnusable` for problems that may pass."""
+    """Make one attempt to open the journal on Redis. Raises `ServerUnusable` for transient problems."""
     from trilogue.actors.journal.media.redis import RedisMedium
 
     medium = RedisMedium(
@@ -139,5 +137,5 @@ def _open(config: StoreConfig, medium: FilesMedium | RedisMedium, identity: Iden
     held = StoreContents(config.log_id, config.limits)
     journal = Journal.open(medium, identity, held.replay, summaries=True)
     for damage in journal.damage:
-        logger.warning("segment %d of the journal, bytes %d to %d: %s; other stores fill in what is missing", *damage)
+        logger.warning("segment %d of the journal, bytes %d to %d: %s; it is backfilled from other stores", *damage)
     return journal, held

@@ -1,13 +1,13 @@
-"""Decides how long a store rests between two slices of background work: indexing, summarising and compacting.
+"""Decides how long a store pauses between slices of background work: indexing, summarising and compacting.
 
-Pure: time is passed in. A *warm* index is one that the partition's next writer would ask first. Rules:
+Pure: time is passed in. A *warm* index is one that the partition's next writer would query first. Rules:
 
-1. While a request waits for an index, the store does not rest.
-2. While the store writes, background work takes a quarter of the time, since it competes with appends.
-3. If the warm indexes have been behind for `BEHIND_S`, it takes half of the time. If their backlog grows even so, the store
-   does not rest until the backlog has shrunk again. So what a takeover has to wait for does not grow with the log.
-4. A store that writes nothing spends half of the time on other indexes: it may be a spare that has just restarted, on a machine
-   that it shares with members. It does all other work without rest.
+1. While a request is waiting for an index, the store does not pause.
+2. While the store is writing, background work gets a quarter of the time, because it competes with appends.
+3. Once the warm indexes have lagged for `BEHIND_S`, background work gets half of the time. If their backlog still grows, the
+   store does not pause until it has shrunk again. This keeps the takeover delay independent of the log's length.
+4. An idle store spends only half of its time on other indexes, because it may be a restarted spare that shares a machine with
+   active replicas. It does all other work without pausing.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ BEHIND_S: Final = 0.5
 
 
 class Slice(NamedTuple):
-    """One slice of background work: how long it took, and what is left."""
+    """The duration of one slice of background work, and the work that remains."""
 
     took_s: float
-    more: bool  # whether any work is left
-    warm_frames: int = 0  # committed frames that the warm indexes still lack
-    other_frames: int = 0  # the same for the other indexes that were worked on
+    more: bool  # True if any work remains.
+    warm_frames: int = 0  # Committed frames that are not yet in the warm indexes.
+    other_frames: int = 0  # Committed frames that are not yet in the other indexes being updated.
 
 
 class Pacing:
-    """The rests of one store."""
+    """Computes the pauses in one store's background work."""
 
     def __init__(self) -> None:
         self._behind_since_s: float | None = None
-        self._lowest_frames: int | None = None  # the smallest backlog since rule 3 began to apply
+        self._lowest_frames: int | None = None  # The smallest backlog since rule 3 took effect.
 
     def rest_s(self, done: Slice, now_s: float, *, busy: bool, asked: bool) -> float:
-        """How long to rest after this slice. `busy`: the store has written lately. `asked`: a request waits for an index."""
+        """Return the pause after a slice, in seconds. `busy`: the store wrote recently. `asked`: a request awaits an index."""
         if not done.warm_frames:
             self._behind_since_s = self._lowest_frames = None
         elif self._behind_since_s is None:

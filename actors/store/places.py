@@ -1,12 +1,12 @@
-"""Where the frames of one partition lie in a store's journal: those of its chain, and older ones below its base.
+"""The journal positions of one partition's frames: those of its chain, and older ones below its base.
 
-``protocol.holdings`` decides which frames there are. Rules:
+``protocol.holdings`` decides which frames the store holds. Rules:
 
-1. The event loop changes the places, after a write is on disk; any thread may ask. Only the reader's thread moves frames, when
-   their segment was compacted (`move`).
-2. A thread that asks while the event loop changes the chain gets the place of the right frame, or None.
-3. The lock is never held for long, since the event loop waits for it, too. Loops over many frames release it in between.
-4. Segment and offset are packed into one number. A place that does not fit breaks an invariant.
+1. The event loop updates the positions after a write is on disk; any thread may read them. Only the reader thread moves frames,
+   after compacting their segment (`move`).
+2. A lookup that runs while the event loop changes the chain returns the correct frame's position or None.
+3. The lock is held only briefly, because the event loop also waits for it. Loops over many frames release it periodically.
+4. Segment and offset are packed into one integer. A position that does not fit violates an invariant.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from trilogue.actors.protocol.holdings import Interval, Row
 from trilogue.actors.protocol.invariants import require, violated
 
 _OFFSET_BITS: Final = 36
-"""The bits of an offset, in units of the alignment. So a segment has half a TiB at most, and there are up to 2^28."""
+"""The width of an offset, counted in `ALIGNMENT` units. This allows 2^28 segments of up to 512 GiB each."""
 _MASK: Final = (1 << _OFFSET_BITS) - 1
 _SEGMENTS: Final = 1 << 64 - _OFFSET_BITS
 _OFFSET_BYTES: Final = ALIGNMENT << _OFFSET_BITS
 _SIZE_BYTES_MAX: Final = ((1 << 32) - 1) * ALIGNMENT
 _MOVED_AT_ONCE = 1024
 _ROW_FRAMES_MAX = 128
-_ROW_GAP_BYTES_MAX = 32 * 1024  # reading past this much is cheaper than another system call
-_SUMMED_AT_ONCE = 4096  # a power of two
+_ROW_GAP_BYTES_MAX = 32 * 1024  # Reading across a gap of this size is cheaper than another system call.
+_SUMMED_AT_ONCE = 4096  # Must be a power of two.
 _new = tuple.__new__
 
 
 class MovedFrames(NamedTuple):
-    """Frames that move within a segment: their indexes, old places, new places and new sizes, packed as in `Places`."""
+    """Frames that move within a segment: their indexes, old and new positions, and new sizes, packed as in `Places`."""
 
     indexes: array[int]
     was: array[int]
@@ -46,7 +46,7 @@ class MovedFrames(NamedTuple):
 
 
 class Places:
-    """The places of consecutive frames: 12 bytes each."""
+    """The positions of consecutive frames, packed into 12 bytes each."""
 
     __slots__ = ("_sizes", "_where")
 
@@ -62,12 +62,12 @@ class Places:
         return _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
 
     def positions(self) -> Iterator[Position]:
-        """All places, in order."""
+        """Yield all positions in order."""
         for where, size in zip(self._where.plain(), self._sizes.plain(), strict=True):
             yield _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
 
     def prepare(self, segment: int, moves: list[tuple[int, int, int, int]]) -> MovedFrames:
-        """Pack the moves of frames in a segment: (index, old offset, new offset, new size) each."""
+        """Pack moves within one segment, each given as (index, old offset, new offset, new size)."""
         indexes, old, new, sizes = zip(*moves, strict=True)
         for offset, size in ((min(new), min(sizes)), (max(new), max(sizes)), (new[-1], sizes[-1])):
             self._check(segment, offset, size)
@@ -76,12 +76,12 @@ class Places:
         return MovedFrames(array("Q", indexes), was, now, array("I", [size // ALIGNMENT for size in sizes]))
 
     def move(self, at: int, was: int, now: int, size: int) -> None:
-        """Give the frame at `at` a new place and size (all packed), if its place is still `was`."""
+        """Set the packed position and size of entry `at`, provided that its position is still `was`."""
         if self._where[at] == was:
             self._where[at], self._sizes[at] = now, size
 
     def move_row(self, at: int, frames: MovedFrames) -> bool:
-        """As `move`, for consecutive frames at once. Returns false, and does nothing, if one is not at its old place."""
+        """Like `move`, for consecutive frames. Return False and change nothing if any is not at its old position."""
         if not 0 <= at <= len(self) - len(frames.was) or self._where.part(at, at + len(frames.was)).plain() != frames.was:
             return False
         self._where.replace(at, frames.now)
@@ -89,31 +89,31 @@ class Places:
         return True
 
     def sizes(self, start: int, end: int) -> list[int]:
-        """The sizes of the frames from `start` to before `end`, in bytes."""
+        """Return the sizes in bytes of the frames from `start` up to but excluding `end`."""
         return [size * ALIGNMENT for size in self._sizes.part(start, end).plain()]
 
     def append(self, position: Position) -> None:
-        """Add a place at the end."""
+        """Append a position."""
         segment, offset, size = position
         self._check(segment, offset, size)
         self._where.append(segment << _OFFSET_BITS | offset // ALIGNMENT)
         self._sizes.append(size // ALIGNMENT)
 
     def put(self, at: int, position: Position) -> None:
-        """Give the frame at `at` another place."""
+        """Replace the position of entry `at`."""
         segment, offset, size = position
         self._check(segment, offset, size)
         self._where[at], self._sizes[at] = segment << _OFFSET_BITS | offset // ALIGNMENT, size // ALIGNMENT
 
     def _check(self, segment: int, offset: int, size: int) -> None:
-        """Break an invariant if the place does not fit into its bits."""
+        """Violate an invariant if the position does not fit the packed representation."""
         if (offset | size) % ALIGNMENT or not (
             0 <= segment < _SEGMENTS and 0 <= offset < _OFFSET_BYTES and 0 <= size <= _SIZE_BYTES_MAX
         ):
-            violated("a frame of {} bytes at byte {} of segment {} has no place", size, offset, segment)
+            violated("a frame of {} bytes at byte {} of segment {} has an unrepresentable position", size, offset, segment)
 
     def extend(self, segment: int, offsets: array[int], sizes: array[int]) -> None:
-        """Add many places in one segment at the end."""
+        """Append the positions of several frames in one segment."""
         if not offsets:
             return
         for offset, size in ((min(offsets), min(sizes)), (max(offsets), max(sizes)), (offsets[-1], sizes[-1])):
@@ -123,56 +123,58 @@ class Places:
         self._sizes.put_behind(Row(array("I", [size // ALIGNMENT for size in sizes])))
 
     def put_behind(self, places: Places) -> None:
-        """Add the places of the frames that follow."""
+        """Append the positions in `places`."""
         self._where.put_behind(places._where)
         self._sizes.put_behind(places._sizes)
 
     def put_before(self, places: Places) -> None:
-        """Add the places of the frames before these. The time that takes depends only on the length of `places`."""
+        """Prepend the positions in `places`, in time that depends only on their number."""
         self._where.put_before(places._where)
         self._sizes.put_before(places._sizes)
 
     def cut(self, at: int) -> None:
-        """Drop the places from position `at` on."""
+        """Drop the entries from `at` onwards."""
         self._where.cut(at)
         self._sizes.cut(at)
 
     def part(self, start: int, end: int) -> Places:
-        """The places from `start` to before `end`, copied."""
+        """Return a copy of the entries from `start` up to but excluding `end`."""
         return Places(self._where.part(start, end), self._sizes.part(start, end))
 
 
 class FramePlaces:
-    """The places of one partition's frames."""
+    """Maps one partition's frame indexes to journal positions."""
 
     def __init__(self) -> None:
         self.base = 1
-        self.last_index = 0  # of the chain, on disk
+        self.last_index = 0  # The index of the chain's last frame on disk.
         self._chain = Places()
-        self._older: list[tuple[int, Places]] = []  # (the first index, …), in order
-        self._sums: dict[int, int] = {}  # index -> the bytes of `_SUMMED_AT_ONCE` frames from there on
+        self._older: list[tuple[int, Places]] = []  # (first frame index, positions) for each range below the base, in order
+        self._sums: dict[int, int] = {}  # index -> total bytes of the `_SUMMED_AT_ONCE` frames starting there
         self._lock = Lock()
 
     @property
     def empty(self) -> bool:
-        """Whether there is no frame at all."""
+        """True if the store holds no frame of this partition."""
         return not self._older and not len(self._chain)
 
     def at(self, index: int) -> Position | None:
-        """Where the frame at `index` lies; None if it is not held."""
+        """Return the position of the frame at `index`, or None if the store does not hold it."""
         with self._lock:
             held = self._held(index)
             return held[0][held[1]] if held is not None else None
 
     def prepare(self, segment: int, moves: Iterable[tuple[int, int, int, int]]) -> Iterator[MovedFrames]:
-        """Prepare the moves of frames within a segment, for `move`: (index, old offset, new offset, new size) each. Comes in
-        small parts, so that `move` is quick: until all have moved, nobody can read them."""
+        """Pack (index, old offset, new offset, new size) moves within a segment into small batches for `move`.
+
+        Packing in advance keeps `move` fast, which matters because the frames are unreadable until all have moved.
+        """
         moves = iter(moves)
         while some := list(islice(moves, _MOVED_AT_ONCE)):
             yield self._chain.prepare(segment, some)
 
     def move(self, frames: MovedFrames) -> None:
-        """Give these frames their new places. Skips an index that has another frame by now."""
+        """Apply the frames' new positions, skipping any index whose frame has since been replaced."""
         indexes = frames.indexes
         first, last = indexes[0], indexes[-1]
         is_row = last + 1 - first == len(indexes) and indexes == array("Q", range(first, last + 1))
@@ -196,16 +198,16 @@ class FramePlaces:
         return (places, index - first) if index < first + len(places) else None
 
     def in_segment(self, segment: int) -> Iterator[int]:
-        """The indexes of the chain's frames in this segment. Slow: it goes through all frames."""
+        """Yield the indexes of the chain's frames in this segment. Slow: scans all frames."""
         for index in range(self.base, self.last_index + 1):
             position = self.at(index)
             if position is not None and position.segment == segment:
                 yield index
 
     def row(self, first: int, last: int, bytes_max: int) -> list[Position]:
-        """The places of the frames from `first` up to `last`, as far as one read of about `bytes_max` bytes covers them.
+        """Return the positions of as many frames from `first` to `last` as one read of about `bytes_max` bytes can cover.
 
-        Frames of other partitions may lie between them, and frames that were filled in lie in reverse order.
+        Frames of other partitions may lie between them, and backfilled frames are stored in reverse order.
         """
         with self._lock:
             at = first - self.base
@@ -230,9 +232,9 @@ class FramePlaces:
         return found
 
     def before_last(self, upto: int, floor: int, bytes_max: int, goes_on: Callable[[], bool] = lambda: True) -> int:
-        """The lowest index, not below `floor`, behind which the frames up to `upto` take `bytes_max` at most.
+        """Return the lowest index, not below `floor`, after which the frames up to `upto` total at most `bytes_max` bytes.
 
-        Returns the floor if `goes_on` turns false before. The sums are kept: so the next call gets further.
+        Return `floor` if `goes_on` returns False first. Partial sums are cached, so the next call gets further.
         """
         while upto > floor and goes_on():
             first = max(floor + 1, upto & -_SUMMED_AT_ONCE)
@@ -241,7 +243,7 @@ class FramePlaces:
             if size is None or size > bytes_max:
                 with self._lock:
                     if first < self.base:
-                        return floor  # it has moved
+                        return floor  # The base has moved since the search began.
                     sizes = self._chain.sizes(first - self.base, upto + 1 - self.base)
                     size = sum(sizes)
                     if is_whole:
@@ -255,27 +257,27 @@ class FramePlaces:
         return floor
 
     def take(self, index: int, position: Position) -> None:
-        """Add a frame of the chain. It replaces the one at its index, and all after that."""
+        """Add a frame to the chain, replacing the frame at its index and all later frames."""
         if index != self.last_index + 1:
             self._make_room(index)
         self._chain.append(position)
         self.last_index = index
 
     def take_run(self, first: int, segment: int, offsets: array[int], sizes: array[int]) -> None:
-        """As `take`, for consecutive frames of one segment."""
+        """Like `take`, for consecutive frames of one segment."""
         if first != self.last_index + 1:
             self._make_room(first)
         self._chain.extend(segment, offsets, sizes)
         self.last_index = first + len(offsets) - 1
 
     def _make_room(self, index: int) -> None:
-        require(self.base <= index <= self.last_index, "the place of frame {} is not its own", index)
+        require(self.base <= index <= self.last_index, "frame {} is outside the chain", index)
         with self._lock:
             self._sums.clear()
             self._chain.cut(index - self.base)
 
     def join(self, first: int, kept: list[Interval], base: int) -> None:
-        """The chain was cut, and begins at `first`. Below that, the frames in `kept` stay; with them it begins at `base`."""
+        """Restart the chain at `first`. The `kept` ranges below it remain, and extend the chain down to `base`."""
         with self._lock:
             self._sums.clear()
             pieces = [*self._older, (self.base, self._chain)]
@@ -285,12 +287,12 @@ class FramePlaces:
                 for start, end in kept
                 if at <= start < at + len(places)
             ]
-            require([(at, at + len(places) - 1) for at, places in self._older] == kept, "what was kept has no places")
+            require([(at, at + len(places) - 1) for at, places in self._older] == kept, "the kept frames have no positions")
             self.base, self._chain, self.last_index = first, Places(), first - 1
             self._settle(base)
 
     def fill(self, index: int, position: Position, base: int) -> None:
-        """A frame was filled in, and replaces what was at its index. With it, the chain begins at `base`."""
+        """Record a backfilled frame, replacing any frame at its index. The chain then starts at `base`."""
         with self._lock:
             self._sums.clear()
             held = self._held(index)
@@ -309,7 +311,7 @@ class FramePlaces:
             self._settle(base)
 
     def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
-        """As `fill`, for consecutive frames of one segment that end right below the chain, and lie above all older frames."""
+        """Like `fill`, for consecutive frames of one segment that end directly below the chain and above all older frames."""
         places = Places()
         places.extend(segment, offsets, sizes)
         with self._lock:
@@ -319,7 +321,7 @@ class FramePlaces:
             self._settle(base)
 
     def _connect(self, at: int) -> None:
-        """Join the older piece number `at` with the next one, if there is no hole between them."""
+        """Merge the older range number `at` with the next one if they are adjacent."""
         if at + 1 == len(self._older):
             return
         (first, places), (behind_first, behind) = self._older[at], self._older[at + 1]
@@ -333,10 +335,10 @@ class FramePlaces:
             del self._older[at + 1]
 
     def _settle(self, base: int) -> None:
-        """Make the older frames from `base` on part of the chain."""
+        """Move the older frames from `base` onwards into the chain."""
         while self.base > base:
             first, places = self._older.pop()
-            require(first + len(places) == self.base, "frames below {} have no places", self.base)
+            require(first + len(places) == self.base, "frames below {} have no positions", self.base)
             if first < base:
                 self._older.append((first, places.part(0, base - first)))
                 first, places = base, places.part(base - first, len(places))

@@ -1,9 +1,9 @@
-"""Reads all frames of the store again and again, slowly, to find those that went bad.
+"""Slowly and continuously rereads a store's frames to detect corruption.
 
-1. It reads at most `scrub_bytes_per_s` (each frame counts `FRAME_COST_BYTES` more than its size), and begins a round every
-   `scrub_round_ms` at most.
-2. It reads only frames that are known to be committed: these are never replaced.
-3. It reads in the reader's thread (``reader``), since frames move there.
+1. The scrubber reads at most `scrub_bytes_per_s`, charging each frame its size plus `FRAME_COST_BYTES`. It starts at most one
+   round per `scrub_round_ms`.
+2. It reads only frames that are known to be committed, because those are never replaced.
+3. It reads in the reader thread (``reader``), because compaction moves frames in that thread.
 """
 
 from __future__ import annotations
@@ -19,45 +19,45 @@ from trilogue.actors.protocol.holdings import PartitionState
 from trilogue.actors.protocol.limits import Limits
 
 FRAME_COST_BYTES = 48 * 1024
-"""Each frame is one read of the disk itself. At 4 KiB, a log of single messages kept the reader's thread busy half the time."""
+"""The cost of a frame's uncached disk read. At 4 KiB, a log of single messages keeps the reader thread 50% busy."""
 BATCH_BYTES = 256 * 1024
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Runs a function in the reader's thread."""
+"""Runs a function in the reader thread."""
 
 
 class Target(NamedTuple):
-    """One stored frame, and its place."""
+    """A stored frame's key and position."""
 
     key: FrameKey
     position: Position
 
 
 class CommittedFrames(Protocol):
-    """The frames that the store has, and knows to be committed."""
+    """The stored frames that are known to be committed."""
 
     def partitions(self) -> Sequence[int]:
-        """The partitions of which it has frames."""
+        """Return the partitions that have frames in this store."""
         ...
 
     def following(self, partition: int, frame_index: int) -> Target | None:
-        """The partition's next frame after this index."""
+        """Return the partition's next committed frame after `frame_index`, or None."""
         ...
 
     def stored(self, partition: int, frame_index: int) -> Target | None:
-        """The frame at this index."""
+        """Return the committed frame at `frame_index`, or None."""
         ...
 
     def place_of(self, key: FrameKey) -> Position | None:
-        """Where this frame lies now. Any thread may ask."""
+        """Return the frame's current position, or None. Thread-safe."""
         ...
 
 
 class Places(Protocol):
-    """Where the frames of one partition lie."""
+    """The positions of one partition's frames."""
 
     def at(self, index: int) -> Position | None:
-        """The place of the frame at `index`; None if it is not on disk."""
+        """Return the position of the frame at `index`, or None if it is not on disk."""
         ...
 
 
@@ -69,18 +69,18 @@ class FramesOnDisk:
         self._places = places
 
     def partitions(self) -> Sequence[int]:
-        """The partitions of which it has frames."""
+        """Return the partitions that have frames in this store."""
         return [partition for partition in self._states if partition in self._places]
 
     def following(self, partition: int, frame_index: int) -> Target | None:
-        """The partition's next frame after this index."""
+        """Return the partition's next committed frame after `frame_index`, or None."""
         state = self._states.get(partition)
         if state is None:
             return None
         return self.stored(partition, max(frame_index + 1, state.base))
 
     def stored(self, partition: int, frame_index: int) -> Target | None:
-        """The frame at this index."""
+        """Return the committed frame at `frame_index`, or None."""
         state, places = self._states.get(partition), self._places.get(partition)
         if state is None or places is None or not state.base <= frame_index <= state.committed_upto:
             return None
@@ -90,7 +90,7 @@ class FramesOnDisk:
         return Target(FrameKey(partition, frame_index, crc), position)
 
     def place_of(self, key: FrameKey) -> Position | None:
-        """Where this frame lies now. Any thread may ask."""
+        """Return the frame's current position, or None. Thread-safe."""
         return self._places[key.partition].at(key.frame_index)
 
 
@@ -98,7 +98,7 @@ class Round:
     """Decides which frames are read next, and when. Pure: time is passed in."""
 
     def __init__(self, frames: CommittedFrames, limits: Limits) -> None:
-        self.finished = 0  # rounds
+        self.finished = 0  # The number of completed rounds.
         self._frames = frames
         self._bytes_per_s = limits.scrub_bytes_per_s
         self._round_s = limits.scrub_round_ms / 1000
@@ -107,11 +107,11 @@ class Round:
         self._due_s = 0.0
 
     def wait_s(self, now_s: float) -> float:
-        """How long to wait before the next read."""
+        """Return the seconds to wait before the next read."""
         return max(0.0, self._due_s - now_s)
 
     def take(self, now_s: float) -> list[Target]:
-        """The frames to read now; none if it is too early, or if there are none."""
+        """Return the frames to read now, or an empty list if none is due."""
         if self.wait_s(now_s):
             return []
         if self._began_s is None:
@@ -136,7 +136,6 @@ class Round:
         return taken
 
     def _next(self) -> Target | None:
-        """The next frame of this round."""
         for partition in sorted(self._frames.partitions()):
             if partition >= self._partition:
                 after = self._frame_index if partition == self._partition else 0
@@ -148,7 +147,7 @@ class Round:
 
 
 class Scrubber:
-    """The scrubber of one store. `run` is its task."""
+    """The scrubber of one store. Start `run` as a background task."""
 
     def __init__(
         self,
@@ -158,7 +157,7 @@ class Scrubber:
         limits: Limits,
         in_thread: InThread = asyncio.to_thread,
     ) -> None:
-        """`found_bad` is called with each frame that cannot be read: its partition, its index, and why."""
+        """`found_bad` is called with (partition, index, reason) for each unreadable frame."""
         self._journal = journal
         self._found_bad = found_bad
         self._in_thread = in_thread
@@ -167,7 +166,7 @@ class Scrubber:
         self.frames_read = 0
 
     async def run(self) -> None:
-        """Read again and again. Never returns."""
+        """Scrub in an endless loop."""
         now_s = asyncio.get_running_loop().time
         while True:
             if batch := self._round.take(now_s()):
@@ -175,14 +174,14 @@ class Scrubber:
             await asyncio.sleep(self._round.wait_s(now_s()))
 
     async def scrub(self, batch: Sequence[Target]) -> None:
-        """Read these frames again, in the reader's thread."""
+        """Verify these frames in the reader thread, and report the damaged ones."""
         for target, problem in await self._in_thread(partial(self._read, batch)):
             if self._frames.stored(target.key.partition, target.key.frame_index) == target:
                 self._found_bad(target.key.partition, target.key.frame_index, problem)
         self.frames_read += len(batch)
 
     def status(self) -> dict[str, Any]:
-        """How far it has come, for people."""
+        """Return the scrubber's progress for status output."""
         return {"rounds": self._round.finished, "frames_read": self.frames_read}
 
     def _read(self, batch: Sequence[Target]) -> list[tuple[Target, str]]:

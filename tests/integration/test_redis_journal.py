@@ -168,16 +168,16 @@ def test_all_that_a_store_has_on_a_server_can_be_taken_away_and_nothing_else(sto
 @pytest.mark.parametrize(
     ("settings", "line"),
     [
-        ({"appendonly": "no"}, "it has `appendonly no`, and forgets what it has when it ends: set `appendonly yes`"),
+        ({"appendonly": "no"}, "it has `appendonly no`, and loses its data when it stops: set `appendonly yes`"),
         ({"appendfsync": "everysec"}, "it has `appendfsync everysec`, and responds before it syncs: set `appendfsync always`"),
-        ({"appendfsync": "no"}, "it has `appendfsync no`, and never syncs by itself: set `appendfsync always`"),
+        ({"appendfsync": "no"}, "it has `appendfsync no`, and never syncs: set `appendfsync always`"),
         (
             {"maxmemory_policy": "allkeys-lru"},
-            "it has `maxmemory-policy allkeys-lru`, and throws away what it has: set `maxmemory-policy noeviction`",
+            "it has `maxmemory-policy allkeys-lru`, and may evict keys: set `maxmemory-policy noeviction`",
         ),
         (
             {"no_appendfsync_on_rewrite": "yes"},
-            "it has `no-appendfsync-on-rewrite yes`, and answers without syncing at times: set it to `no`",
+            "it has `no-appendfsync-on-rewrite yes`, and sometimes responds without syncing: set it to `no`",
         ),
     ],
 )
@@ -188,7 +188,7 @@ def test_a_server_that_cannot_promise_it_is_refused_with_its_own_line(
     store = RedisStore(server, tmp_path / "store-1")
     with pytest.raises(ServerUnusable) as caught:
         store.open()
-    assert str(caught.value) == f"redis://{server.address}/0 cannot promise what a store must: {line}"
+    assert str(caught.value) == f"redis://{server.address}/0 cannot guarantee durability: {line}"
     assert client_of(server).dbsize() == 0, "nothing was changed there"
 
 
@@ -233,7 +233,7 @@ def test_replicas_that_are_asked_for_have_it_on_disk_or_it_is_not_stored(new_ser
         with pytest.raises(ServerUnusable, match="it cannot wait for replicas' disks"):
             store.open()
         return
-    with pytest.raises(ServerUnusable, match="it has 0 replicas, and 1 are to have each message"):
+    with pytest.raises(ServerUnusable, match="it has 0 replicas, but the URL requires 1"):
         store.open()
     replica = new_server(**DURABLE, replicaof=f"{HOST} {server.port}")
     eventually(lambda: client_of(replica).info("replication")["master_link_status"] == "up", 200.0, "the replica follows")
@@ -264,7 +264,7 @@ def test_an_append_only_file_that_is_not_whole_yet_is_waited_for(new_server: New
     client.mset({f"key-{k}": b"x" for k in range(500)})
     client.config_set("appendonly", "yes")  # begins to write it, for ten seconds
     store = RedisStore(server, tmp_path / "store-1")
-    with pytest.raises(ServerUnusable, match="is writing its append-only file anew"):
+    with pytest.raises(ServerUnusable, match="is rewriting its append-only file"):
         store.open()
     server.kill()
 
@@ -528,7 +528,7 @@ def test_a_server_that_says_nothing_is_left(store: RedisStore) -> None:
     store.limits = IMPATIENT
     store.open()
     os.kill(store.server.pid, signal.SIGSTOP)
-    with pytest.raises(JournalBroken, match="does not answer in time"):
+    with pytest.raises(JournalBroken, match="does not respond in time"):
         store.append(store.frame(0, b"into the dark"))
     os.kill(store.server.pid, signal.SIGCONT)
 
@@ -573,7 +573,7 @@ def test_a_password_comes_from_outside_and_is_never_shown(new_server: NewServer,
     with pytest.raises(ServerUnusable, match="set TRILOGUE_REDIS_PASSWORD") as caught:
         store.open(f"redis://{server.address}/0")
     store.credentials = Credentials("", "open sesame")
-    with pytest.raises(ServerUnusable, match="does not let us in") as wrong:
+    with pytest.raises(ServerUnusable, match="denied access") as wrong:
         store.open(f"redis://{server.address}/0")
     store.credentials = Credentials("", "sesame")
     store.open(f"redis://{server.address}/0")

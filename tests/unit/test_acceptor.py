@@ -263,7 +263,7 @@ def test_damaged_row_is_found_when_the_file_is_opened(founded: Opened, statement
     founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE)
     founded.close()
     alter(founded, statement)
-    with pytest.raises(Corrupt, match="other keepers have what it held"):
+    with pytest.raises(Corrupt, match="other voters of the metadata quorum still have its data"):
         founded.open()
 
 

@@ -1,1 +1,1 @@
-"""The places where a journal may lie: files, a Redis server, or memory. Each is a ``journal.medium.Medium``."""
+"""The journal's storage backends: files, Redis and memory. Each implements ``journal.medium.Medium``."""

@@ -1,4 +1,4 @@
-"""A log in memory, for tests and the simulation. Its disk can be full, and its machine can stop in the middle of a write."""
+"""An in-memory storage backend for tests and the simulation. It can simulate a full disk and a crash during a write."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ SECTOR_BYTES: Final = 512
 
 
 class MemoryDisk:
-    """What remains when a process or its machine ends. Tests may change all of it."""
+    """The state that survives a process or machine crash. Tests may modify every field."""
 
     def __init__(self) -> None:
         self.identity: bytes | None = None
         self.segments: dict[int, bytearray] = {}
         self.owner = 0
         self.bytes_free: int | None = None
-        """None: there is no bound."""
+        """Free space in bytes, or None for unlimited."""
         self.stops_in_write: Callable[[bytes], bytes] | None = None
-        """If it is set, the machine stops in the next append. The function returns the bytes that reached the disk."""
+        """If set, the next append crashes the machine. The function maps the written bytes to those that reach the disk."""
 
 
 def torn(random: Random) -> Callable[[bytes], bytes]:
-    """Make a `stops_in_write`: some random sectors of the write are on disk, and the others are zeros."""
+    """Return a `stops_in_write` function that persists a random subset of the sectors and zeroes the rest."""
 
     def tear(data: bytes) -> bytes:
         sectors = (data[at : at + SECTOR_BYTES] for at in range(0, len(data), SECTOR_BYTES))
@@ -39,7 +39,7 @@ def torn(random: Random) -> Callable[[bytes], bytes]:
 
 
 class MemoryMedium:
-    """The log on a `MemoryDisk`. Segments are preallocated, as files are."""
+    """A log stored on a `MemoryDisk`. Segments are preallocated, like segment files."""
 
     def __init__(self, disk: MemoryDisk, directory: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
         self.name = "a disk in memory"
@@ -51,11 +51,11 @@ class MemoryMedium:
         self._owner = 0
 
     def read_identity(self) -> bytes | None:
-        """The identity, as it was written last."""
+        """Return the most recently written identity."""
         return self._disk.identity
 
     def lock(self, known: Identity | None) -> None:
-        """Become the owner: changes of the former owner are refused from now on."""
+        """Take ownership, so that writes by the former owner are refused."""
         self._disk.owner += 1
         self._owner = self._disk.owner
 
@@ -65,29 +65,29 @@ class MemoryMedium:
         self._disk.identity = encode_identity(identity)
 
     def segments(self) -> list[int]:
-        """The numbers of the segments on the disk."""
+        """Return the numbers of the existing segments."""
         return sorted(self._disk.segments)
 
     def sync(self, segment: int) -> int:
-        """The segment's size."""
+        """Return the segment's size in bytes."""
         if segment not in self._disk.segments:
             raise self.damaged(segment, 0, "it is missing")
         return len(self._disk.segments[segment])
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
-        """Read a part of the segment."""
+        """Read a byte range of the segment."""
         data = bytes(self._disk.segments.get(segment, b"")[offset : offset + size])
         if len(data) != size:
             raise self.damaged(segment, offset + len(data), "it ends here")
         return data
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Names the segment."""
+        """Return a `Corrupt` error that names the segment."""
         where = f"segment {segment}" if segment else "the identity"
         return Corrupt(f"{where} of {self.name} is damaged at byte {offset}: {what}")
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
-        """Cut the segment if needed, and preallocate the rest of it."""
+        """Truncate the segment if `cut` is set, and preallocate the remainder."""
         self._check_owner()
         data = self._disk.segments[segment]
         if cut:
@@ -96,14 +96,14 @@ class MemoryMedium:
         self.capacity = len(data)
 
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
-        """Write all, unless the machine stops."""
+        """Write the buffers, or simulate a crash if `stops_in_write` is set."""
         self._check_owner()
         disk, data = self._disk, b"".join(buffers)
         if disk.bytes_free is not None and total > disk.bytes_free:
             raise JournalFull(f"{self.name} is full; free some space")
         stops, disk.stops_in_write = disk.stops_in_write, None
         if stops is not None:
-            if segment in disk.segments:  # a new segment is there as a whole, or not at all
+            if segment in disk.segments:  # A new segment is created atomically, so it cannot be torn.
                 disk.segments[segment][offset : offset + total] = stops(data)
             raise JournalBroken("the machine stopped in the middle of a write")
         if segment not in disk.segments:
@@ -112,7 +112,7 @@ class MemoryMedium:
         disk.segments[segment][offset : offset + total] = data
 
     def draft(self, segment: int) -> MemoryDraft:
-        """Begin a new version beside the old one."""
+        """Start a new version of the segment."""
         return MemoryDraft(self, segment, self._replace)
 
     def _replace(self, segment: int, data: bytearray) -> None:
@@ -124,51 +124,51 @@ class MemoryMedium:
             raise JournalBroken(f"another process has taken {self.name}")
 
     def reason_to_end(self, full: bool) -> str:
-        """Whether a full disk has room again, or there is another owner."""
+        """Return a reason to restart if ownership was lost or a full disk has space again, otherwise ""."""
         if self._disk.owner != self._owner:
             return f"another process has taken {self.name}"
         has_room = self._disk.bytes_free is None or self._disk.bytes_free >= 2 * self.segment_bytes
-        return f"{self.name} has room again: the journal is opened anew" if full and has_room else ""
+        return f"{self.name} has room again: the journal is reopened" if full and has_room else ""
 
     def status(self) -> dict[str, Any]:
-        """How much room there is."""
+        """Return the free space."""
         return {"bytes_free": self._disk.bytes_free}
 
     def close(self) -> None:
-        """Does nothing."""
+        """Do nothing: this backend holds no resources."""
 
 
 class MemoryDraft:
-    """A new version of a closed segment, collected in memory. `replace` writes it in one step."""
+    """A new version of a closed segment, buffered in memory. The `replace` callback stores it atomically."""
 
     def __init__(self, source: Source, segment: int, replace: Callable[[int, bytearray], None]) -> None:
         self._source, self._segment, self._replace = source, segment, replace
         self._data = bytearray()
 
     def write(self, data: bytes) -> None:
-        """Add `data` at the end."""
+        """Append `data`."""
         self._data += data
 
     def finish(self, head: bytes) -> None:
-        """Write `head` over the beginning."""
+        """Overwrite the start of the draft with `head`."""
         self._data[: len(head)] = head
 
     def sync(self, segment: int) -> int:
-        """The size."""
+        """Return the draft's size in bytes."""
         return len(self._data)
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
-        """Read a part of it."""
+        """Read a byte range of the draft."""
         return bytes(self._data[offset : offset + size])
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Names the segment."""
-        return self._source.damaged(segment, offset, f"in what was to replace it: {what}")
+        """Return a `Corrupt` error that names the segment."""
+        return self._source.damaged(segment, offset, f"in its new version: {what}")
 
     def take_place(self) -> None:
         """Replace the segment."""
         self._replace(self._segment, self._data)
 
     def discard(self) -> None:
-        """Forget it."""
+        """Discard the draft."""
         self._data.clear()

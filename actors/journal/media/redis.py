@@ -1,22 +1,22 @@
-"""A log on a Redis server: a segment is a string with the same bytes as a journal file.
+"""The Redis storage backend. Each segment is a Redis string with the same bytes as a journal file.
 
 A store has these keys, all in one hash slot:
 
-    trilogue:{CLUSTER/NAME}             hash: `identity` (as `store.json`), `owner`, `segments` (how many there are), `changes`
-                                        (how often the log has grown or was cut)
-    trilogue:{CLUSTER/NAME}:STORE:1 …   the segments. STORE is the store's UUID: so old segments of another store are never used
+    trilogue:{CLUSTER/NAME}             hash: `identity` (as in `store.json`), `owner`, `segments` (their count), `changes`
+                                        (the number of appends and truncations)
+    trilogue:{CLUSTER/NAME}:STORE:1 …   the segments. STORE is the store's UUID, so another store's old segments are never used
 
-1. Each change is one script, which does all or nothing. It writes only for the owner, and only if the log ends where the owner
-   left it. A process that opens a log becomes its owner; the former owner cannot write any more.
-2. A change returns when it is on the server's disk: the server syncs before it responds. Its sync settings are read with each
-   change, because they can be changed at any time. WAITAOF waits for the disks of as many replicas as the URL names.
-3. If the script did nothing because the server is out of memory, the store still answers reads (`JournalFull`). After any other
-   failure, nothing is written any more (`JournalBroken`).
-4. The server is checked every second. If it was emptied, restored, taken by another process, or set to promise less, the
-   process ends. This uses each connection, so that none is cut for being idle.
-5. `witness.json` in the store's directory says what the server has confirmed (`Witness`). If the server does not have that any
-   more, it was restored from a backup, or is a replica that lacked the end. Then, and without a witness, the store cannot tell
-   what it held: `next_incarnation` is set until an identity with that incarnation was written.
+1. Each write is one atomic script, which succeeds only for the owner and only if the log ends where the owner expects. A
+   process that opens a log becomes its owner and locks out the former owner.
+2. A write returns once it is on the server's disk, because the server syncs before it responds. The sync settings can change at
+   any time, so they are read with every write. WAITAOF waits for the disks of the number of replicas given in the URL.
+3. If a script is refused because the server is out of memory, the store still serves reads (`JournalFull`). Any other failure
+   stops all writes (`JournalBroken`).
+4. The server is checked every second. The process exits if the server was flushed, restored or made less durable, or if another
+   process took ownership. The check uses every connection, so none is closed for being idle.
+5. `witness.json` in the store's directory records what the server has acknowledged (`Witness`). A server that has less was
+   restored from a backup or was a lagging replica. In that case, or without a witness, the store may have lost data:
+   `next_incarnation` stays set until an identity with that incarnation has been written.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ logger = logging.getLogger(__name__)
 WITNESS_FORMAT: Final = 1
 ID_CHARACTERS: Final = 12
 KEYS_AT_ONCE: Final = 1000
-_ENDS: Final = "the store ends, and reads its server again when it starts"
+_ENDS: Final = "the store exits, and reads its server again when it restarts"
 
-# Each script has the store's hash as its first key and the owner as its first argument. It returns 1, or why it did nothing.
-# Opening and compacting must work on a full server, too: so these scripts are allowed there.
+# Each script takes the store's hash as its first key and the owner as its first argument, and returns 1 or a refusal reason.
+# Opening and compaction must also work on a full server, so their scripts carry the `allow-oom` flag.
 _ALLOWED_WHEN_FULL: Final = "#!lua flags=allow-oom\n"
 _CHECK_OWNER: Final = """
 local head = redis.call('HMGET', KEYS[1], 'owner', 'changes', 'segments')
@@ -73,7 +73,7 @@ redis.call('HSETNX', KEYS[1], 'changes', '0')
 redis.call('HSETNX', KEYS[1], 'segments', '0')
 return 1
 """
-"""ARGV: the new owner, and the present one"""
+"""ARGV: new owner, expected current owner"""
 
 IDENTIFY: Final = f"""{_ALLOWED_WHEN_FULL}{_CHECK_OWNER}
 redis.call('HSET', KEYS[1], 'identity', ARGV[2])
@@ -88,7 +88,7 @@ redis.call('APPEND', KEYS[2], ARGV[6])
 redis.call('HSET', KEYS[1], 'changes', ARGV[4], 'segments', ARGV[5])
 return 1
 """
-"""ARGV: owner, present `changes`, present size of the segment, new `changes`, new `segments`, the bytes"""
+"""ARGV: owner, expected `changes`, expected segment size, new `changes`, new `segments`, data"""
 
 CUT: Final = f"""{_ALLOWED_WHEN_FULL}{_CHECK_OWNER}
 redis.call('SET', KEYS[2], redis.call('GETRANGE', KEYS[2], 0, ARGV[3] - 1))
@@ -104,17 +104,16 @@ return 1
 
 
 def store_key(cluster: str, name: str) -> str:
-    """The key of a store's hash."""
+    """Return the Redis key of a store's hash."""
     return f"trilogue:{{{cluster[:ID_CHARACTERS]}/{name}}}"
 
 
 class Witness(NamedTuple):
-    """What a store's server has confirmed, written to the store's own directory.
+    """A record, kept in the store's own directory, of what the Redis server has acknowledged.
 
-    It is about a second behind while the store writes. A process that ends because of its server writes down all that it knows,
-    and syncs it. The server's `owner` was one of `owners`, after `changes` changes. An owner stops at its first failure: so
-    these two are enough to see whether the server has lost something. `nodes` are those of the Redis Cluster: the one in the
-    URL may be gone.
+    It lags by about a second while the store is writing, but is updated and synced before the process exits because of a server
+    problem. After `changes` writes, the server's `owner` was one of `owners`. An owner stops at its first failure, so these two
+    fields suffice to detect data loss. `nodes` lists the Redis Cluster's nodes, in case the node in the URL is gone.
     """
 
     store: str
@@ -125,7 +124,7 @@ class Witness(NamedTuple):
 
 
 def read_witness(directory: Path) -> Witness | None:
-    """The witness in this directory; None if it is missing or damaged."""
+    """Return the witness stored in `directory`, or None if it is missing or damaged."""
     try:
         line, _, crc = (directory / WITNESS).read_bytes().rpartition(b"\n")
         if int(crc, 16) != crc32(line):
@@ -145,7 +144,7 @@ def read_witness(directory: Path) -> Witness | None:
 
 
 def write_witness(directory: Path, witness: Witness, *, durably: bool) -> None:
-    """Replace the witness. Raises `OSError`."""
+    """Atomically replace the witness file, syncing it if `durably` is set. Raises `OSError`."""
     line = json.dumps({"format": WITNESS_FORMAT, **witness._asdict()}).encode()
     temporary = directory / f"{WITNESS}.tmp"
     with open(temporary, "wb") as file:
@@ -173,10 +172,10 @@ class RedisMedium:
         owner: str = "",
         jump: int = 0,
     ) -> None:
-        """Connect. Raises `ServerUnusable` if the server cannot be reached, or cannot promise what a store must.
+        """Connect to the server. Raises `ServerUnusable` if it is unreachable or not configured for durability.
 
-        `owner` is this process's name, a UUID. `jump` is a random number: if it is not known which incarnations were used, the
-        next one is higher by that. For reading, neither is needed.
+        `owner` is a UUID for this process. `jump` is a random number that is added to the next incarnation if the earlier ones
+        are unknown. Read-only use needs neither.
         """
         self.name = place.shown
         self.directory = directory
@@ -186,12 +185,12 @@ class RedisMedium:
         self._place, self._timeout_ms = place, limits.redis_timeout_ms
         self._owner, self._jump = owner, jump
         self._key = store_key(cluster, name)
-        self._identity: Identity | None = None  # None, too, as long as the store may have lost something
+        self._identity: Identity | None = None  # Also None while a possible data loss has not yet been recorded.
         self._segment = self._changes = 0
         self._witness = read_witness(directory)
-        self._store = self._witness.store if self._witness is not None else ""  # its UUID
+        self._store = self._witness.store if self._witness is not None else ""  # The store's UUID.
         self._witnessing = threading.Lock()
-        self._appending = threading.RLock()  # held while something is written to the log's end
+        self._appending = threading.RLock()  # Held during each append or truncation.
         self._stopped: JournalBroken | None = None
         self._changes_seen = 0
         known = self._witness.nodes if self._witness is not None else ()
@@ -202,14 +201,14 @@ class RedisMedium:
     # ------------------------------------------------------------------ the identity
 
     def read_identity(self) -> bytes | None:
-        """The `identity` in the store's hash."""
+        """Return the `identity` field of the store's hash."""
         said: bytes | None = self._reads.ask("HGET", self._key, "identity")
         with contextlib.suppress(ValueError, TypeError, KeyError):
             self._store = str(json.loads(said or b"{}")["store"])
         return said
 
     def lock(self, known: Identity | None) -> None:
-        """Become the owner. Raises `ServerUnusable` if another process does that, too, or if a new store has no room."""
+        """Take ownership. Raises `ServerUnusable` if another process races for it, or if there is no space for a new store."""
         owner, changes = (word.decode() if word else "" for word in self._reads.ask("HMGET", self._key, "owner", "changes"))
         if known is not None and known.incarnation:
             self._compare(known, owner, int(changes or 0))
@@ -220,14 +219,13 @@ class RedisMedium:
         except LinkLost as lost:
             raise ServerUnusable(str(lost)) from None
         if answer != 1:
-            raise ServerUnusable(f"{self.name}: {_text(answer)}: wait, or end the other process")
+            raise ServerUnusable(f"{self.name}: {_text(answer)}: wait, or stop the other process")
         changes, segments = self._reads.ask("HMGET", self._key, "changes", "segments")
         self._changes, self._segment = int(changes), int(segments)
         self._identity = known if not self.next_incarnation else None
 
     def _compare(self, known: Identity, owner: str, changes: int) -> None:
-        """Find out whether the server has lost something. Write that down, so that the next process knows it, too, until the
-        incarnation is raised."""
+        """Detect data loss on the server. Persist the result, so that it survives restarts until the incarnation is raised."""
         witness = self._witness
         if witness is None or witness.store != known.store:
             self.next_incarnation = known.incarnation + 1 + self._jump
@@ -259,18 +257,18 @@ class RedisMedium:
     # ------------------------------------------------------------------ reading
 
     def segments(self) -> list[int]:
-        """The numbers of the segments, as the store's hash says."""
+        """Return the segment numbers, based on the count in the store's hash."""
         return list(range(1, int(self._reads.ask("HGET", self._key, "segments") or 0) + 1))
 
     def sync(self, segment: int) -> int:
-        """The string's size."""
+        """Return the segment's size in bytes."""
         size = int(self._reads.ask("STRLEN", self._segment_key(segment)))
         if not size:
             raise self.damaged(segment, 0, "it is missing")
         return size
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
-        """Read a part of the string."""
+        """Read a byte range of the segment."""
         if not size:
             return b""
         data: bytes = self._reads.ask("GETRANGE", self._segment_key(segment), offset, offset + size - 1)
@@ -279,10 +277,10 @@ class RedisMedium:
         return data
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Names the segment."""
+        """Return a `Corrupt` error that names the segment."""
         where = f"segment {segment}" if segment else "the identity"
         return Corrupt(
-            f"{where} of {self._key} on {self.name} is damaged at byte {offset}: {what}; other stores fill in what is missing"
+            f"{where} of {self._key} on {self.name} is damaged at byte {offset}: {what}; it is backfilled from other stores"
         )
 
     def _segment_key(self, segment: int) -> str:
@@ -291,7 +289,7 @@ class RedisMedium:
     # ------------------------------------------------------------------ writing
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
-        """Cut the string at `end`, if it is longer. Raises `JournalFull` if the server is out of memory."""
+        """Truncate the segment at `end` if it is longer. Raises `JournalFull` if the server is out of memory."""
         if self.sync(segment) != end:
             with self._appending:
                 self._change(CUT, self._segment_key(segment), self._changes + 1, end)
@@ -311,7 +309,7 @@ class RedisMedium:
                 self._segment, self.capacity = segment, max(self.segment_bytes, total + following)
 
     def _change(self, script: str, segment_key: str, *arguments: Word) -> None:
-        """Run the script over the connection that appends. Raises `JournalFull` or `JournalBroken`."""
+        """Run a script on the append connection. Raises `JournalFull` or `JournalBroken`."""
         if self._stopped is not None:
             raise JournalBroken(*self._stopped.args)
         try:
@@ -329,9 +327,9 @@ class RedisMedium:
         return self._server.link.ask_all(self._commands(script, segment_key, *arguments))
 
     def _commands(self, script: str, segment_key: str, *arguments: Word) -> list[Command]:
-        """Return the script's command, the query of the sync settings, and WAITAOF if the server has it.
+        """Return the commands that run the script, query the sync settings and, if supported, call WAITAOF.
 
-        WAITAOF's time-out is shorter than that of the connection.
+        The WAITAOF timeout is shorter than the connection timeout.
         """
         keys = (self._key, segment_key) if segment_key else (self._key,)
         commands: list[Command] = [("EVAL", script, len(keys), *keys, self._owner, *arguments), GET_SYNC_SETTINGS]
@@ -340,7 +338,7 @@ class RedisMedium:
         return commands
 
     def _unconfirmed(self, responses: Sequence[Any]) -> str:
-        """Return why a change may not be on disk, given the responses that follow its script's; empty if it is."""
+        """Check the responses that follow a script's. Return why the write may not be durable, or "" if it is."""
         settings, *waited = responses
         if problem := sync_problem(settings):
             return cannot_promise(self._place, problem)
@@ -355,8 +353,7 @@ class RedisMedium:
         return JournalFull(f"{self.name} is out of memory: give it more (maxmemory), then start the store again")
 
     def _stop(self, why: str) -> JournalBroken:
-        """Stop writing for good, and write the witness. Any thread may call this: it waits for a running append, which is in
-        the witness, too."""
+        """Stop writing permanently and save the witness. Thread-safe: waits for an append in flight and includes it."""
         with self._appending:
             stopped = self._stopped = self._stopped or JournalBroken(f"{why}; {_ENDS}")
             if self._identity is not None:
@@ -364,11 +361,11 @@ class RedisMedium:
                     with self._witnessing:
                         write_witness(self.directory, self._known(), durably=True)
                 except OSError as error:
-                    logger.error("what the server has cannot be written down: %s", error)
+                    logger.error("cannot write the Redis witness file: %s", error)
             return stopped
 
     def draft(self, segment: int) -> MemoryDraft:
-        """Begin a new version in memory. It goes to the server in one step."""
+        """Start a new version of the segment in memory. It is sent to the server in one atomic write."""
         return MemoryDraft(self, segment, self._replace)
 
     def _replace(self, segment: int, data: bytearray) -> None:
@@ -378,26 +375,26 @@ class RedisMedium:
         except LinkLost as lost:
             raise self._stop(str(lost)) from None
         if answer != 1:
-            raise Unavailable(f"{self.name}: {_text(answer)}: it is tried again")
+            raise Unavailable(f"{self.name}: {_text(answer)}: it will be retried")
         if problem := self._unconfirmed(proofs):
             raise self._stop(problem)
 
-    # ------------------------------------------------------------------ watching the server
+    # ------------------------------------------------------------------ monitoring the server
 
     def reason_to_end(self, full: bool) -> str:
-        """Check the server, and update the witness. With a reason, nothing is written any more."""
+        """Check the server and update the witness. If a reason to restart is returned, all writes have been stopped."""
         reason = self._reason_to_end(full)
         if reason:
             self._stop(reason)
             return reason
-        with self._witnessing:  # so an older witness never replaces a newer one
+        with self._witnessing:  # The lock keeps an older witness from overwriting a newer one.
             witness = self._known()
             try:
                 if witness != self._witness:
                     write_witness(self.directory, witness, durably=False)
                     self._witness = witness
             except OSError as error:
-                logger.warning("what the server has cannot be written down: %s; it is tried again", error)
+                logger.warning("cannot write the Redis witness file: %s; will retry", error)
         return ""
 
     def _reason_to_end(self, full: bool) -> str:
@@ -408,23 +405,22 @@ class RedisMedium:
         except (Unavailable, ServerUnusable, LinkLost) as error:
             return str(error)
         if owner is None:
-            return f"{self.name} was emptied: what was promised there is lost"
+            return f"{self.name} was emptied: the data stored there is lost"
         if owner.decode(errors="replace") != self._owner:
             return f"{self.name}: another process has taken this store"
         if full and self._reads.server.promise.has_room:
-            return f"{self.name} has room again: the journal is opened anew"
+            return f"{self.name} has room again: the journal is reopened"
         return ""
 
     def _keep_alive(self) -> None:
-        """Use the connection for appends, if there was no append since the last call: a server or a firewall may cut an idle
-        one. Raises `LinkLost`."""
+        """Ping the append connection if idle since the last call, so no server or firewall closes it. Raises `LinkLost`."""
         with self._appending:
             if self._changes == self._changes_seen and self._stopped is None:
                 self._server.link.ask("PING")
             self._changes_seen = self._changes
 
     def status(self) -> dict[str, Any]:
-        """The server's state, as it was at the last check."""
+        """Return the server's state as of the last check."""
         promise = self._reads.server.promise
         return {
             "url": self._place.url,
@@ -440,28 +436,28 @@ class RedisMedium:
 
 
 class _Reads:
-    """The connection for everything but appends. If it was lost, the next question makes it again. Any thread may use it."""
+    """The thread-safe connection for everything except appends. If it is lost, the next request reconnects."""
 
     def __init__(self, server: Server, reach: tuple[RedisPlace, Credentials, bytes, int]) -> None:
-        """`server` was checked just now, over another connection."""
+        """`server` has just been checked over another connection."""
         self.server = server
         self._reach = reach
         self._open = False
         self._asking = threading.Lock()
 
     def ask(self, *command: Word) -> Any:
-        """Send one command, and return the answer. Raises `Unavailable`."""
+        """Send one command and return its response. Raises `Unavailable`."""
         with self._asking:
             try:
                 answer = self._reached().link.ask(*command)
             except LinkLost as lost:
-                raise Unavailable(f"{lost}: ask again") from None
+                raise Unavailable(f"{lost}: try again") from None
         if isinstance(answer, Refusal):
-            raise Unavailable(f"{self._reach[0].shown}: {answer.text}: ask again")
+            raise Unavailable(f"{self._reach[0].shown}: {answer.text}: try again")
         return answer
 
     def ask_all(self, commands: Sequence[Command]) -> list[Any]:
-        """Send several commands, and return the answers. Raises `Unavailable` (nothing was sent) or `LinkLost`."""
+        """Send several commands and return their responses. Raises `Unavailable` (nothing was sent) or `LinkLost`."""
         self.ask("PING")
         with self._asking:
             return self.server.link.ask_all(commands)
@@ -472,7 +468,7 @@ class _Reads:
             self._reached().look()
 
     def close(self) -> None:
-        """Close the connection."""
+        """Close the connection if it is open."""
         with self._asking:
             if self._open:
                 self.server.link.close()
@@ -483,7 +479,7 @@ class _Reads:
             try:
                 self.server = Server.reach(*self._reach, known=self.server.nodes)
             except ServerUnusable as error:
-                raise Unavailable(f"{error}: ask again") from None
+                raise Unavailable(f"{error}: try again") from None
             self._open = True
         return self.server
 
@@ -498,9 +494,9 @@ def _text(answer: object) -> str:
 
 
 class RefusedStore:
-    """Watches the data of a store that was refused, until somebody has removed or replaced it on the server. Changes nothing.
+    """Polls a store that could not be opened, until an operator removes or replaces its data on the server. Read-only.
 
-    If the identity or the owner changes, the store is to be opened again: a backup that was put back has another owner.
+    The store must be reopened if its identity or owner changes; a restored backup has a different owner.
     """
 
     def __init__(
@@ -514,7 +510,7 @@ class RefusedStore:
         self._seen: Any = None
 
     def reason_to_end(self) -> str:
-        """Why the store is to be opened again; usually empty, also while the server does not answer. Blocks."""
+        """Return why the store must be reopened, or "" if nothing changed or the server is unreachable. Blocking."""
         try:
             if self._server is None:
                 self._server = Server.reach(*self._reach, known=self._known)
@@ -527,7 +523,7 @@ class RefusedStore:
         if there[0] is None:
             return f"the keys of {self._name} were removed from {self._reach[0].shown}: it is a new store"
         if self._seen is not None and there != self._seen:
-            return f"{self._reach[0].shown} has other data of {self._name}: it is opened anew"
+            return f"{self._reach[0].shown} has different data for {self._name}: the store is reopened"
         self._seen = there
         return ""
 
@@ -539,12 +535,12 @@ class RefusedStore:
 
 
 def check_server(place: RedisPlace, credentials: Credentials, cluster: str, name: str) -> None:
-    """Raise `ServerUnusable` unless the server can promise what the store `name` must."""
+    """Raise `ServerUnusable` unless the server for the store `name` is reachable and configured for durability."""
     Server.reach(place, credentials, store_key(cluster, name).encode(), DEFAULT_LIMITS.redis_timeout_ms).link.close()
 
 
 def remove_store(place: RedisPlace, credentials: Credentials, cluster: str, name: str) -> int:
-    """Remove all keys of the store `name` from the server, for good. Returns how many there were. Raises `ServerUnusable`.
+    """Permanently remove all keys of the store `name` and return their count. Raises `ServerUnusable`.
 
     Only for benchmarks and tests.
     """

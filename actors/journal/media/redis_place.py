@@ -1,7 +1,7 @@
-"""The URL of a store on Redis: `redis://HOST[:PORT][/DB]`, or `rediss://…` for TLS.
+"""Parses the URL of a Redis store: `redis://HOST[:PORT][/DB]`, or `rediss://…` for TLS.
 
-Options are `?replicas=N` (each append also waits for N replicas) and `?ca_file=FILE` (the certificate of the authority that has
-signed the server's one). It never has a password: so it may be shown, and written to files.
+The options are `?replicas=N` (each append also waits for N replicas) and `?ca_file=FILE` (the CA certificate that signed the
+server's certificate). The URL never contains a password, so it is safe to display and to write to files.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ PORT: Final = 6379
 DATABASES_MAX: Final = 1 << 20
 REPLICAS_MAX: Final = 16
 _PLAIN: Final = "/+,:=;~!$'()*"
-"""Characters of a file's name that need no quoting in a URL, beside letters and digits."""
+"""Characters of a file name, other than letters and digits, that need no URL quoting."""
 _HOST: Final = re.compile(r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?(?:/\d{1,7}(?=$|\?)|(?=$|[/?]))", re.ASCII)
 _OPTION: Final = re.compile(r"[a-z_]{1,20}")
 
 
 class RedisPlace(NamedTuple):
-    """One database of one server, or of the cluster to which this server belongs."""
+    """The address of one database on a Redis server, or on the cluster that the server belongs to."""
 
     host: str
     port: int
@@ -34,7 +34,7 @@ class RedisPlace(NamedTuple):
 
     @property
     def url(self) -> str:
-        """The URL, always written in the same way."""
+        """The URL in canonical form."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         options = [f"replicas={self.replicas}"] if self.replicas else []
         options += [f"ca_file={quote(self.ca_file, safe=_PLAIN)}"] if self.ca_file else []
@@ -48,7 +48,7 @@ class RedisPlace(NamedTuple):
 
 
 WITNESS: Final = "witness.json"
-"""The file in a store's directory that says what its server has confirmed (``redis``)."""
+"""The file in a store's directory that records what its Redis server has acknowledged (``redis``)."""
 
 
 class Node(NamedTuple):
@@ -60,12 +60,12 @@ class Node(NamedTuple):
 
 
 def is_redis(url: str) -> bool:
-    """Whether the URL names a Redis server."""
+    """Return True if the URL has a Redis scheme."""
     return url.partition("://")[0].lower() in SCHEMES and "://" in url
 
 
 def parse_place(url: str) -> RedisPlace:
-    """Parse the URL. Raises `InvalidSettings`, whose text never shows what may be a password."""
+    """Parse a Redis URL. Raises `InvalidSettings`, whose message never includes a possible password."""
     shown = shown_of(url)
     scheme, _, rest = url.partition("://")
     if "@" in rest:
@@ -85,18 +85,18 @@ def parse_place(url: str) -> RedisPlace:
     if options:
         plain = all(value and _OPTION.fullmatch(name) for name, value in options.items())
         what = ", ".join(options) if plain else "one of its options"
-        raise InvalidSettings(f"--store {shown}: nothing is known of {what}; replicas and ca_file are")
+        raise InvalidSettings(f"--store {shown}: cannot recognise {what}; the options are replicas and ca_file")
     if not host or parts.fragment or scheme.lower() not in SCHEMES:
         raise InvalidSettings(f"--store {shown}: write redis://HOST:PORT/DB or rediss://HOST:PORT/DB")
     if not _is_number(database, DATABASES_MAX - 1):
-        raise InvalidSettings(f"--store {shown}: the database is a whole number")
+        raise InvalidSettings(f"--store {shown}: the database must be a whole number")
     if not _is_number(replicas, REPLICAS_MAX):
-        raise InvalidSettings(f"--store {shown}: replicas is a whole number from 0 to {REPLICAS_MAX}")
+        raise InvalidSettings(f"--store {shown}: replicas must be a whole number from 0 to {REPLICAS_MAX}")
     return RedisPlace(host, port, int(database), scheme.lower() == "rediss", int(replicas), ca_file)
 
 
 def shown_of(url: str) -> str:
-    """The part of any URL that cannot be a password, for messages: its scheme, and its host if that is clearly one."""
+    """Return the part of a URL that is safe to display: its scheme, and its host if that cannot be a password."""
     scheme, separator, rest = url.partition("://")
     if not separator or not scheme.isalpha():
         return "…"
@@ -107,7 +107,7 @@ def shown_of(url: str) -> str:
 
 
 def _option(word: str) -> tuple[str, str]:
-    """Decode an option. A `+` is a plus, not a space, since these are names of files."""
+    """Decode one URL option. `+` is not decoded as a space, because values can be file names."""
     name, _, value = word.partition("=")
     return unquote(name), unquote(value)
 

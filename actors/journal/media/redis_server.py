@@ -1,15 +1,14 @@
-"""Connects to the Redis server, or the node of a Redis Cluster, that has a store's keys; and checks its settings.
+"""Connects to the Redis server or Redis Cluster node that holds a store's keys, and checks its settings.
 
-1. After a failure, a connection is never used again: nobody knows whether the commands on their way were done.
-2. If the server refuses a command, that is an answer, too (`Refusal`).
-3. No error text has a user name or a password.
-4. A server is used only if it can promise what a store must (`look_at`): what it has confirmed is on its disk, and stays. It
-   must write an append-only file, and sync it before it responds. It must not skip syncs, evict keys or be a replica, and must
-   have as many replicas as the URL names. A setting that it does not show counts as wrong. WAITAOF is no substitute for
-   `appendfsync always`: with `everysec`, Valkey 8.0 responds to it before the sync.
-5. All keys of a store lie in one hash slot. The node with that slot is found when the connection is made. If the slot moves
-   later, the answer is MOVED, a `Refusal`. If the node in the URL is gone or has become a replica, other nodes of the cluster
-   are asked, as far as they are known.
+1. A connection is never reused after a failure, because the outcome of the commands in flight is unknown.
+2. An error reply from the server is returned as a response (`Refusal`), not raised.
+3. No error message contains a user name or password.
+4. A server is used only if it guarantees durability (`look_at`): acknowledged writes are on its disk and stay there. It must
+   write an append-only file and sync it before it responds. It must not skip syncs, evict keys or be a replica, and must have
+   as many replicas as the URL specifies. A hidden setting counts as wrong. WAITAOF is no substitute for `appendfsync always`:
+   with `everysec`, Valkey 8.0 responds to it before the sync.
+5. All keys of a store are in one hash slot, whose node is located when connecting. If the slot moves later, the response is
+   MOVED, a `Refusal`. If the node in the URL is gone or has become a replica, the other known cluster nodes are tried.
 """
 
 from __future__ import annotations
@@ -35,19 +34,18 @@ Command = Sequence[Word]
 
 
 class LinkLost(Exception):
-    """The server cannot be reached, or does not answer in time. Nobody knows whether it has done the commands. The text says
-    what to do, in one line."""
+    """The server is unreachable or timed out, so the commands may or may not have run. The message is one actionable line."""
 
 
 class Refusal(NamedTuple):
-    """The server has refused a command. `code` is the first word of its answer: OOM, READONLY, NOSCRIPT, …"""
+    """An error reply from the server. `code` is its first word: OOM, READONLY, NOSCRIPT, …"""
 
     code: str
     text: str
 
 
 def _authority(ca_file: str) -> dict[str, str | None]:
-    """Return redis-py's option for the authority. OpenSSL reads the file itself, unless an editor has reformatted it."""
+    """Return redis-py's option for the CA certificate: the file's path, or its normalised PEM if an editor reformatted it."""
     with contextlib.suppress(OSError):  # The first connection reports a file that cannot be read.
         if ca_file and (pem := read_pem(ca_file)) != Path(ca_file).read_bytes() and b"BEGIN CERTIFICATE" in pem:
             return {"ssl_ca_data": pem.decode("ascii", "ignore")}
@@ -55,7 +53,7 @@ def _authority(ca_file: str) -> dict[str, str | None]:
 
 
 class Link:
-    """One connection, made when it is first used. One thread at a time may use it."""
+    """A connection to a Redis server, opened on first use. Not thread-safe."""
 
     def __init__(self, place: RedisPlace, credentials: Credentials, timeout_ms: int) -> None:
         self.place = place
@@ -79,11 +77,11 @@ class Link:
         self._open = False
 
     def ask(self, *command: Word) -> Any:
-        """Send one command; return its answer, which may be a `Refusal`. Raises `LinkLost`."""
+        """Send one command and return its response, which may be a `Refusal`. Raises `LinkLost`."""
         return self.ask_all([command])[0]
 
     def ask_all(self, commands: Sequence[Command]) -> list[Any]:
-        """Send these commands together; return their answers. Raises `LinkLost`: then any of them may have been done."""
+        """Pipeline the commands and return their responses. After `LinkLost`, any of them may have been executed."""
         if self.lost:
             raise LinkLost(f"the connection to {self.place.shown} was lost")
         connection = self._connection
@@ -117,7 +115,7 @@ class Link:
         return text
 
     def close(self) -> None:
-        """Close the connection for good."""
+        """Close the connection permanently."""
         self.lost = True
         with contextlib.suppress(exceptions.RedisError, OSError):
             self._connection.disconnect()
@@ -135,7 +133,7 @@ _CODES = (
 
 
 def _code(error: exceptions.ResponseError) -> str:
-    """The first word of the server's answer. The library removes it from the text if it knows it."""
+    """Return the error code of the server's reply. redis-py strips the codes that it recognises from the message."""
     for kind, code in _CODES:
         if isinstance(error, kind):
             return code
@@ -146,13 +144,13 @@ def _code(error: exceptions.ResponseError) -> str:
 def _in_words(error: Exception) -> str:
     if isinstance(error, exceptions.AuthenticationError | exceptions.NoPermissionError):
         return (
-            "does not let us in: set TRILOGUE_REDIS_PASSWORD (or TRILOGUE_REDIS_PASSWORD_FILE) and, if it has users, "
+            "denied access: set TRILOGUE_REDIS_PASSWORD (or TRILOGUE_REDIS_PASSWORD_FILE) and, if it has users, "
             "TRILOGUE_REDIS_USERNAME"
         )
     if isinstance(error, exceptions.BusyLoadingError):
         return "is still loading its data: wait until it has"
     if isinstance(error, exceptions.TimeoutError | TimeoutError):
-        return "does not answer in time: look what keeps it busy, or give the store another server"
+        return "does not respond in time: check what keeps it busy, or give the store another server"
     return f"cannot be reached ({_line(error).rstrip('.')}): start it, or give the store another server"
 
 
@@ -164,10 +162,9 @@ def _line(error: Exception) -> str:
 
 
 class Server:
-    """The node that has a store's keys. `promise` has the results of the last check, `nodes` are all nodes of its cluster."""
+    """The node that holds a store's keys. `promise` is the result of the last check; `nodes` lists its cluster's nodes."""
 
     def __init__(self, link: Link, promise: Promise, nodes: Sequence[Node]) -> None:
-        """Use `reach`."""
         self.link, self.promise, self.nodes = link, promise, tuple(nodes)
 
     @classmethod
@@ -181,9 +178,9 @@ class Server:
         known: Iterable[Node] = (),
         opening: bool = False,
     ) -> Server:
-        """Connect to the node that has `key`, and check it (`look_at`). Raises `ServerUnusable`.
+        """Connect to the node that holds `key`, and check it with `look_at`. Raises `ServerUnusable`.
 
-        `known` are nodes that the cluster had earlier: they are asked if `place` does not lead to the key.
+        `known` lists previously seen cluster nodes, which are tried if the key cannot be reached through `place`.
         """
         known = tuple(known)
         addresses = dict.fromkeys([(place.host, place.port), *((node.host, node.port) for node in known)])
@@ -206,18 +203,18 @@ class Server:
         raise problem
 
     def look(self) -> None:
-        """Check the server again, and find out which nodes there are. Raises `ServerUnusable` or `LinkLost`."""
+        """Check the server again and refresh the node list. Raises `ServerUnusable` or `LinkLost`."""
         self.promise = look_at(self.link)
         if self.nodes:
             self.nodes = tuple(dict.fromkeys(node for _, _, nodes in _slots(self.link) for node in nodes))
 
 
 def _locate(link: Link, key: bytes, known: Sequence[Node]) -> tuple[list[Node], tuple[str, int]]:
-    """All nodes of the cluster, and the address of the one with the key. One of the `known` ones must be there, if any."""
+    """Return the cluster's nodes and the address that holds `key`. If `known` is given, the nodes must overlap with it."""
     ranges = _slots(link)
     nodes = [node for _, _, some in ranges for node in some]
     if known and not {node.name for node in known} & {node.name for node in nodes}:
-        raise ServerUnusable(f"{link.place.shown} is another server by now")
+        raise ServerUnusable(f"{link.place.shown} is now a different server")
     if not ranges:
         return [], (link.place.host, link.place.port)
     slot = key_slot(key)
@@ -228,7 +225,7 @@ def _locate(link: Link, key: bytes, known: Sequence[Node]) -> tuple[list[Node], 
 
 
 def _slots(link: Link) -> list[tuple[int, int, list[Node]]]:
-    """The cluster's slots: (first, last, its master and replicas) each. Empty if the server is not part of a cluster."""
+    """Return (first slot, last slot, [master, *replicas]) for each slot range, or [] for a standalone server."""
     if _info(link.place, link.ask("INFO")).get("cluster_enabled") != "1":
         return []
     answer = link.ask("CLUSTER", "SLOTS")
@@ -245,7 +242,7 @@ def _slots(link: Link) -> list[tuple[int, int, list[Node]]]:
     ]
 
 
-# ---------------------------------------------------------------------- whether it can promise what a store must
+# ---------------------------------------------------------------------- durability checks
 
 OLDEST: Final = (7, 0)
 ROOM_BYTES: Final = 64 * 1024 * 1024
@@ -253,7 +250,7 @@ ROOM_SHARE: Final = 20
 
 
 class Promise(NamedTuple):
-    """What a server says about itself. `waits`: it has WAITAOF. `memory_max` 0: no bound is set."""
+    """The properties that a server reports. `waits` is True if it supports WAITAOF. `memory_max` is 0 if unlimited."""
 
     version: str
     waits: bool
@@ -263,21 +260,21 @@ class Promise(NamedTuple):
 
     @property
     def bytes_free(self) -> int | None:
-        """How much more may be stored; None if only the machine bounds it."""
+        """The free memory in bytes, or None if `maxmemory` is not set."""
         return max(0, self.memory_max - self.memory_used) if self.memory_max else None
 
     @property
     def has_room(self) -> bool:
-        """Whether a store that was full may go on: there must be enough room for a while."""
+        """True if enough memory is free for a full store to resume writing for a while."""
         free = self.bytes_free
         return free is None or free >= min(ROOM_BYTES, self.memory_max // ROOM_SHARE)
 
 
 def look_at(link: Link, *, opening: bool = False) -> Promise:
-    """Check the server behind the link. Raises `ServerUnusable`, which says what is wrong with it.
+    """Check the server's settings and return its properties. Raises `ServerUnusable` with the problem found.
 
-    With `opening`, a server without WAITAOF is refused while it rewrites its append-only file: this may be the first one since
-    `appendonly no`, and does not count before it is complete.
+    With `opening`, a server without WAITAOF is refused while it rewrites its append-only file: this may be the first file since
+    `appendonly no`, and it provides no durability until it is complete.
     """
     place = link.place
     try:
@@ -290,7 +287,7 @@ def look_at(link: Link, *, opening: bool = False) -> Promise:
         raise ServerUnusable(cannot_promise(place, problem))
     rewriting = any(info.get(name) == "1" for name in ("aof_rewrite_in_progress", "aof_rewrite_scheduled"))
     if opening and rewriting and not waits:
-        raise ServerUnusable(f"{place.shown} is writing its append-only file anew: wait until it has")
+        raise ServerUnusable(f"{place.shown} is rewriting its append-only file: wait until it has finished")
     if info.get("cluster_enabled") == "1" and place.database:
         raise ServerUnusable(f"{place.shown} is a Redis Cluster, which has one database only: write /0")
     return Promise(
@@ -304,7 +301,7 @@ def look_at(link: Link, *, opening: bool = False) -> Promise:
 
 def _info(place: RedisPlace, said: object) -> dict[str, str]:
     if isinstance(said, Refusal):
-        raise ServerUnusable(f"{place.shown} does not say how it is ({said.text}): allow this user INFO")
+        raise ServerUnusable(f"{place.shown} refuses to report its state ({said.text}): allow this user INFO")
     info = _fields(said)
     if info.get("loading") == "1":
         raise ServerUnusable(f"{place.shown} is still loading its data: wait until it has")
@@ -316,11 +313,11 @@ GET_SYNC_SETTINGS: Final = ("CONFIG", "GET", "appendfsync", "no-appendfsync-on-r
 
 def cannot_promise(place: RedisPlace, problem: str) -> str:
     """Return the message that refuses a server because of `problem`."""
-    return f"{place.shown} cannot promise what a store must: {problem}"
+    return f"{place.shown} cannot guarantee durability: {problem}"
 
 
 def sync_problem(response: object) -> str:
-    """Return the setting to change, given the response to `GET_SYNC_SETTINGS`; empty if the server syncs before it responds."""
+    """Given the response to `GET_SYNC_SETTINGS`, return the setting to fix, or "" if the server syncs before responding."""
     words = [word.decode(errors="replace") for word in response] if isinstance(response, list) else []
     settings = dict(zip(words[::2], words[1::2], strict=False))
     fsync, skips = settings.get("appendfsync"), settings.get("no-appendfsync-on-rewrite")
@@ -329,9 +326,9 @@ def sync_problem(response: object) -> str:
     if fsync == "everysec":
         return "it has `appendfsync everysec`, and responds before it syncs: set `appendfsync always`"
     if fsync != "always":
-        return f"it has `appendfsync {fsync}`, and never syncs by itself: set `appendfsync always`"
+        return f"it has `appendfsync {fsync}`, and never syncs: set `appendfsync always`"
     if skips != "no":
-        return "it has `no-appendfsync-on-rewrite yes`, and answers without syncing at times: set it to `no`"
+        return "it has `no-appendfsync-on-rewrite yes`, and sometimes responds without syncing: set it to `no`"
     return ""
 
 
@@ -352,24 +349,24 @@ def _check_replicas(link: Link, credentials: Credentials, timeout_ms: int) -> No
 
 
 def _problems(info: dict[str, str], replicas: int, waits: bool, settings: object) -> list[str]:
-    """What is wrong with the server's settings, the most important first."""
+    """Return the problems with the server's settings, most important first."""
     problems = []
     if tuple(int(part) for part in info.get("redis_version", "0.0").split(".")[:2]) < OLDEST:
-        problems.append(f"it is version {_version(info)}: take Redis {OLDEST[0]}.{OLDEST[1]} or newer, or Valkey")
+        problems.append(f"it is version {_version(info)}: use Redis {OLDEST[0]}.{OLDEST[1]} or newer, or Valkey")
     if info.get("role") != "master":
         problems.append("it is a read-only replica: name its master")
     if info.get("aof_enabled") != "1":
-        problems.append("it has `appendonly no`, and forgets what it has when it ends: set `appendonly yes`")
+        problems.append("it has `appendonly no`, and loses its data when it stops: set `appendonly yes`")
     policy = info.get("maxmemory_policy", "unknown")
     if policy != "noeviction":
-        problems.append(f"it has `maxmemory-policy {policy}`, and throws away what it has: set `maxmemory-policy noeviction`")
+        problems.append(f"it has `maxmemory-policy {policy}`, and may evict keys: set `maxmemory-policy noeviction`")
     if problem := sync_problem(settings):
         problems.append(problem)
     if replicas and not waits:
-        problems.append("it cannot wait for replicas' disks: take a server with WAITAOF (Redis 7.2, Valkey)")
+        problems.append("it cannot wait for replicas' disks: use a server with WAITAOF (Redis 7.2, Valkey)")
     there = int(info.get("connected_slaves", 0))
     if there < replicas:
-        problems.append(f"it has {there} replicas, and {replicas} are to have each message: connect more, or ask for fewer")
+        problems.append(f"it has {there} replicas, but the URL requires {replicas}: connect more, or require fewer")
     return problems
 
 

@@ -328,7 +328,7 @@ def test_really_full_disk_keeps_what_it_has_and_opens_for_reading(tiny_disk: Pat
         assert store.open() == [*store.keys[:-1], ("incarnation", 2)], "what cannot be cut now is read without"
         assert store.opened.full
         assert (store.directory / segment_name(torn.segment)).read_bytes() == on_disk
-        with pytest.raises(JournalFull, match="behind the damage"):
+        with pytest.raises(JournalFull, match="after the damage"):
             store.opened.append([store.frame(body=b"small")])
         store.chains[0].pop()
         assert store.opened.read(store.book[0].position)

@@ -81,7 +81,7 @@ def test_g2_a_log_that_does_not_say_whose_it_is_either_is_no_new_store(small: St
     files = with_bytes(small.place.snapshot(), 10, b"??")
     small.restore({**files, IDENTITY: b"{}"})
     damaged = small.place.snapshot()
-    with pytest.raises(Corrupt, match="nothing says which store this is; move it away"):
+    with pytest.raises(Corrupt, match="the store cannot be identified; move it away"):
         small.open()
     assert small.place.snapshot() == damaged
 
@@ -196,7 +196,7 @@ def test_second_process_is_told_who_holds_the_directory(tmp_path: Path) -> None:
 
 def test_tmpfs_is_refused_unless_it_is_allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(identity, "filesystem_of", lambda directory: "tmpfs")
-    with pytest.raises(DirectoryUnusable, match="lies on tmpfs"):
+    with pytest.raises(DirectoryUnusable, match="is on tmpfs"):
         try_lock(tmp_path)
     try_lock(tmp_path, allow_tmpfs=True).release()
 

@@ -1,6 +1,6 @@
-"""A journal on real Redis servers: what a server promises is kept, and what it lost is noticed (G1, G2, G9).
+"""A journal on real Redis servers: acknowledged writes are durable, and data loss is detected (G1, G2, G9).
 
-What holds for a log on every medium is tested in ``unit/journal``, on a real server, too.
+``unit/journal`` tests the behaviour common to all storage backends, also against a real server.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def server(new_server: NewServer) -> RedisServer:
 
 @pytest.fixture
 def store(server: RedisServer, tmp_path: Path) -> RedisStore:
-    """An open one, with a little of everything in it."""
+    """An open store with a few records of each kind."""
     store = RedisStore(server, tmp_path / "store-1")
     assert store.open() == []
     store.append(fence(0, 1), store.frame(0, b"one"), fence(2, 1))
@@ -65,32 +65,32 @@ def client_of(server: RedisServer) -> redis.Redis:
 
 
 def segment_key(server: RedisServer, number: int = 1) -> str:
-    """The key of a segment of the one store."""
+    """Return the Redis key of a segment of the server's only store."""
     [key] = client_of(server).keys(f"{KEY}:*:{number}")
     return str(key.decode())
 
 
 def hit(store: RedisStore, position: Position, at: int = 65) -> None:
-    """Change a byte of a stored frame."""
+    """Corrupt one byte of a stored frame."""
     client, key = client_of(store.server), segment_key(store.server, position.segment)
     [byte] = client.getrange(key, position.offset + at, position.offset + at)
     client.setrange(key, position.offset + at, bytes([byte ^ 1]))
 
 
 def found(store: RedisStore, kind: str) -> list[Position]:
-    """Where the frames that were stored in this way lie."""
+    """Return the positions of the replayed frames of this kind."""
     return [entry[1] for entry in store.book if entry[0] == kind]
 
 
 def with_older_frames(store: RedisStore) -> bytes:
-    """Partition 1 begins at frame 5, and frame 4 is filled in below it."""
+    """Start partition 1 at frame 5, and backfill frame 4."""
     filled = store.frame(1, b"filled in", index=4, prev_crc=99)
     join = JoinRecord(1, 1, "writer-1", "127.0.0.1:9", 1, 5, decode_frame(filled, len(filled)).header_crc, ())
     store.append(join, FillRecord(1, filled))
     return filled
 
 
-def test_what_was_appended_is_read_back_in_order_after_kill_9_of_the_server_G1_G2(store: RedisStore) -> None:
+def test_appended_records_are_read_back_in_order_after_kill_9_of_the_server_G1_G2(store: RedisStore) -> None:
     with_older_frames(store)
     who = store.opened.identity
     store.server.restart()
@@ -101,7 +101,7 @@ def test_what_was_appended_is_read_back_in_order_after_kill_9_of_the_server_G1_G
     assert store.open() == store.book
 
 
-def test_a_frame_a_row_and_a_part_are_read_by_their_positions(store: RedisStore) -> None:
+def test_single_frames_frame_ranges_and_byte_ranges_are_read_by_position(store: RedisStore) -> None:
     frames = [store.frame(3, bytes(range(k, k + 100))) for k in range(5)]
     positions = store.append(*frames)
     assert [store.opened.read(position) for position in positions] == frames
@@ -116,8 +116,8 @@ def test_a_frame_a_row_and_a_part_are_read_by_their_positions(store: RedisStore)
     assert store.opened.read_part(position, 64, 6, crc32(b"filled")) == b"filled"
 
 
-def test_a_log_is_read_without_becoming_its_owner_and_damage_is_named(store: RedisStore) -> None:
-    """As `trilogue verify` does it for a system that is down."""
+def test_a_log_can_be_read_without_taking_ownership_and_damage_is_reported(store: RedisStore) -> None:
+    """`trilogue verify` reads a stopped system this way."""
     with_older_frames(store)
 
     def read() -> tuple[int, list[tuple[int, int]]]:
@@ -135,7 +135,7 @@ def test_a_log_is_read_without_becoming_its_owner_and_damage_is_named(store: Red
     assert store.opened.reason_to_end() == "", "it is still its owner's"
 
 
-def test_the_checkers_own_reader_sees_what_is_there_and_what_is_wrong(server: RedisServer, tmp_path: Path) -> None:
+def test_the_checkers_independent_reader_sees_the_records_and_the_damage(server: RedisServer, tmp_path: Path) -> None:
     store, client, records = RedisStore(server, tmp_path / "store-1"), client_of(server), msgpack.packb(["a record"])
     store.open()
     store.append(fence(0, 1), *(store.frame(0, records) for _ in range(3)), fence(3, 2), store.frame(3, records))
@@ -152,7 +152,7 @@ def test_the_checkers_own_reader_sees_what_is_there_and_what_is_wrong(server: Re
     assert read_redis_store(client, "store-1").damage == ["0 stores say that they are store-1"]
 
 
-def test_all_that_a_store_has_on_a_server_can_be_taken_away_and_nothing_else(store: RedisStore) -> None:
+def test_remove_store_deletes_only_that_stores_keys(store: RedisStore) -> None:
     client = client_of(store.server)
     client.set("somebody's", "own")
     place = parse_place(store.server.url)
@@ -162,7 +162,7 @@ def test_all_that_a_store_has_on_a_server_can_be_taken_away_and_nothing_else(sto
     assert client.keys() == [b"somebody's"]
 
 
-# ---------------------------------------------------------------------- servers that cannot promise
+# ---------------------------------------------------------------------- servers that are not durable
 
 
 @pytest.mark.parametrize(
@@ -181,7 +181,7 @@ def test_all_that_a_store_has_on_a_server_can_be_taken_away_and_nothing_else(sto
         ),
     ],
 )
-def test_a_server_that_cannot_promise_it_is_refused_with_its_own_line(
+def test_a_non_durable_server_is_refused_with_a_specific_message(
     new_server: NewServer, tmp_path: Path, settings: dict[str, str], line: str
 ) -> None:
     server = new_server(**{**DURABLE, **settings})
@@ -212,9 +212,7 @@ def test_a_server_that_hides_its_sync_settings_is_refused_G1(server, tmp_path):
         RedisStore(server, tmp_path / "store-1").open()
 
 
-def test_a_replica_is_refused_and_so_is_a_master_that_becomes_one_G9(
-    new_server: NewServer, store: RedisStore, tmp_path: Path
-) -> None:
+def test_a_replica_and_a_demoted_master_are_refused_G9(new_server: NewServer, store: RedisStore, tmp_path: Path) -> None:
     replica = new_server(**DURABLE, replicaof=f"{HOST} {store.server.port}")
     with pytest.raises(ServerUnusable, match="it is a read-only replica: name its master"):
         RedisStore(replica, tmp_path / "other").open()
@@ -222,11 +220,11 @@ def test_a_replica_is_refused_and_so_is_a_master_that_becomes_one_G9(
     with pytest.raises(JournalBroken, match="read only replica"):
         store.append(store.frame())
     assert "it is a read-only replica" in store.opened.reason_to_end()
-    replica.kill()  # two that follow each other wait for each other
+    replica.kill()  # Two servers that replicate each other would block each other's shutdown.
     store.server.kill()
 
 
-def test_replicas_that_are_asked_for_have_it_on_disk_or_it_is_not_stored(new_server: NewServer, tmp_path: Path) -> None:
+def test_an_append_fails_unless_the_required_replicas_have_it_on_disk(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**DURABLE)
     store = RedisStore(server, tmp_path / "store-1", Limits(redis_timeout_ms=4_000), options="?replicas=1")
     if not can_wait(server):
@@ -247,36 +245,36 @@ def test_replicas_that_are_asked_for_have_it_on_disk_or_it_is_not_stored(new_ser
     os.kill(replica.pid, signal.SIGSTOP)
     with pytest.raises(JournalBroken, match="not confirmed in time"):
         store.append(store.frame(0, b"on one disk"))
-    server.kill()  # in peace, it would wait for its replica
+    server.kill()  # A graceful shutdown would wait for the replica.
 
 
-def test_a_setting_that_changes_while_a_store_is_open_ends_it(store: RedisStore) -> None:
+def test_an_unsafe_setting_change_stops_an_open_store(store: RedisStore) -> None:
     assert store.opened.reason_to_end() == ""
     client_of(store.server).config_set("maxmemory-policy", "allkeys-random")
     assert "`maxmemory-policy allkeys-random`" in store.opened.reason_to_end()
 
 
 @pytest.mark.parametrize("redis_binary", SERVERS[:1], indirect=True)
-def test_an_append_only_file_that_is_not_whole_yet_is_waited_for(new_server: NewServer, tmp_path: Path) -> None:
-    """With WAITAOF, the server itself waits for it."""
+def test_opening_waits_for_an_incomplete_append_only_file(new_server: NewServer, tmp_path: Path) -> None:
+    """With WAITAOF, the server itself waits for the file."""
     server = new_server(**{**DURABLE, "appendonly": "no"}, rdb_key_save_delay="20000")
     client = client_of(server)
     client.mset({f"key-{k}": b"x" for k in range(500)})
-    client.config_set("appendonly", "yes")  # begins to write it, for ten seconds
+    client.config_set("appendonly", "yes")  # This starts a rewrite that takes ten seconds.
     store = RedisStore(server, tmp_path / "store-1")
     with pytest.raises(ServerUnusable, match="is rewriting its append-only file"):
         store.open()
     server.kill()
 
 
-def test_a_server_that_loads_its_data_is_waited_for(store: RedisStore) -> None:
+def test_opening_waits_for_a_server_that_is_loading_its_data(store: RedisStore) -> None:
     with client_of(store.server).pipeline(transaction=False) as pipeline:
-        for k in range(4_000):  # it answers between a thousand of them
+        for k in range(4_000):  # While loading, the server responds only every thousand commands.
             pipeline.set(f"key-{k}", b"x")
         pipeline.execute()
 
     def restart() -> None:
-        with contextlib.suppress(Unavailable):  # it is killed before it is up
+        with contextlib.suppress(Unavailable):  # The server is killed before it finishes loading.
             store.server.restart({"key-load-delay": "250"})
 
     slow = threading.Thread(target=restart)
@@ -294,7 +292,7 @@ def test_a_server_that_loads_its_data_is_waited_for(store: RedisStore) -> None:
     slow.join()
 
 
-def test_a_server_is_reached_by_tls_if_its_certificate_is_vouched_for(new_server: NewServer, tmp_path: Path) -> None:
+def test_tls_connection_requires_a_trusted_certificate(new_server: NewServer, tmp_path: Path) -> None:
     key, certificate, port = tmp_path / "key.pem", tmp_path / "certificate.pem", free_port(PORTS, HOST)
     made = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2"]
     made += ["-subj", "/CN=redis", "-addext", f"subjectAltName=IP:{HOST}", "-keyout", str(key), "-out", str(certificate)]
@@ -314,10 +312,10 @@ def can_wait(server: RedisServer) -> bool:
     return server.binary.name == "valkey-server"
 
 
-# ---------------------------------------------------------------------- what a server may lose
+# ---------------------------------------------------------------------- data loss on the server
 
 
-def test_an_emptied_server_is_a_new_store_G2(store: RedisStore) -> None:
+def test_a_flushed_server_yields_a_new_store_G2(store: RedisStore) -> None:
     was = store.opened.identity
     client_of(store.server).flushall()
     with pytest.raises(JournalBroken, match="its keys are gone"):
@@ -329,7 +327,7 @@ def test_an_emptied_server_is_a_new_store_G2(store: RedisStore) -> None:
     assert now.incarnation == 1
 
 
-def test_a_server_restored_from_a_backup_cannot_tell_what_it_held_G2(store: RedisStore, tmp_path: Path) -> None:
+def test_a_server_restored_from_a_backup_raises_the_incarnation_G2(store: RedisStore, tmp_path: Path) -> None:
     before = len(store.book)
     backup = tmp_path / "backup"
     store.server.stop()
@@ -337,7 +335,7 @@ def test_a_server_restored_from_a_backup_cannot_tell_what_it_held_G2(store: Redi
     store.server.start()
     store.open()
     store.append(store.frame(2, b"after the backup"))
-    assert store.opened.reason_to_end() == ""  # it has written down how far it is
+    assert store.opened.reason_to_end() == ""  # This check also updates the witness.
     who = store.opened.identity
 
     store.server.stop()
@@ -351,9 +349,7 @@ def test_a_server_restored_from_a_backup_cannot_tell_what_it_held_G2(store: Redi
     assert store.open() == store.book, "it still cannot tell: nobody has joined it since"
 
 
-def test_a_partition_that_was_joined_since_can_tell_again_after_any_restart_as_with_files_G2_G11(
-    store: RedisStore, tmp_path: Path
-) -> None:
+def test_a_partition_rejoined_after_data_loss_stays_trusted_across_restarts_G2_G11(store: RedisStore, tmp_path: Path) -> None:
     (store.directory / "witness.json").unlink()
     store.open()
     incarnation = store.opened.incarnation
@@ -371,7 +367,7 @@ def flush(server: RedisServer) -> None:
 
 
 @pytest.mark.parametrize("end", [RedisServer.kill, flush], ids=["unreachable", "emptied"])
-def test_what_was_acked_since_the_last_second_is_missed_after_any_reason_to_end_G2(
+def test_loss_of_writes_acked_in_the_last_second_is_detected_after_any_exit_reason_G2(
     store: RedisStore, tmp_path: Path, end: Callable[[RedisServer], None]
 ) -> None:
     assert store.opened.reason_to_end() == ""
@@ -389,14 +385,14 @@ def test_what_was_acked_since_the_last_second_is_missed_after_any_reason_to_end_
     assert store.open() == [*before, IncarnationRaised(2)]
 
 
-def test_an_append_beside_a_reason_to_end_is_in_the_witness_or_refused_G2(
+def test_an_append_concurrent_with_a_failed_check_is_witnessed_or_refused_G2(
     store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal, ask_all = store.opened, Link.ask_all
     wrote, watched = threading.Event(), threading.Thread(target=journal.reason_to_end)
 
     def slow(self: Link, commands: Any) -> Any:
-        """The server has it; before its answer is here, the watching finds a reason."""
+        """Let the periodic check fail after the server has stored the append but before its response arrives."""
         answers = ask_all(self, commands)
         if commands[0][1:2] == (APPEND,):
             client_of(store.server).config_set("maxmemory-policy", "allkeys-random")
@@ -419,8 +415,8 @@ def test_an_append_beside_a_reason_to_end_is_in_the_witness_or_refused_G2(
         store.append(store.frame(2, b"refused"))
 
 
-def test_a_log_with_the_same_length_and_another_end_is_noticed_G2(store: RedisStore, tmp_path: Path) -> None:
-    """What a replica that took over may have: another writer's frames."""
+def test_a_log_with_the_same_length_and_a_different_tail_is_detected_G2(store: RedisStore, tmp_path: Path) -> None:
+    """A promoted replica may hold another writer's frames."""
     twin = tmp_path / "twin"
     store.server.stop()
     shutil.copytree(store.server.directory, twin)
@@ -442,17 +438,17 @@ def test_a_log_with_the_same_length_and_another_end_is_noticed_G2(store: RedisSt
     assert store.opened.incarnation == 3
 
 
-def test_without_a_witness_a_store_cannot_tell_and_takes_an_incarnation_that_was_never_used(store: RedisStore) -> None:
+def test_a_store_without_a_witness_takes_a_never_used_incarnation(store: RedisStore) -> None:
     (store.directory / "witness.json").unlink()
     assert store.open()[-1] == IncarnationRaised(2 + JUMP)
     (store.directory / "witness.json").write_bytes(b"half a wit")
     assert store.open()[-1] == IncarnationRaised(3 + 2 * JUMP)
 
 
-def test_a_store_that_may_have_lost_something_remembers_it_until_its_incarnation_is_raised_G2(
+def test_possible_data_loss_is_remembered_until_the_incarnation_is_raised_G2(
     store: RedisStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A crash between: the next opening would find its own name on the server, and believe that all is well."""
+    """Otherwise, after a crash in between, the store would find itself as the owner and assume that nothing was lost."""
     store.server.stop()
     shutil.copytree(store.server.directory, tmp_path / "backup")
     store.server.start()
@@ -475,7 +471,7 @@ def test_a_store_that_may_have_lost_something_remembers_it_until_its_incarnation
     assert store.open()[-1] == IncarnationRaised(2)
 
 
-def test_a_damaged_log_opens_with_a_hole_and_one_whose_segments_are_gone_without_them_G2(store: RedisStore) -> None:
+def test_a_log_with_damaged_or_missing_segments_opens_with_holes_G2(store: RedisStore) -> None:
     position = found(store, "FrameFound")[0]
     hit(store, position)
     assert [type(entry).__name__ for entry in store.open() if entry not in store.book] == ["FrameUnreadable"]
@@ -485,10 +481,10 @@ def test_a_damaged_log_opens_with_a_hole_and_one_whose_segments_are_gone_without
         assert store.open() == [IncarnationRaised(2)]
 
 
-# ---------------------------------------------------------------------- failures while it is open
+# ---------------------------------------------------------------------- failures while the journal is open
 
 
-def test_whoever_opens_it_last_has_it_alone_G9(store: RedisStore, tmp_path: Path) -> None:
+def test_the_last_process_to_open_a_log_owns_it_exclusively_G9(store: RedisStore, tmp_path: Path) -> None:
     first = store.opened
     store.open()
     with pytest.raises(JournalBroken, match="another process has taken this store"):
@@ -498,7 +494,7 @@ def test_whoever_opens_it_last_has_it_alone_G9(store: RedisStore, tmp_path: Path
     store.append(store.frame(1, b"from the second"))
 
 
-def test_the_server_itself_refuses_an_append_if_the_log_does_not_end_where_its_owner_left_it_G9(store: RedisStore) -> None:
+def test_the_server_refuses_an_append_at_an_unexpected_end_of_the_log_G9(store: RedisStore) -> None:
     client, key = client_of(store.server), segment_key(store.server)
     client.hincrby(KEY, "changes", 1)
     with pytest.raises(JournalBroken, match="its log does not end where this process left it"):
@@ -514,7 +510,7 @@ def test_a_killed_server_breaks_the_journal_and_nothing_is_lost_G1_G2(store: Red
     store.server.kill()
     with pytest.raises(JournalBroken):
         store.append(store.frame(0, b"to nobody"))
-    with pytest.raises(JournalBroken):  # nothing is tried again
+    with pytest.raises(JournalBroken):  # Writes are never retried.
         store.append(store.frame(0, b"to nobody"))
     with pytest.raises(Unavailable):
         store.opened.read(store.book[1][1])
@@ -524,7 +520,7 @@ def test_a_killed_server_breaks_the_journal_and_nothing_is_lost_G1_G2(store: Red
     assert store.open() == store.book
 
 
-def test_a_server_that_says_nothing_is_left(store: RedisStore) -> None:
+def test_an_unresponsive_server_breaks_the_journal(store: RedisStore) -> None:
     store.limits = IMPATIENT
     store.open()
     os.kill(store.server.pid, signal.SIGSTOP)
@@ -533,7 +529,7 @@ def test_a_server_that_says_nothing_is_left(store: RedisStore) -> None:
     os.kill(store.server.pid, signal.SIGCONT)
 
 
-def test_a_server_that_cuts_idle_connections_does_not_cut_an_idle_store(new_server: NewServer, tmp_path: Path) -> None:
+def test_an_idle_store_survives_the_servers_idle_connection_timeout(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**DURABLE, timeout="2")
     store = RedisStore(server, tmp_path / "store-1")
     store.open()
@@ -552,7 +548,7 @@ def test_a_server_that_cuts_idle_connections_does_not_cut_an_idle_store(new_serv
     assert store.open() == store.book
 
 
-def test_a_server_without_memory_stores_nothing_serves_reads_and_is_opened_anew_when_it_has_room(store: RedisStore) -> None:
+def test_out_of_memory_server_refuses_writes_serves_reads_and_is_reopened_when_memory_is_freed(store: RedisStore) -> None:
     client = client_of(store.server)
     client.config_set("maxmemory", str(client.info("memory")["used_memory"]))
     with pytest.raises(JournalFull, match="out of memory"):
@@ -567,7 +563,7 @@ def test_a_server_without_memory_stores_nothing_serves_reads_and_is_opened_anew_
     assert "has room again" in store.opened.reason_to_end()
 
 
-def test_a_password_comes_from_outside_and_is_never_shown(new_server: NewServer, tmp_path: Path) -> None:
+def test_the_password_comes_from_the_credentials_and_never_appears_in_errors(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**DURABLE, requirepass="sesame")
     store = RedisStore(server, tmp_path / "store-1")
     with pytest.raises(ServerUnusable, match="set TRILOGUE_REDIS_PASSWORD") as caught:
@@ -582,7 +578,7 @@ def test_a_password_comes_from_outside_and_is_never_shown(new_server: NewServer,
     assert "sesame" not in shown
 
 
-def test_a_user_needs_few_rights_and_is_never_named(new_server: NewServer, tmp_path: Path) -> None:
+def test_a_user_needs_few_rights_and_its_name_never_appears_in_errors(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**DURABLE)
     client = client_of(server)
     rights = "+info +config|get +command|info +eval +hget +hset +hsetnx +hmget +append +strlen +getrange +ping"
@@ -600,9 +596,9 @@ def test_a_user_needs_few_rights_and_is_never_named(new_server: NewServer, tmp_p
 
 
 def new_cluster(new_server: NewServer, *slots: tuple[int, int] | None) -> list[RedisServer]:
-    """A Redis Cluster of nodes with these slots; one without any is the first one's replica."""
+    """Start a Redis Cluster with one node per slot range. A node without slots replicates the first node."""
     settings = {**DURABLE, "cluster_enabled": "yes", "cluster_node_timeout": "2000"}
-    buses = (free_port(PORTS, HOST), free_port(reversed(PORTS), HOST))  # else it is 10,000 above, where anybody may be
+    buses = (free_port(PORTS, HOST), free_port(reversed(PORTS), HOST))  # The default bus port (port + 10,000) may be in use.
     servers = [new_server(**settings, cluster_port=str(bus)) for bus in buses]
     first, second = map(client_of, servers)
     for server, some in zip(servers, slots, strict=True):
@@ -628,7 +624,7 @@ def until_it_works(*servers: RedisServer) -> None:
 
 
 @pytest.mark.parametrize("redis_binary", SERVERS[:1], indirect=True)
-def test_a_store_on_a_redis_cluster_goes_on_after_a_failover_also_when_the_node_in_its_url_is_gone_G2_G11(
+def test_a_store_on_a_redis_cluster_survives_a_failover_even_if_the_node_in_its_url_is_gone_G2_G11(
     new_server: NewServer, tmp_path: Path
 ) -> None:
     seed, replica = new_cluster(new_server, (0, 16383), None)
@@ -663,7 +659,7 @@ def test_a_store_on_a_redis_cluster_goes_on_after_a_failover_also_when_the_node_
 
 @pytest.mark.parametrize("redis_binary", SERVERS[:1], indirect=True)
 @pytest.mark.parametrize("where", [0, 1])
-def test_a_store_is_on_the_node_of_a_redis_cluster_that_has_its_slot_whichever_the_url_names(
+def test_a_store_uses_the_cluster_node_that_owns_its_slot_regardless_of_the_url(
     new_server: NewServer, tmp_path: Path, where: int
 ) -> None:
     slots = [(0, 8191), (8192, 16383)]

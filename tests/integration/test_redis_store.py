@@ -1,4 +1,4 @@
-"""A store on a real Redis server beside two in files, as processes: what was acked is there, whatever became of the server."""
+"""One Redis store and two file stores, as real processes: acked messages survive any failure of the Redis server."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WAIT_S = 300.0
 
 
 def send(system: BareSystem, *bodies: bytes) -> None:
-    """Send them, and wait for their acks: each is on three stores."""
+    """Send the messages and wait for their acks, so that each is on three stores."""
 
     async def sending() -> None:
         async with system.client("alice") as client:
@@ -44,10 +44,10 @@ def server(new_server: NewServer) -> RedisServer:
     return new_server(**DURABLE)
 
 
-def test_acked_messages_survive_kill_9_of_the_server_and_an_emptied_one_is_filled_up_G1_G2_G11(
+def test_acked_messages_survive_kill_9_of_the_server_and_a_flushed_server_is_backfilled_G1_G2_G11(
     server: RedisServer, tmp_path: Path
 ) -> None:
-    """Without Ray nobody restarts a process that ends because of its server: the test does."""
+    """Without Ray, the test itself must restart a store that exits because of its server."""
     url = f"redis://{server.address}/0"
     with BareSystem(tmp_path, stores=3, urls={"store-3": url}) as system:
         system.start(*system.stores, *system.sessions)
@@ -73,9 +73,7 @@ def test_acked_messages_survive_kill_9_of_the_server_and_an_emptied_one_is_fille
         assert client.dbsize() > 0
 
 
-def test_a_store_whose_data_on_the_server_is_damaged_opens_and_is_filled_again_G2_G11(
-    server: RedisServer, tmp_path: Path
-) -> None:
+def test_a_store_with_damaged_data_on_the_server_opens_and_is_backfilled_G2_G11(server: RedisServer, tmp_path: Path) -> None:
     with BareSystem(tmp_path, stores=3, urls={"store-3": f"redis://{server.address}/0"}) as system:
         system.start(*system.stores, *system.sessions)
         system.take("session-0")
@@ -94,7 +92,7 @@ def test_a_store_whose_data_on_the_server_is_damaged_opens_and_is_filled_again_G
         assert read(system) == [b"one", b"two"]
 
 
-def test_a_server_that_may_not_be_used_is_said_and_taken_when_it_may(new_server: NewServer, tmp_path: Path) -> None:
+def test_an_unusable_server_is_reported_and_then_used_once_it_is_fixed(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**{**DURABLE, "maxmemory_policy": "allkeys-lru"})
     with BareSystem(tmp_path, stores=3, urls={"store-3": f"redis://{server.address}/0"}) as system:
         system.start("store-3")

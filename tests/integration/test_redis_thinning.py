@@ -1,4 +1,4 @@
-"""A store on a real Redis server gives the space of trimmed messages back, and nothing else goes (G2, G5)."""
+"""Compaction on a real Redis server frees the space of trimmed messages and removes nothing else (G2, G5)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from trilogue.actors.protocol.messages import FLOOR, TRIM
 from trilogue.bench.redis_server import RedisServer
 from trimmed_store import Store, run, seqs
 
-MESSAGES = 64  # in each frame
+MESSAGES = 64  # Messages per frame.
 FRAMES = 400
 _owners = itertools.count(1)
 
@@ -34,7 +34,7 @@ def server(new_server: NewServer) -> RedisServer:
 
 @pytest.fixture
 def store(server: RedisServer, tmp_path: Path) -> Store:
-    """Two sessions by turns, some 25 MiB in three segments that are closed and one that is not."""
+    """A store with two interleaved sessions: about 25 MiB in three closed segments and one open segment."""
     place = parse_place(f"redis://{server.address}/0")
 
     def medium() -> Medium:
@@ -49,7 +49,7 @@ def store(server: RedisServer, tmp_path: Path) -> Store:
 
 
 def memory(server: RedisServer) -> int:
-    """Bytes of all keys on the server."""
+    """Return the total size of all keys on the server, in bytes."""
     client = redis.Redis.from_url(server.url)
     return sum(int(client.memory_usage(key, samples=0) or 0) for key in client.keys("trilogue:*"))
 
@@ -57,9 +57,7 @@ def memory(server: RedisServer) -> int:
 LAST = FRAMES // 2 * MESSAGES
 
 
-def test_trimmed_messages_give_the_servers_space_back_and_all_else_is_read_as_before_g2_g5(
-    store: Store, server: RedisServer
-) -> None:
+def test_trimming_frees_server_memory_and_leaves_other_messages_intact_g2_g5(store: Store, server: RedisServer) -> None:
     before, other = memory(server), store.runs("t", 0)
     store.append((TRIM, "s", LAST + 1, 9))
     store.thin()
@@ -73,7 +71,7 @@ def test_trimmed_messages_give_the_servers_space_back_and_all_else_is_read_as_be
     assert store.originals("s", 1, LAST) == {n: n for n in range(1, LAST + 1)}
 
 
-def test_a_log_with_thin_frames_opens_where_the_running_store_was_also_after_kill_9_of_the_server_g2(
+def test_a_log_with_compacted_frames_reopens_in_the_same_state_even_after_kill_9_of_the_server_g2(
     store: Store, server: RedisServer
 ) -> None:
     store.append((TRIM, "s", LAST // 2, 9))
@@ -90,14 +88,14 @@ def test_a_log_with_thin_frames_opens_where_the_running_store_was_also_after_kil
     assert again.runs("t", 0) == other
     again.append(run("t", LAST + 1, MESSAGES))
     again.append((FLOOR, FRAMES, 9))
-    again.thin()  # thinner still, and what was appended since is there
+    again.thin()  # Compact again; the frames appended in the meantime must survive.
     assert again.journal.freed_bytes > 11 * 2**20
     last = again.reopen()
     assert seqs(last.runs("t", LAST)) == [*range(LAST + 1, LAST + MESSAGES + 1)]
     assert last.originals("s", 1, MESSAGES) == {n: n for n in range(1, MESSAGES + 1)}
 
 
-def test_a_connection_that_is_lost_while_a_segment_is_replaced_ends_the_store_and_its_successor_reads_what_is_there_g2(
+def test_connection_loss_during_segment_replacement_stops_the_store_and_the_log_stays_readable_g2(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = store.runs("t", 0)
@@ -120,7 +118,7 @@ def test_a_connection_that_is_lost_while_a_segment_is_replaced_ends_the_store_an
     assert again.originals("s", 1, LAST) == {n: n for n in range(1, LAST + 1)}
 
 
-def test_the_checkers_own_reader_takes_thin_frames_for_what_they_are(server: RedisServer, store: Store) -> None:
+def test_the_checkers_independent_reader_understands_compacted_frames(server: RedisServer, store: Store) -> None:
     store.append((TRIM, "s", LAST + 1, 9))
     store.thin()
     assert is_compacted(store.frame(1))

@@ -1,4 +1,4 @@
-"""A store over real connections in one process: joined, filled, asked whom it hears; damaged and moved away (G2, G9, G11)."""
+"""An in-process store over real connections: joins, backfill, heartbeats, damage and a moved directory (G2, G9, G11)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Scenario = Callable[["World"], Coroutine[Any, Any, None]]
 
 
 def log_of(length: int) -> list[bytes]:
-    """Frames 1 … length of partition 0 in epoch 1: a message each, in session "s"."""
+    """Return frames 1 to `length` of partition 0 in epoch 1, each with one message in session "s"."""
     frames: list[bytes] = []
     for index in range(1, length + 1):
         run = Run(RUN, "s", SENDER, index, index, 5, [5], [b"message %d" % index])
@@ -50,7 +50,7 @@ LOG = log_of(20)
 
 
 class World:
-    """A directory, the store in it, and writers that are connected to it."""
+    """A store, its directory, and the writers connected to it."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.directory, self._monkeypatch = directory, monkeypatch
@@ -62,25 +62,25 @@ class World:
         monkeypatch.setattr(store_reader, "LOOK_AGAIN_S", 0.01)
 
     async def start(self) -> None:
-        """Raises the `DataError` that keeps the store from serving."""
+        """Start the store. Raises the `DataError` that prevents it from serving, if any."""
         config = StoreConfig("store-1", str(self.directory), "c", LOG_ID, 2, TOKEN, "127.0.0.1:0", allow_tmpfs=True)
         self.store = StoreActor(config)
         await self.store.ready()
 
     def crash(self) -> None:
-        """What `kill -9` leaves: the files as they are now, in a directory of their own."""
+        """Simulate `kill -9` by copying the files in their current state to a new directory."""
         after = self.directory.with_name(self.directory.name + "'")
         shutil.copytree(self.directory, after)
         self.directory = after
 
     def damage(self, data: bytes) -> None:
-        """Change the first byte of this on the disk."""
+        """Corrupt the first byte of `data` where it is stored on disk."""
         with (self.directory / "journal-00000001.trl").open("r+b") as file:
             file.seek(file.read().index(data))
             file.write(b"?")
 
     def upgrade(self) -> None:
-        """A newer program has written the log."""
+        """Make the log look as if a newer release had written it."""
         head = encode_control(HeadRecord(99, "", 1, 0, 0), log_id=LOG_ID, segment=1, offset=0)
         (self.directory / "journal-00000001.trl").write_bytes(head)
 
@@ -89,7 +89,7 @@ class World:
         return await connect(address, TOKEN, on_message=lambda _, said: self.said.append(said), on_closed=lambda *_: None)
 
     def pass_time(self, seconds: float) -> None:
-        """The event loop's clock jumps."""
+        """Advance the event loop's clock."""
         loop = asyncio.get_running_loop()
         now = loop.time
         self._monkeypatch.setattr(loop, "time", lambda: now() + seconds)
@@ -117,11 +117,11 @@ async def join(writer: Connection, epoch: int, number: int, first: int, *kept: l
     return answer
 
 
-# ---------------------------------------------------------------------- leading on
+# ---------------------------------------------------------------------- discovery
 
 
-def test_a_store_leads_to_everybody_also_one_that_cannot_open_g9(run: Callable[[Scenario], None]) -> None:
-    """It may have been away, and then the writers that it knows are old ones."""
+def test_a_store_serves_discovery_even_if_it_cannot_open_its_journal_g9(run: Callable[[Scenario], None]) -> None:
+    """The store may have been offline, so the writers that it knows may be outdated."""
 
     async def scenario(world: World) -> None:
         await world.start()
@@ -147,10 +147,10 @@ def test_a_store_leads_to_everybody_also_one_that_cannot_open_g9(run: Callable[[
     run(scenario)
 
 
-# ---------------------------------------------------------------------- joining and filling
+# ---------------------------------------------------------------------- joins and backfill
 
 
-def test_g2_store_that_is_taken_in_holds_and_serves_the_whole_log_in_the_end_and_after_a_crash(
+def test_g2_joined_store_eventually_holds_and_serves_the_whole_log_even_after_a_crash(
     run: Callable[[Scenario], None],
 ) -> None:
     async def scenario(world: World) -> None:
@@ -189,7 +189,7 @@ def test_g2_store_that_is_taken_in_holds_and_serves_the_whole_log_in_the_end_and
     run(scenario)
 
 
-def test_g2_damaged_store_serves_what_it_has_and_asks_for_the_rest_also_when_it_was_joined_and_restarted_meanwhile(
+def test_g2_damaged_store_serves_its_intact_frames_and_requests_backfill_even_after_a_join_and_restart(
     run: Callable[[Scenario], None],
 ) -> None:
     async def scenario(world: World) -> None:
@@ -221,7 +221,7 @@ def test_g2_damaged_store_serves_what_it_has_and_asks_for_the_rest_also_when_it_
     run(scenario)
 
 
-def test_g9_join_and_fill_of_a_deposed_writer_are_refused(run: Callable[[Scenario], None]) -> None:
+def test_g9_join_and_backfill_from_a_deposed_writer_are_refused(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         old, new = await world.writer(), await world.writer()
@@ -257,9 +257,7 @@ def test_g9_join_and_fill_of_a_deposed_writer_are_refused(run: Callable[[Scenari
         [Say.HEARTBEAT, 0, 1, "w"],
     ],
 )
-def test_message_of_unknown_shape_ends_the_connection_and_nothing_else(
-    run: Callable[[Scenario], None], message: list[Any]
-) -> None:
+def test_malformed_message_only_closes_its_connection(run: Callable[[Scenario], None], message: list[Any]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
@@ -271,10 +269,10 @@ def test_message_of_unknown_shape_ends_the_connection_and_nothing_else(
     run(scenario)
 
 
-# ---------------------------------------------------------------------- who is heard
+# ---------------------------------------------------------------------- heartbeats
 
 
-def test_g11_store_says_how_long_it_has_not_heard_the_writer(run: Callable[[Scenario], None]) -> None:
+def test_g11_store_reports_the_time_since_it_last_heard_from_the_writer(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         writer, spare = await world.writer(), await world.writer()
@@ -290,7 +288,7 @@ def test_g11_store_says_how_long_it_has_not_heard_the_writer(run: Callable[[Scen
             await spare.request(Say.FENCE, 0, 1, "another", "h:1")
         assert 5000 <= (await spare.request(Say.HEARD, 0))[1] < 20_000, "what others say is not the writer's voice"
         writer.send([Say.HEARTBEAT, 0, 2, "w", True])
-        await writer.request(Say.PING)  # what was said before has been taken
+        await writer.request(Say.PING)  # Ensure that the earlier messages have been processed.
         assert 0 <= (await spare.request(Say.HEARD, 0))[1] < 1000
         world.pass_time(5)
         writer.send([Say.APPEND, 0, 2, "w", LOG[:1]])
@@ -303,7 +301,7 @@ def test_g11_store_says_how_long_it_has_not_heard_the_writer(run: Callable[[Scen
     run(scenario)
 
 
-def test_g9_heartbeat_is_answered_only_when_another_writer_has_come(run: Callable[[Scenario], None]) -> None:
+def test_g9_heartbeat_gets_a_response_only_after_another_writer_took_over(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         old, new = await world.writer(), await world.writer()
@@ -319,7 +317,7 @@ def test_g9_heartbeat_is_answered_only_when_another_writer_has_come(run: Callabl
     run(scenario)
 
 
-def test_g2_writer_hears_of_a_frame_that_went_bad_when_it_says_that_it_is_there(run: Callable[[Scenario], None]) -> None:
+def test_g2_writer_is_notified_of_a_corrupted_frame_on_its_next_heartbeat(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
@@ -341,7 +339,7 @@ def test_g2_writer_hears_of_a_frame_that_went_bad_when_it_says_that_it_is_there(
 # ---------------------------------------------------------------------- indexes, the register, the directory
 
 
-def test_index_is_kept_up_in_the_background_up_to_what_is_known_committed(run: Callable[[Scenario], None]) -> None:
+def test_index_is_updated_in_the_background_up_to_the_commit_index(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
@@ -397,7 +395,7 @@ def test_register_is_served_while_the_journal_is_refused_or_full(
 
 
 @pytest.mark.parametrize("how", ["gone", "replaced", "store.json replaced"])
-def test_store_whose_directory_is_gone_or_another_one_ends(run: Callable[[Scenario], None], how: str) -> None:
+def test_store_exits_if_its_directory_is_removed_or_replaced(run: Callable[[Scenario], None], how: str) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         await asyncio.sleep(0.1)
@@ -415,7 +413,9 @@ def test_store_whose_directory_is_gone_or_another_one_ends(run: Callable[[Scenar
     run(scenario)
 
 
-def test_refused_store_whose_directory_is_moved_away_ends_too_and_begins_anew(run: Callable[[Scenario], None]) -> None:
+def test_store_that_failed_to_open_exits_when_its_directory_is_moved_and_restarts_empty(
+    run: Callable[[Scenario], None],
+) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         first = (await world.store.status())["store"]

@@ -1,4 +1,4 @@
-"""An acceptor's file: what was answered is there after a crash, and what is damaged is never voted with (G2, G11)."""
+"""An acceptor's votes survive a crash, and a damaged acceptor never votes (G2, G11)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VALUE = [1, b"data", False]
 
 
 class Opened:
-    """One directory, and its acceptor after each crash."""
+    """An acceptor in a directory, which can be crashed and reopened."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -36,7 +36,7 @@ class Opened:
         return self.acceptor
 
     def crash(self) -> None:
-        """What a kill leaves: the files as they are now, in a directory of their own."""
+        """Simulate a kill by copying the files in their current state to a new directory."""
         after = self.directory.with_name(self.directory.name + "'")
         shutil.copytree(self.directory, after)
         self.close()
@@ -48,7 +48,7 @@ class Opened:
             self.acceptor = None
 
     def ask(self, *asked: Any) -> Any:
-        """The answers to these, asked at once; one alone is given alone."""
+        """Send the requests concurrently and return their responses, or the bare response if there is only one."""
         many = list(asked) if isinstance(asked[0], tuple) else [asked]
         acceptor = self.acceptor
         assert acceptor is not None
@@ -67,7 +67,7 @@ class Opened:
 
 @pytest.fixture
 def databases(monkeypatch: pytest.MonkeyPatch) -> list[sqlite3.Connection]:
-    """What is opened from now on."""
+    """The SQLite connections that are opened during the test."""
     found: list[sqlite3.Connection] = []
 
     def opened(*asked: Any) -> sqlite3.Connection:
@@ -94,7 +94,7 @@ def founded(one: Opened) -> Opened:
     return one
 
 
-def test_new_acceptor_knows_no_charter_and_says_who_it_is(one: Opened) -> None:
+def test_new_acceptor_reports_its_id_and_no_voter_set(one: Opened) -> None:
     assert one.open().id == "me"
     assert one.ask(Say.CHARTER) == ["me", 0, {}]
     assert one.ask(Say.CHARTER, 3) == ["me", 0, {}]
@@ -115,7 +115,7 @@ def test_accepted_value_survives_a_crash_G2(founded: Opened) -> None:
     assert founded.ask(Say.PREPARE, 1, "k", 6, "q") == [True, [6, "q"], [5, "p"], VALUE]
 
 
-def test_what_still_waits_when_it_is_closed_is_refused_G8(founded: Opened) -> None:
+def test_queued_requests_are_refused_on_close_G8(founded: Opened) -> None:
     acceptor = founded.acceptor
     assert acceptor is not None
 
@@ -130,7 +130,7 @@ def test_what_still_waits_when_it_is_closed_is_refused_G8(founded: Opened) -> No
     assert answer.code == Code.UNAVAILABLE
 
 
-def test_charters_survive_a_crash(founded: Opened) -> None:
+def test_voter_sets_survive_a_crash(founded: Opened) -> None:
     founded.ask(Say.FOUND, 2, {"store-1": "me"})
     founded.crash()
     founded.open()
@@ -140,7 +140,7 @@ def test_charters_survive_a_crash(founded: Opened) -> None:
     assert founded.acceptor.status() == {"acceptor": "me", "charter": 2, "acceptors": ["store-1"], "member": True}
 
 
-def test_emptied_directory_is_another_acceptor_and_does_not_vote(founded: Opened) -> None:
+def test_wiped_directory_yields_a_new_acceptor_that_does_not_vote(founded: Opened) -> None:
     founded.close()
     for path in founded.directory.iterdir():
         path.unlink()
@@ -151,21 +151,21 @@ def test_emptied_directory_is_another_acceptor_and_does_not_vote(founded: Opened
     assert refused.value.code == Code.CANNOT_TELL
 
 
-def test_vote_under_an_unknown_charter_is_refused(founded: Opened) -> None:
+def test_vote_in_an_unknown_voter_set_is_refused(founded: Opened) -> None:
     for asked in ((Say.PREPARE, 2, "k", 1, "p"), (Say.ACCEPT, 2, "k", 1, "p", VALUE)):
         with pytest.raises(Refused) as refused:
             founded.ask(*asked)
         assert refused.value.code == Code.CANNOT_TELL
 
 
-def test_another_charter_of_a_known_number_is_refused(founded: Opened) -> None:
+def test_different_voter_set_with_a_known_number_is_refused(founded: Opened) -> None:
     assert founded.ask(Say.FOUND, 1, CHARTER) is None
     with pytest.raises(Refused, match="founded by other"):
         founded.ask(Say.FOUND, 1, {"store-1": "me"})
     assert founded.ask(Say.CHARTER) == ["me", 1, CHARTER]
 
 
-def test_after_a_rescue_nothing_is_voted_for_under_a_charter_of_before_and_what_was_accepted_is_told_G9(
+def test_after_a_rescue_old_voter_sets_get_no_votes_but_accepted_values_are_reported_G9(
     founded: Opened,
 ) -> None:
     founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE)
@@ -182,7 +182,7 @@ def test_after_a_rescue_nothing_is_voted_for_under_a_charter_of_before_and_what_
     assert founded.ask(Say.PREPARE, ERA, "k", 1, "p")[0]
 
 
-def test_what_waits_is_done_in_one_transaction_and_in_order(one: Opened, databases: list[sqlite3.Connection]) -> None:
+def test_queued_requests_run_in_order_in_one_transaction(one: Opened, databases: list[sqlite3.Connection]) -> None:
     one.open()
     begun: list[str] = []
     databases[0].set_trace_callback(lambda text: begun.append(text) if text.startswith(("BEGIN", "COMMIT")) else None)
@@ -197,7 +197,7 @@ def test_what_waits_is_done_in_one_transaction_and_in_order(one: Opened, databas
     assert isinstance(answers[5], Refused)
 
 
-def test_full_disk_refuses_and_keeps_nothing(databases: list[sqlite3.Connection], founded: Opened) -> None:
+def test_full_disk_refuses_requests_and_stores_nothing(databases: list[sqlite3.Connection], founded: Opened) -> None:
     (pages,) = databases[0].execute("PRAGMA page_count").fetchone()
     databases[0].execute(f"PRAGMA max_page_count = {pages}")
     big = [1, bytes(DEFAULT_LIMITS.register_data_bytes_max), False]
@@ -215,12 +215,12 @@ def test_full_disk_refuses_and_keeps_nothing(databases: list[sqlite3.Connection]
         (Say.PREPARE, [2**64, "k", 1, "p"]), (Say.CHARTER, [2**64]), (Say.PREPARE, [True, "k", 1, "p"]),
     ],
 )  # fmt: skip
-def test_request_of_another_shape_is_refused_at_once(founded: Opened, say: Say, arguments: list[Any]) -> None:
+def test_malformed_request_is_refused_immediately(founded: Opened, say: Say, arguments: list[Any]) -> None:
     with pytest.raises(ProtocolError):
         founded.ask(say, *arguments)
 
 
-# ---------------------------------------------------------------------- files that are not to be trusted
+# ---------------------------------------------------------------------- damaged and foreign files
 
 
 def alter(one: Opened, *statements: str) -> None:
@@ -234,7 +234,7 @@ def alter(one: Opened, *statements: str) -> None:
 @pytest.mark.parametrize(
     ("version", "error", "line"), [(2, NewerFormat, "upgrade"), (0, DirectoryUnusable, "use the version that wrote it")]
 )
-def test_another_format_is_left_alone_and_no_vote_is_forgotten(
+def test_file_of_another_format_is_left_unchanged_and_loses_no_vote(
     founded: Opened, version: int, error: type[Exception], line: str
 ) -> None:
     founded.close()
@@ -268,7 +268,7 @@ def test_damaged_row_is_found_when_the_file_is_opened(founded: Opened, statement
 
 
 @pytest.mark.parametrize("at", [0, 20, 100, 4096, 8192])
-def test_overwritten_file_is_never_voted_with(founded: Opened, at: int) -> None:
+def test_acceptor_with_an_overwritten_file_never_votes(founded: Opened, at: int) -> None:
     founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE)
     founded.close()
     path = founded.directory / FILE
@@ -279,7 +279,7 @@ def test_overwritten_file_is_never_voted_with(founded: Opened, at: int) -> None:
         founded.open()
 
 
-def test_row_that_is_damaged_later_ends_all_votes(founded: Opened) -> None:
+def test_row_damaged_after_opening_stops_all_voting(founded: Opened) -> None:
     founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE)
     alter(founded, "UPDATE cells SET crc = crc + 1")
     for key in ("k", "other"):
@@ -287,11 +287,11 @@ def test_row_that_is_damaged_later_ends_all_votes(founded: Opened) -> None:
             founded.ask(Say.PREPARE, 1, key, 9, "p")
 
 
-def test_file_that_cannot_be_made_says_so(tmp_path: Path) -> None:
+def test_failure_to_create_the_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(DirectoryUnusable):
         Opened(tmp_path / "missing").open()
 
 
-def test_file_of_a_creation_that_was_cut_off_is_a_new_acceptor(one: Opened) -> None:
+def test_interrupted_file_creation_yields_a_new_acceptor(one: Opened) -> None:
     (one.directory / acceptors.FILE).touch()
     assert one.open("fresh").id == "fresh"

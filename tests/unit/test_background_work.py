@@ -17,11 +17,12 @@ from trimmed_store import SMALL, Store, filled, run
 
 SLICE_S = 0.002
 FRAMES_PER_S = 10_000
-"""How many frames the store indexes in a second of work."""
+"""The number of frames that the store indexes per second of work."""
 
 
 def under_load(load: float, backlog: float, seconds: float) -> tuple[float, float]:
-    """Index while frames arrive that need the share `load` of the time. Returns the share taken, and the last backlog."""
+    """Simulate indexing while new frames need the fraction `load` of the time. Return the fraction used and the final
+    backlog."""
     pacing, now_s, worked_s = Pacing(), 0.0, 0.0
     while now_s < seconds:
         took_s = min(SLICE_S, backlog / FRAMES_PER_S)
@@ -46,7 +47,7 @@ def test_index_that_has_just_become_warm_catches_up_and_leaves_half_of_the_time_
     assert under_load(0.1, 10 * FRAMES_PER_S, 30)[1] < 0.1 * FRAMES_PER_S
 
 
-def test_spare_store_rests_while_it_indexes_but_no_store_rests_while_a_request_waits() -> None:
+def test_spare_store_pauses_while_indexing_unless_a_request_is_waiting() -> None:
     behind = Slice(SLICE_S, True, other_frames=1000)
     assert Pacing().rest_s(behind, 0, busy=False, asked=False) == SLICE_S
     assert [Pacing().rest_s(behind, 0, busy=busy, asked=True) for busy in (False, True)] == [0, 0]
@@ -81,8 +82,8 @@ def test_frames_for_another_store_are_read_together(tmp_path: Path, monkeypatch:
     ("offsets", "together"),
     [
         ([0, 80, 160], 3),
-        ([0, 800, 1600], 3),  # frames of other partitions lie between them
-        ([1600, 800, 0], 3),  # they were filled in
+        ([0, 800, 1600], 3),  # Frames of other partitions lie between them.
+        ([1600, 800, 0], 3),  # Backfilled frames are stored in reverse order.
         ([0, 80, 1 << 20], 2),
         ([0, 800, 400], 2),
     ],

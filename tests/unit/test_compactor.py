@@ -1,4 +1,4 @@
-"""Trimmed messages give their disk space back, and nothing else goes."""
+"""Compaction frees the disk space of trimmed messages and removes nothing else."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 
 def one_step(store: Store) -> bool:
-    """The shortest piece of work that it does; whether there is more to do."""
+    """Run the smallest step of compaction work, and return True if more work remains."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "monotonic", iter([0.0, 1.0]).__next__)
         return store.compactor.work(1.0)
 
 
 def damage(store: Store, index: int, at: int = 100) -> None:
-    """Change one bit of a frame on the disk."""
+    """Flip one bit of a frame on disk."""
     position = store.places.at(index)
     assert position is not None
     path = store.directory / f"journal-{position.segment:08d}.trl"
@@ -45,12 +45,12 @@ def damage(store: Store, index: int, at: int = 100) -> None:
 
 
 def lies_bad(store: Store, index: int) -> None:
-    """As above, and the store has found out."""
+    """Damage a frame and report it to the store as bad."""
     damage(store, index)
     store.found_bad(0, index, "a test changed it")
 
 
-def test_a_trimmed_session_gives_its_disk_space_back_and_the_other_one_is_read_as_before(store: Store) -> None:
+def test_trimming_a_session_frees_its_disk_space_and_leaves_another_session_intact(store: Store) -> None:
     before, other = store.disk_bytes(), store.runs("t", 0)
     store.append((TRIM, "s", 301, 9))
     store.thin()
@@ -62,7 +62,7 @@ def test_a_trimmed_session_gives_its_disk_space_back_and_the_other_one_is_read_a
     assert seqs(store.runs("s", 300)) == [*range(301, 401)]
 
 
-def test_a_floor_gives_back_all_that_lies_below_it(store: Store) -> None:
+def test_a_low_watermark_frees_everything_below_it(store: Store) -> None:
     before = store.disk_bytes()
     store.append((FLOOR, 150, 9))
     store.thin()
@@ -72,7 +72,7 @@ def test_a_floor_gives_back_all_that_lies_below_it(store: Store) -> None:
         assert seqs(store.runs(session, 300)) == [*range(301, 401)]
 
 
-def test_a_session_that_is_gone_as_a_whole_goes_on_behind_its_last_seq(store: Store) -> None:
+def test_a_fully_trimmed_session_continues_after_its_last_seq(store: Store) -> None:
     store.append((FLOOR, 200, 9))
     store.thin()
     assert store.runs("s", 0) == 401
@@ -91,7 +91,7 @@ def test_retry_of_a_trimmed_message_gets_the_original_seq(store: Store) -> None:
 
 
 @pytest.mark.parametrize("summaries", [True, False])
-def test_a_journal_with_thin_frames_opens_where_the_running_store_was(store: Store, summaries: bool) -> None:
+def test_a_journal_with_compacted_frames_reopens_in_the_same_state(store: Store, summaries: bool) -> None:
     store.append((TRIM, "s", 301, 9))
     store.append((FLOOR, 100, 9))
     store.thin()
@@ -107,7 +107,7 @@ def test_a_journal_with_thin_frames_opens_where_the_running_store_was(store: Sto
     again.journal.close()
 
 
-def test_an_index_that_is_made_anew_from_thin_frames_answers_as_before(store: Store, tmp_path: Path) -> None:
+def test_an_index_rebuilt_from_compacted_frames_gives_the_same_results(store: Store, tmp_path: Path) -> None:
     store.append((TRIM, "s", 301, 9))
     store.append((FLOOR, 40, 9))
     store.thin()
@@ -120,10 +120,10 @@ def test_an_index_that_is_made_anew_from_thin_frames_answers_as_before(store: St
     assert [store.originals(session, 1, 400) for session in "st"] == numbers
 
 
-def test_what_was_trimmed_before_a_restart_is_given_back_after_it(store: Store) -> None:
+def test_space_trimmed_before_a_restart_is_freed_after_it(store: Store) -> None:
     store.append((TRIM, "s", 401, 9))
     store.catch_up()
-    store.indexes.tidy(FOR_EVER, rest=True)  # the trim is in the catalogue
+    store.indexes.tidy(FOR_EVER, rest=True)  # Flush the trim to the on-disk index.
     before = store.disk_bytes()
     again = store.reopen()
     again.thin()
@@ -133,7 +133,7 @@ def test_what_was_trimmed_before_a_restart_is_given_back_after_it(store: Store) 
 
 @pytest.fixture
 def written_anew(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The journal files that are written anew from now on, whatever becomes of that."""
+    """Record the segments whose rewrite starts from now on, whether or not it completes."""
     numbers, write = list[int](), compaction.Compaction.write
 
     def noted(self: compaction.Compaction) -> Iterator[None]:
@@ -145,7 +145,7 @@ def written_anew(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 def small_messages(directory: Path) -> Store:
-    """Frames of which much is left when their messages are gone: 4,000 of "s", 1,000 of "t"."""
+    """Return a store whose frames shrink little when compacted: 4,000 messages in "s" and 1,000 in "t"."""
     store = Store(directory)
     for k in range(4000):
         store.append((RUN, "s", ANN, k + 1, k + 1, 5, [1], [BODY[:120]]))
@@ -156,10 +156,10 @@ def small_messages(directory: Path) -> Store:
 
 @pytest.mark.parametrize("in_catalogue", [False, True])
 @pytest.mark.parametrize("record", [(FLOOR, 4000, 9), (TRIM, "s", 4001, 9)])
-def test_a_restart_writes_nothing_anew_that_was(
+def test_a_restart_does_not_rewrite_compacted_segments(
     tmp_path: Path, written_anew: list[int], record: Any, in_catalogue: bool
 ) -> None:
-    """Seen: each restart wrote all files anew that are thin, only to find out that nothing can be freed."""
+    """Regression: each restart rewrote all compacted segments, only to find that nothing could be freed."""
     store = small_messages(tmp_path / "store")
     store.append(record)
     store.thin()
@@ -178,12 +178,10 @@ def test_a_restart_writes_nothing_anew_that_was(
     again.journal.close()
 
 
-def test_a_session_that_is_trimmed_further_after_a_restart_is_counted_from_where_it_was_trimmed(
-    tmp_path: Path, written_anew: list[int]
-) -> None:
+def test_a_further_trim_after_a_restart_is_counted_from_the_previous_trim(tmp_path: Path, written_anew: list[int]) -> None:
     store = small_messages(tmp_path / "store")
     store.catch_up()
-    store.write_index()  # with the messages' sizes, before they are thin
+    store.write_index()  # The index holds the sizes from before compaction.
     store.append((TRIM, "s", 3500, 9))
     store.thin()
     written_anew.clear()
@@ -194,7 +192,7 @@ def test_a_session_that_is_trimmed_further_after_a_restart_is_counted_from_where
     again.journal.close()
 
 
-def test_what_could_not_be_written_anew_is_tried_again_after_a_restart(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_compaction_is_retried_after_a_restart(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     store.append((TRIM, "s", 401, 9))
     before = store.disk_bytes()
     with monkeypatch.context() as full:
@@ -207,8 +205,8 @@ def test_what_could_not_be_written_anew_is_tried_again_after_a_restart(store: St
     again.journal.close()
 
 
-def test_counts_that_end_before_the_catalogue_does_are_not_believed(store: Store) -> None:
-    """A crash between: the trims in the catalogue's newest segment would not be told again."""
+def test_counts_older_than_the_on_disk_index_are_discarded(store: Store) -> None:
+    """After a crash between the two writes, the trims in the newest index segment would otherwise never be counted."""
     store.thin()
     store.append((TRIM, "s", 401, 9))
     store.catch_up()
@@ -225,7 +223,7 @@ def _full(*_: Path) -> None:
     raise OSError(errno.ENOSPC, "the disk is full")
 
 
-def test_a_trim_that_is_written_to_the_catalogue_at_once_gives_its_space_back_without_a_restart(store: Store) -> None:
+def test_a_trim_that_is_flushed_immediately_frees_its_space_without_a_restart(store: Store) -> None:
     store.thin()
     before = store.disk_bytes()
     store.append((TRIM, "s", 401, 9))
@@ -235,8 +233,8 @@ def test_a_trim_that_is_written_to_the_catalogue_at_once_gives_its_space_back_wi
     assert store.disk_bytes() < before - 300_000
 
 
-def test_segments_may_be_merged_and_swept_while_what_is_gone_is_counted(tmp_path: Path) -> None:
-    """Seen: the count went on in segments that were not there any more, and the whole index was thrown away."""
+def test_index_segments_may_be_merged_and_swept_while_trims_are_counted(tmp_path: Path) -> None:
+    """Regression: counting continued in deleted index segments, which caused the whole index to be discarded."""
     store = Store(tmp_path / "store")
     for segment in range(SMALL.index_merge_segments_max):
         for k in range(300):
@@ -255,8 +253,8 @@ def test_segments_may_be_merged_and_swept_while_what_is_gone_is_counted(tmp_path
     store.journal.close()
 
 
-def test_an_index_that_is_thrown_away_ends_the_job_that_asks_it(store: Store) -> None:
-    """Seen: the job asked the closed index for a session, so that the new one was thrown away, too."""
+def test_discarding_an_index_cancels_the_job_that_uses_it(store: Store) -> None:
+    """Regression: the job queried the closed index, which caused the new index to be discarded too."""
     store.append((TRIM, "s", 401, 9))
     store.catch_up()
     while not list(store.directory.glob("*.trl.tmp")):
@@ -269,7 +267,7 @@ def test_an_index_that_is_thrown_away_ends_the_job_that_asks_it(store: Store) ->
     assert store.originals("s", 1, 400) == {n: n for n in range(1, 401)}
 
 
-def test_trimming_further_makes_thin_frames_thinner(store: Store) -> None:
+def test_a_further_trim_shrinks_compacted_frames_again(store: Store) -> None:
     store.append((TRIM, "s", 401, 9))
     store.thin()
     once = store.disk_bytes()
@@ -280,7 +278,7 @@ def test_trimming_further_makes_thin_frames_thinner(store: Store) -> None:
     assert store.originals("t", 1, 400) == {n: n for n in range(1, 401)}
 
 
-def test_idempotency_keys_that_are_honoured_outlive_their_messages(tmp_path: Path) -> None:
+def test_unexpired_idempotency_keys_outlive_their_messages(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     for n in range(1, 201):
         store.append((KEYED, "s", ANN, n, n, 5, [1], [BODY * 3], [f"order-{n}"]))
@@ -290,15 +288,15 @@ def test_idempotency_keys_that_are_honoured_outlive_their_messages(tmp_path: Pat
     assert store.compactor.segments_compacted
     store.indexes.discard("as a test wants it")
     store.catch_up()
-    assert known[3] == {}  # nothing had been taken in
+    assert known[3] == {}  # The index was still empty when `known` was read.
     found = store.indexes.of(0)._state("s", [], ["order-7", "order-190"], 64)[3]
     assert {key: one[0] for key, one in found.items()} == {"order-7": 7, "order-190": 190}
     store.journal.close()
 
 
 @pytest.mark.parametrize("given", ["whole", "as a peer has it"])
-def test_a_frame_that_went_bad_is_filled_in_and_its_segment_is_whole_again_G2(store: Store, given: str) -> None:
-    """A compacted frame says where it lies: one from another store's disk must not be laid down as it came."""
+def test_a_corrupted_frame_is_backfilled_and_its_segment_is_repaired_G2(store: Store, given: str) -> None:
+    """A compacted frame embeds its location, so one from another store must not be written unchanged."""
     whole = store.frame(1)
     store.append((TRIM, "s", 401, 9))
     store.thin()
@@ -312,8 +310,8 @@ def test_a_frame_that_went_bad_is_filled_in_and_its_segment_is_whole_again_G2(st
     again.journal.close()
 
 
-def test_a_damaged_segment_is_compacted_when_the_store_has_everything_again_and_not_before_G2(store: Store) -> None:
-    """Until then what is left in it may be all that there is."""
+def test_a_damaged_segment_is_compacted_only_after_the_backfill_is_complete_G2(store: Store) -> None:
+    """Until then, the segment's remaining data may be the only copy."""
     lost = {index: store.frame(index) for index in (3, 4, 90)}
     for index in lost:
         damage(store, index, at=20)
@@ -334,8 +332,8 @@ def test_a_damaged_segment_is_compacted_when_the_store_has_everything_again_and_
 
 
 @pytest.mark.parametrize("left", [0, 4096])
-def test_a_segment_of_which_nothing_is_left_is_made_again_G2(store: Store, left: int) -> None:
-    """Seen: the store ended, again and again."""
+def test_a_completely_lost_segment_is_recreated_G2(store: Store, left: int) -> None:
+    """Regression: the store crashed in a loop."""
     frames = {index: store.frame(index) for index in range(1, 201)}
     (store.directory / "journal-00000002.trl").write_bytes(bytes(left))
     again = store.reopen()
@@ -348,14 +346,14 @@ def test_a_segment_of_which_nothing_is_left_is_made_again_G2(store: Store, left:
     last.journal.close()
 
 
-def test_a_segment_that_can_be_read_again_is_left_as_it_is_and_looked_at_once(store: Store) -> None:
+def test_a_segment_that_became_readable_again_is_checked_once_and_left_unchanged(store: Store) -> None:
     store.found_bad(0, 3, "the disk did not answer")
     assert store.fill(store.frame(3)) == [1, 0, 0]
     assert not all(one_step(store) for _ in range(1000)), "it goes on for ever"
     assert store.compactor.segments_compacted == 0
 
 
-def test_a_frame_that_is_filled_in_while_its_segment_is_compacted_stays_where_it_was_put_G2(store: Store) -> None:
+def test_a_frame_backfilled_during_compaction_of_its_segment_keeps_its_new_position_G2(store: Store) -> None:
     whole = store.frame(30)
     store.append((FLOOR, 150, 9))
     store.catch_up()
@@ -371,8 +369,8 @@ def test_a_frame_that_is_filled_in_while_its_segment_is_compacted_stays_where_it
     again.journal.close()
 
 
-def test_a_frame_that_the_store_does_not_know_to_be_committed_stays_whole(store: Store) -> None:
-    """Its index may be ahead by its writer's word; the next writer asks for such a frame, and sends it on as it was."""
+def test_a_frame_not_known_to_be_committed_is_not_compacted(store: Store) -> None:
+    """The index may be ahead of the store's commit index, and the next writer needs such a frame intact to replicate it."""
     store.append((TRIM, "s", 401, 9))
     store.catch_up()
     store.held.state.partition(0).committed_upto = 20
@@ -381,7 +379,7 @@ def test_a_frame_that_the_store_does_not_know_to_be_committed_stays_whole(store:
     assert {index for index in range(1, 200) if is_compacted(store.frame(index))} <= {*range(1, 21)}
 
 
-def test_records_that_are_left_are_left_byte_for_byte(tmp_path: Path) -> None:
+def test_remaining_records_are_preserved_byte_for_byte(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     for k in range(100):
         store.append(run("s", 4 * k + 1), run("t", 4 * k + 1))
@@ -395,8 +393,8 @@ def test_records_that_are_left_are_left_byte_for_byte(tmp_path: Path) -> None:
     store.journal.close()
 
 
-def test_an_idle_partition_gets_no_further_floor(store: Store) -> None:
-    """Seen: a floor is a frame that grows old itself, so an idle partition with a policy wrote one every ten seconds."""
+def test_an_idle_partition_gets_no_further_low_watermark(store: Store) -> None:
+    """Regression: a low watermark is itself a frame that expires, so an idle partition wrote one every ten seconds."""
     reader = StoreReader(store.journal, store.held, store.indexes, lambda *_: None, SMALL)
 
     def old(before_us: int, keep_bytes: int = 1 << 40) -> int:
@@ -419,8 +417,8 @@ def test_an_idle_partition_gets_no_further_floor(store: Store) -> None:
     assert old(21) == store.places.last_index
 
 
-def test_a_name_that_cannot_be_synced_ends_the_store(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Which file has the name is not known then: to go on with the old places would make every frame in it look damaged."""
+def test_a_failed_directory_sync_after_the_rename_stops_the_store(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is then unknown which file has the name. Continuing with the old positions could make every frame look damaged."""
 
     def broken(_: Path) -> None:
         raise OSError(errno.EIO, "the disk is broken")

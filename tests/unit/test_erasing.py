@@ -1,4 +1,4 @@
-"""Edits and properties on a store: in its index, through compactions and restarts, and gone from its files."""
+"""Edits and properties in a store: indexing, compaction, restarts, and the removal of erased bodies from its files."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ BODIES = [b"one", b"secret", b"three"]
 def edit(store: Store, revision: int, seq: int, body: bytes | None) -> None:
     properties = Properties("text/plain", revision=revision)
     store.append((SKIP, "s", ANN, 3 + revision, 5), (EDIT, "s", seq, revision, 5, body), (REVISED, "s", properties, 5))
-    store.append()  # now it is known to be committed
+    store.append()  # The next frame marks the previous one as committed.
     store.catch_up()
 
 
 def compact(store: Store) -> bytes:
-    """All that its files have afterwards."""
+    """Run compaction and return the contents of all of the store's files."""
     store.thin()
     store.journal.close_segment(store.compactor.erases_upto)
     store.thin()
@@ -44,7 +44,7 @@ def problems(store: Store) -> list[str]:
 
 
 @pytest.mark.parametrize("index", ["in memory", "written", "lost"])
-def test_all_bodies_of_an_erased_message_leave_the_files_and_its_retry_and_key_still_count_g5(
+def test_erasure_removes_all_bodies_from_the_files_and_keeps_deduplication_by_retry_and_key_g5(
     tmp_path: Path, index: str
 ) -> None:
     def restarted(store: Store) -> Store:
@@ -75,7 +75,7 @@ def test_all_bodies_of_an_erased_message_leave_the_files_and_its_retry_and_key_s
         store = restarted(store)
 
 
-def test_a_second_erasure_waits_for_its_turn_and_a_restart_does_not_forget_it(tmp_path: Path) -> None:
+def test_a_second_erasure_waits_for_the_next_batch_and_survives_a_restart(tmp_path: Path) -> None:
     store = Store(tmp_path)
     store.append((RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES))
     edit(store, 1, 3, None)
@@ -87,7 +87,7 @@ def test_a_second_erasure_waits_for_its_turn_and_a_restart_does_not_forget_it(tm
     assert b"secret" not in compact(store.reopen())
 
 
-def test_a_body_that_a_refill_brings_back_is_erased_again_and_only_once(tmp_path: Path) -> None:
+def test_a_body_restored_by_a_backfill_is_erased_again_exactly_once(tmp_path: Path) -> None:
     store = Store(tmp_path)
     whole = store.frame(store.append((RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES)))
     edit(store, 1, 2, None)
@@ -101,7 +101,7 @@ def test_a_body_that_a_refill_brings_back_is_erased_again_and_only_once(tmp_path
         assert store.compactor.segments_compacted == compactions
 
 
-def test_a_trim_gives_the_space_of_replacements_back(tmp_path: Path) -> None:
+def test_a_trim_frees_the_space_of_replacement_bodies(tmp_path: Path) -> None:
     store = Store(tmp_path)
     store.append(run("s", 1, 3))
     for revision in range(1, 200):
@@ -117,7 +117,7 @@ def test_verify_finds_a_message_after_the_end_a_missing_revision_and_a_jump_of_a
     assert problems(store) == ["revision", "closed", "n-gap"]
 
 
-def test_the_records_of_a_relay_are_in_one_frame_and_no_answer_rests_on_what_is_not_committed_g1_g8() -> None:
+def test_the_records_of_a_mutation_share_one_frame_and_no_response_depends_on_uncommitted_data_g1_g8() -> None:
     sequencer = Sequencer(0, 1, Limits(frame_bytes_target=1))
     last = Relay("s", APPEND, producer_id_of("ann", "p", 0), 1, body=b"bye", closes=True)
     [look_up] = sequencer.relay("first", last, 5)

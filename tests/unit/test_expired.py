@@ -1,4 +1,4 @@
-"""Up to where a log is too old, or too long, is found a little at a time, and what was found once is not looked for again."""
+"""The search for frames beyond the age or size limit is incremental and caches its results."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DEADLINE_S = 300
 
 
 class Looking:
-    """Looks into a store, and counts the frames that are read for it."""
+    """Runs retention searches on a store and counts the frames that they read."""
 
     def __init__(self, store: Store) -> None:
         self.store, self.read = store, list[int]()
@@ -39,7 +39,7 @@ class Looking:
 
 @pytest.fixture
 def looking(tmp_path: Path) -> Looking:
-    """A hundred frames of "s" that are trimmed, and thin, behind them thirty of "t"."""
+    """A store with 100 trimmed and compacted frames of session "s", followed by 30 frames of "t"."""
     store = Store(tmp_path / "store")
     for k in range(100):
         store.append(run("s", 4 * k + 1))
@@ -65,7 +65,7 @@ def before_last_slowly(sizes: list[int], upto: int, floor: int, bytes_max: int) 
     return upto
 
 
-def test_frames_behind_which_so_many_bytes_lie_are_found_however_often_they_are_asked_for_and_move() -> None:
+def test_size_limit_search_stays_correct_across_repeated_calls_and_moved_frames() -> None:
     random = Random(1)
     sizes = [8 * random.randint(10, 100) for _ in range(FRAMES)]
     places = places_of(sizes)
@@ -81,8 +81,8 @@ def test_frames_behind_which_so_many_bytes_lie_are_found_however_often_they_are_
         places.move(ready)
 
 
-def test_a_place_is_not_waited_for_while_a_long_log_is_looked_through() -> None:
-    """Seen: 0.45 s for a million frames, for which acks stood still."""
+def test_position_lookup_is_not_blocked_while_a_long_log_is_searched() -> None:
+    """Regression: searching a million frames stalled acks for 0.45 s."""
     places = places_of([80] * FRAMES)
     looked = 0
 
@@ -98,13 +98,13 @@ def test_a_place_is_not_waited_for_while_a_long_log_is_looked_through() -> None:
     assert looked >= FRAMES // _SUMMED_AT_ONCE
 
 
-def test_a_log_that_cannot_be_too_long_is_not_looked_through(looking: Looking, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_that_cannot_exceed_the_size_limit_is_not_searched(looking: Looking, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(FramePlaces, "before_last")
     assert looking.look(1) == 0
 
 
 def test_frames_without_messages_are_read_once(looking: Looking) -> None:
-    """Seen: each look read all frames down to the floor that had been trimmed by hand."""
+    """Regression: each search read all manually trimmed frames down to the low watermark."""
     assert looking.look(7) == 0
     assert len(looking.read) > 100
     assert looking.look(7) == 0
@@ -118,7 +118,7 @@ def test_frames_without_messages_are_read_once(looking: Looking) -> None:
     assert looking.look(21) == 171
 
 
-def test_a_look_goes_on_where_the_one_before_had_to_end(looking: Looking, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_search_resumes_where_the_previous_one_hit_its_deadline(looking: Looking, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
 
     def monotonic() -> float:
@@ -136,7 +136,7 @@ def test_a_look_goes_on_where_the_one_before_had_to_end(looking: Looking, monkey
     assert looks >= 10
 
 
-def test_the_last_frame_behind_which_too_much_lies_is_found_in_a_store(tmp_path: Path) -> None:
+def test_the_last_frame_beyond_the_size_limit_is_found_in_a_store(tmp_path: Path) -> None:
     looking = Looking(filled(tmp_path / "store"))
     last = looking.store.places.last_index
     size = looking.store.places.at(last)

@@ -1,4 +1,4 @@
-"""Where frames lie, when their file is written anew: they move, a whole row at once, and others stay."""
+"""Rewriting a segment updates the positions of its frames in batches and leaves other frames in place."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Moved = tuple[int, int, int, int]
 
 
 def places(base: int = 1) -> FramePlaces:
-    """Frames of 80 bytes, one behind the other in file 1; those below `base` were filled in."""
+    """Return consecutive 80-byte frames in segment 1. The frames below `base` are backfilled."""
     made = FramePlaces()
     if base > 1:
         made.join(base, [], base)
@@ -34,11 +34,11 @@ def move(made: FramePlaces, moves: list[Moved]) -> list[Position | None]:
 
 @pytest.mark.parametrize("base", [1, 2000])
 @pytest.mark.parametrize("order", ["a row", "with gaps", "twice", "backwards"])
-def test_frames_lie_where_their_file_was_written_anew_and_others_where_they_did(base: int, order: str) -> None:
+def test_only_frames_of_the_rewritten_segment_move(base: int, order: str) -> None:
     moves: list[Moved] = [(index, 80 * index, 40 * index, 40) for index in range(5, FRAMES - 5)]
     if order == "with gaps":
         moves = Random(1).sample(moves, len(moves) // 2)
-    elif order == "twice":  # a frame that was superseded lies in the file, too
+    elif order == "twice":  # The segment also contains a superseded frame.
         moves = [one for index, old, new, size in moves for one in ((index, old + 8, new + 8, size), (index, old, new, size))]
     elif order == "backwards":
         moves = moves[::-1]
@@ -48,7 +48,7 @@ def test_frames_lie_where_their_file_was_written_anew_and_others_where_they_did(
     ]
 
 
-def test_a_frame_that_lies_elsewhere_by_now_stays_there_and_the_row_around_it_moves() -> None:
+def test_a_frame_relocated_in_the_meantime_stays_while_its_neighbours_move() -> None:
     made = places()
     move(made, [(100, 8000, 8, 16)])
     found = move(made, [(index, 80 * index, 40 * index, 40) for index in range(1, FRAMES + 1)])
@@ -56,7 +56,7 @@ def test_a_frame_that_lies_elsewhere_by_now_stays_there_and_the_row_around_it_mo
     assert found[98:101:2] == [Position(1, 40 * 99, 40), Position(1, 40 * 101, 40)]
 
 
-def test_frames_that_are_not_held_move_nothing() -> None:
+def test_moves_of_frames_that_are_not_held_are_ignored() -> None:
     made = places()
     before = move(made, [])
     assert move(made, [(index, 80 * index, 40, 40) for index in range(FRAMES + 1, FRAMES + 5)]) == before

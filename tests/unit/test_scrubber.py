@@ -1,4 +1,4 @@
-"""Old frames are read again at a bounded rate, and those that went bad are told."""
+"""The scrubber rereads old frames at a bounded rate and reports the corrupted ones."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LIMITS = replace(DEFAULT_LIMITS, scrub_bytes_per_s=100 * KIB, scrub_round_ms=1)
 
 
 class Stored:
-    """A catalogue of made-up frames, or of those of a real journal."""
+    """A fake `CommittedFrames` with synthetic frames or the frames of a real journal."""
 
     def __init__(self, targets: Sequence[Target]) -> None:
         self.targets = {(target.key.partition, target.key.frame_index): target for target in targets}
@@ -42,7 +42,7 @@ class Stored:
 
 
 def made_up(*frames: tuple[int, int, int]) -> Stored:
-    """(partition, index, size) …"""
+    """Return synthetic frames, each given as (partition, index, size)."""
     return Stored([Target(FrameKey(p, index, 1), Position(1, 0, size)) for p, index, size in frames])
 
 
@@ -50,10 +50,10 @@ def keys(targets: Sequence[Target]) -> list[tuple[int, int]]:
     return [target.key[:2] for target in targets]
 
 
-# ---------------------------------------------------------------------- what is read when
+# ---------------------------------------------------------------------- scheduling
 
 
-def test_every_frame_is_read_once_in_a_round_and_new_ones_too() -> None:
+def test_every_frame_including_new_ones_is_read_once_per_round() -> None:
     stored = made_up((0, 1, 100), (0, 2, 100), (3, 5, 100), (3, 9, 100))
     scrub = Round(stored, LIMITS)
     assert keys(scrub.take(0.0)) == [(0, 1), (0, 2), (3, 5), (3, 9)]
@@ -63,7 +63,7 @@ def test_every_frame_is_read_once_in_a_round_and_new_ones_too() -> None:
     assert keys(scrub.take(100.0)) == [(0, 1), (0, 2), (1, 1), (3, 5), (3, 9)]
 
 
-def test_reading_never_exceeds_its_rate_and_nothing_is_caught_up() -> None:
+def test_reading_never_exceeds_its_rate_even_after_a_long_pause() -> None:
     size = 50_000
     scrub = Round(made_up(*((0, index, size) for index in range(1, 101))), LIMITS)
     now, read = 1000.0, 0
@@ -74,11 +74,11 @@ def test_reading_never_exceeds_its_rate_and_nothing_is_caught_up() -> None:
         assert scrub.take(now) == []
         now += scrub.wait_s(now)
         assert read <= LIMITS.scrub_bytes_per_s * (now - 1000.0) + 1
-    now += 3600  # a long sleep
+    now += 3600  # Simulate a long pause.
     assert len(scrub.take(now)) * size < BATCH_BYTES + size
 
 
-def test_a_small_store_is_read_once_in_a_while_and_an_empty_one_costs_nothing() -> None:
+def test_a_small_store_is_read_once_per_interval_and_an_empty_one_costs_nothing() -> None:
     limits = replace(LIMITS, scrub_round_ms=60_000)
     scrub = Round(made_up((0, 1, 100)), limits)
     assert keys(scrub.take(5.0)) == [(0, 1)]
@@ -90,13 +90,13 @@ def test_a_small_store_is_read_once_in_a_while_and_an_empty_one_costs_nothing() 
 
 
 class FixedPlaces:
-    """Places of frames that nobody reads."""
+    """Fake positions for frames that are never read."""
 
     def at(self, index: int) -> Position | None:
         return Position(1, index * 100, 100)
 
 
-def test_a_running_store_offers_the_frames_of_its_chain_that_are_committed_and_no_others() -> None:
+def test_a_running_store_offers_only_the_committed_frames_of_its_chain() -> None:
     state = PartitionState(certain=True)
     crcs = {}
 
@@ -127,7 +127,7 @@ def test_a_running_store_offers_the_frames_of_its_chain_that_are_committed_and_n
     assert list(held.partitions()) == [0]
 
 
-def test_the_rate_is_a_limit() -> None:
+def test_the_scrub_rate_is_configured_in_limits() -> None:
     assert Limits().scrub_bytes_per_s > 0
 
 
@@ -170,7 +170,7 @@ def store(tmp_path: Path) -> Store:
     return Store(tmp_path / "store")
 
 
-def test_a_bad_frame_is_found_and_told(store: Store) -> None:
+def test_a_corrupted_frame_is_detected_and_reported(store: Store) -> None:
     asyncio.run(store.scrubber.scrub(store.targets))
     assert store.bad == []
     store.hit(3)
@@ -179,7 +179,7 @@ def test_a_bad_frame_is_found_and_told(store: Store) -> None:
     assert (partition, index, "CRC" in problem) == (0, 3, True)
 
 
-def test_a_bad_frame_that_the_store_does_not_hold_any_more_is_not_told(store: Store) -> None:
+def test_a_corrupted_frame_that_the_store_no_longer_holds_is_not_reported(store: Store) -> None:
     store.hit(5)
 
     async def gone_meanwhile(read: Callable[[], Any]) -> Any:
@@ -192,8 +192,8 @@ def test_a_bad_frame_that_the_store_does_not_hold_any_more_is_not_told(store: St
     assert store.bad == []
 
 
-def test_a_frame_that_lies_elsewhere_is_not_taken_for_the_one_that_was_stored(store: Store) -> None:
-    """A misdirected write: the frame is whole, and another one."""
+def test_a_misplaced_frame_is_not_mistaken_for_the_stored_one(store: Store) -> None:
+    """A misdirected write leaves an intact frame, but the wrong one."""
     position = store.targets[1].position
     with (store.directory / "journal-00000001.trl").open("r+b") as file:
         file.seek(position.offset)

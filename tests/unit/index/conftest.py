@@ -1,4 +1,4 @@
-"""Small segments: what takes millions of messages in production, a test reaches with twenty."""
+"""Uses tiny index segments, so that twenty messages reach the states that take millions in production."""
 
 from __future__ import annotations
 

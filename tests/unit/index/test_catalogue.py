@@ -1,4 +1,4 @@
-"""The catalogue on disk: it survives, and it is thrown away whenever it might be of something else."""
+"""The on-disk index survives restarts, and is discarded whenever it might not match the journal."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Reads:
 
 
 def written(log: Log, directory: Path, upto: int | None = None) -> None:
-    """A store's index that wrote everything, and ended."""
+    """Index the log, flush the whole index to `directory`, and close it."""
     keeper = log.keeper(directory)
     log.index(keeper, upto)
     keeper.tidy(FOR_EVER, rest=True)
@@ -51,13 +51,13 @@ def frames_read(log: Log, keeper: IndexKeeper) -> list[int]:
     return reads.read
 
 
-def test_nothing_that_was_written_is_read_again_after_a_restart(tmp_path: Path) -> None:
+def test_indexed_frames_are_not_read_again_after_a_restart(tmp_path: Path) -> None:
     log = Log(STEPS)
     written(log, tmp_path, 20)
     assert frames_read(log, log.keeper(tmp_path)) == list(range(21, len(log.frames) + 1))
 
 
-def test_process_that_ends_while_it_writes_leaves_the_catalogue_as_it_was(tmp_path: Path) -> None:
+def test_crash_during_a_flush_leaves_the_index_unchanged(tmp_path: Path) -> None:
     log = Log(STEPS)
     written(log, tmp_path, 10)
     keeper = log.keeper(tmp_path)
@@ -72,19 +72,19 @@ def test_process_that_ends_while_it_writes_leaves_the_catalogue_as_it_was(tmp_pa
 
 
 @pytest.mark.parametrize("mark", ["mark of another incarnation"])
-def test_catalogue_of_another_store_incarnation_or_log_is_thrown_away(tmp_path: Path, mark: str) -> None:
+def test_index_of_another_store_incarnation_or_log_is_discarded(tmp_path: Path, mark: str) -> None:
     log = Log(STEPS)
     written(log, tmp_path)
     assert len(frames_read(log, log.keeper(tmp_path, mark))) == len(log.frames)
 
 
-def test_catalogue_of_other_frames_is_thrown_away(tmp_path: Path) -> None:
+def test_index_of_different_frames_is_discarded(tmp_path: Path) -> None:
     written(Log([*STEPS, (0, 0, 2)]), tmp_path)
     log = Log([*STEPS, (1, 1, 3), (1, 1, 3)])
     assert len(frames_read(log, log.keeper(tmp_path))) == len(log.frames)
 
 
-def test_catalogue_that_knows_more_than_the_journal_is_thrown_away(tmp_path: Path) -> None:
+def test_index_that_is_ahead_of_the_journal_is_discarded(tmp_path: Path) -> None:
     written(Log(STEPS), tmp_path)
     log = Log(STEPS[:20])
     assert len(frames_read(log, log.keeper(tmp_path))) == len(log.frames)
@@ -103,7 +103,7 @@ def empty(path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [torn, no_sqlite_file, empty, Path.unlink])
-def test_catalogue_that_sqlite_cannot_read_is_made_anew(tmp_path: Path, damage: Callable[[Path], None]) -> None:
+def test_index_that_sqlite_cannot_read_is_rebuilt(tmp_path: Path, damage: Callable[[Path], None]) -> None:
     log = Log(STEPS)
     written(log, tmp_path)
     damage(tmp_path / FILE)
@@ -119,7 +119,7 @@ def test_catalogue_that_sqlite_cannot_read_is_made_anew(tmp_path: Path, damage: 
         "DELETE FROM parts WHERE session = 's' AND first_seq = 1",
     ],
 )
-def test_row_that_is_not_what_was_written_is_never_believed(tmp_path: Path, change: str) -> None:
+def test_corrupted_row_is_never_used(tmp_path: Path, change: str) -> None:
     log = Log(STEPS)
     written(log, tmp_path)
     with sqlite3.connect(tmp_path / FILE) as database:
@@ -135,7 +135,7 @@ def test_row_that_is_not_what_was_written_is_never_believed(tmp_path: Path, chan
         ask()
 
 
-def test_part_that_vanished_at_the_end_is_noticed_by_what_follows(tmp_path: Path) -> None:
+def test_missing_last_part_is_detected_by_the_entries_that_follow(tmp_path: Path) -> None:
     log = Log(STEPS)
     written(log, tmp_path, 20)
     with sqlite3.connect(tmp_path / FILE) as database:
@@ -146,7 +146,7 @@ def test_part_that_vanished_at_the_end_is_noticed_by_what_follows(tmp_path: Path
         index.states([Question("s", [], [])], 64, LOTS)
 
 
-def test_discarded_catalogue_is_made_anew_from_the_journal(tmp_path: Path) -> None:
+def test_discarded_index_is_rebuilt_from_the_journal(tmp_path: Path) -> None:
     log = Log(STEPS)
     written(log, tmp_path)
     keeper = log.keeper(tmp_path)
@@ -155,7 +155,7 @@ def test_discarded_catalogue_is_made_anew_from_the_journal(tmp_path: Path) -> No
     assert keeper.status()["rebuilds"] == 1
 
 
-def test_on_a_full_disk_what_is_recent_stays_in_memory_and_is_served(tmp_path: Path) -> None:
+def test_on_a_full_disk_recent_entries_are_served_from_memory(tmp_path: Path) -> None:
     log = Log([(k % 3, k % 2, 1) for k in range(3000)])
     written(log, tmp_path, 10)
     now = 0.0
@@ -163,7 +163,7 @@ def test_on_a_full_disk_what_is_recent_stays_in_memory_and_is_served(tmp_path: P
     log.index(keeper, 2000)
     database = keeper.catalogue.database
     (pages,) = database.execute("PRAGMA page_count").fetchone()
-    database.execute(f"PRAGMA max_page_count = {pages + 4}")  # room for some of the rows
+    database.execute(f"PRAGMA max_page_count = {pages + 4}")  # Leave room for only some of the rows.
     assert not keeper.tidy(FOR_EVER, rest=True)
     assert keeper.status()["trouble"] == "database or disk is full"
     assert frames_read(log, keeper) == list(range(2001, len(log.frames) + 1))
@@ -198,7 +198,7 @@ def test_memory_is_bounded_while_a_long_journal_is_read() -> None:
     assert record.first_seq == 3, "the oldest are found again"
 
 
-def test_disk_space_that_merged_segments_took_is_given_back(tmp_path: Path) -> None:
+def test_disk_space_of_merged_segments_is_freed(tmp_path: Path) -> None:
     log = Log([(k % 3, k % 2, 1) for k in range(8000)])
     keeper = log.keeper(tmp_path)
     for upto in range(1000, 8001, 1000):
@@ -212,7 +212,7 @@ def test_disk_space_that_merged_segments_took_is_given_back(tmp_path: Path) -> N
     assert last_seq == len(log.messages["s"])
 
 
-def test_store_without_room_for_a_catalogue_serves_from_memory(tmp_path: Path) -> None:
+def test_store_without_space_for_an_index_file_serves_from_memory(tmp_path: Path) -> None:
     log = Log(STEPS)
     keeper = log.keeper(tmp_path / "not there")
     log.index(keeper)
@@ -227,8 +227,8 @@ QUERIES = {
 
 
 @pytest.mark.parametrize("name", QUERIES)
-def test_no_query_goes_through_a_table_that_may_be_large(name: str) -> None:
-    """Seen: SQLite turned a join round, and each page of a session went through the trims of all the others."""
+def test_no_query_scans_a_potentially_large_table(name: str) -> None:
+    """Regression: SQLite reordered a join, so each page of a session scanned the trims of all other sessions."""
     query = QUERIES[name]
     arguments = [1] * max([int(number) for number in re.findall(r"[?](\d)", query)] or [query.count("?")])
     plan = [row[3] for row in Catalogue.open(None, "m").database.execute(f"EXPLAIN QUERY PLAN {query}", arguments)]
@@ -236,7 +236,7 @@ def test_no_query_goes_through_a_table_that_may_be_large(name: str) -> None:
     assert not any("TEMP B-TREE FOR GROUP BY" in step for step in plan)
 
 
-def test_trimmed_sessions_are_told_in_the_order_of_their_names_each_with_its_highest_trim() -> None:
+def test_trimmed_sessions_are_listed_by_name_with_their_highest_trim() -> None:
     catalogue = Catalogue.open(None, "m")
     rows = {1: ["a", "c", "e", "g"], 2: ["a", "b", "c"], 3: ["c", "f"], 4: ["d"]}
     for segment, names in rows.items():

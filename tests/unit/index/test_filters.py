@@ -1,4 +1,4 @@
-"""Filters save queries, and never hide a session: one that passed for new would get its seqs a second time."""
+"""Bloom filters save queries and never hide a session. A session mistaken for new would have its seqs assigned twice."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NAMES = [f"s-{k}" for k in range(12)]
 
 
 class Store:
-    """The indexes of two partitions, and what they should know."""
+    """The indexes of two partitions, and their expected contents."""
 
     def __init__(self, directory: Path, filters_max: int) -> None:
         self.logs, self.heads = [Log([]), Log([])], [Counter[str](), Counter[str]()]
@@ -29,7 +29,7 @@ class Store:
         self.keeper = IndexKeeper(self._directory, "mark", lambda p, index: self.logs[p].crc_at(0, index), self._limits)
 
     def write(self, partition: int, names: list[str]) -> None:
-        """One more message to each of these sessions; all goes into the catalogue."""
+        """Append one message to each of these sessions, and flush the index to disk."""
         log, heads = self.logs[partition], self.heads[partition]
         heads.update(names)
         log.append([Run(RUN, name, SENDERS[0], heads[name], heads[name], 5, [7], [b""]) for name in names])
@@ -42,7 +42,7 @@ class Store:
 
 
 @pytest.mark.parametrize("filters_max", [1, 3, 64])
-def test_each_session_is_found_through_merges_restarts_and_forgotten_filters_g3(tmp_path: Path, filters_max: int) -> None:
+def test_each_session_is_found_across_merges_restarts_and_evicted_filters_g3(tmp_path: Path, filters_max: int) -> None:
     dice, store = Random(filters_max), Store(tmp_path, filters_max)
     for _ in range(80):
         if dice.random() < 0.1:
@@ -54,7 +54,7 @@ def test_each_session_is_found_through_merges_restarts_and_forgotten_filters_g3(
     store.keeper.close()
 
 
-def test_few_of_the_sessions_that_are_not_there_cost_a_query(tmp_path: Path) -> None:
+def test_few_unknown_sessions_cost_a_query(tmp_path: Path) -> None:
     store, queries = Store(tmp_path, 64), list[str]()
     there = [[f"{part}-{k}" for k in range(400)] for part in range(3)]
     for names in there:

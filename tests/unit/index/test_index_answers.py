@@ -1,4 +1,4 @@
-"""A store's index answers what a walk over all records answers, wherever it keeps them: memory, segments, merged segments."""
+"""Index queries match a full scan of the records, whether the entries are in memory, in segments or in merged segments."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from trilogue.client.bulk import page_in
 LOTS = 1 << 30
 LOGS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1), st.integers(0, 5)), max_size=25).map(Log)
 CUTS = st.lists(st.tuples(st.integers(0, 25), st.booleans()), max_size=6)
-"""(a frame up to which it catches up, whether all is then written to the catalogue)."""
+"""Each cut is (frame to index up to, whether to flush to disk afterwards)."""
 
 
 def index_of(log: Log, cuts: list[tuple[int, bool]]) -> PartitionIndex:
@@ -32,7 +32,7 @@ def index_of(log: Log, cuts: list[tuple[int, bool]]) -> PartitionIndex:
         if write:
             keeper.tidy(FOR_EVER, rest=True)
         elif index.leaving is None:
-            index.leave()  # it is being written, and none of it is there yet
+            index.leave()  # The flush has started, but no row is on disk yet.
     return log.index(keeper)
 
 
@@ -45,7 +45,7 @@ def test_page_of_a_session_is_the_slice_of_its_messages_G3(
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.integers(0, 40), st.integers(1, 40), st.integers(1, 60))
-def test_page_is_the_same_bytes_wherever_the_index_keeps_it(
+def test_page_has_the_same_bytes_from_memory_and_from_disk(
     log: Log, cuts: list[tuple[int, bool]], session: str, after: int, limit: int, bytes_max: int
 ) -> None:
     asked = session, after, limit, bytes_max, log.read
@@ -53,7 +53,7 @@ def test_page_is_the_same_bytes_wherever_the_index_keeps_it(
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.integers(1, 60))
-def test_pages_that_are_bounded_by_bytes_follow_each_other_without_a_hole(
+def test_byte_limited_pages_follow_each_other_without_gaps(
     log: Log, cuts: list[tuple[int, bool]], session: str, bytes_max: int
 ) -> None:
     index = index_of(log, cuts)
@@ -64,7 +64,7 @@ def test_pages_that_are_bounded_by_bytes_follow_each_other_without_a_hole(
 
 
 @given(LOGS, CUTS, st.lists(st.tuples(st.sampled_from(SESSIONS), st.integers(0, 40), st.integers(0, 40)), max_size=3))
-def test_records_of_a_piece_are_the_runs_that_begin_in_it_and_the_one_that_it_begins_in(
+def test_records_of_a_range_are_the_runs_that_overlap_it(
     log: Log, cuts: list[tuple[int, bool]], asked: list[tuple[str, int, int]]
 ) -> None:
     index = index_of(log, cuts)
@@ -82,7 +82,7 @@ def test_records_of_a_piece_are_the_runs_that_begin_in_it_and_the_one_that_it_be
         assert found == expected[:1], "a page that has no room has one run"
 
 
-def test_a_record_of_another_session_is_never_handed_out() -> None:
+def test_a_record_of_another_session_is_never_returned() -> None:
     log = Log([(0, 0, 3), (1, 0, 3)])
     read = list[bytes]()
     log.index().records([Piece("t", 0, 9, True)], lambda size: True, lambda *place: read.append(log.read(*place)) or read[0])
@@ -91,7 +91,7 @@ def test_a_record_of_another_session_is_never_handed_out() -> None:
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.integers(1, 40), st.integers(0, 40), st.booleans())
-def test_records_end_where_something_is_gone_and_say_from_where_on_nothing_is(
+def test_records_stop_at_trimmed_messages_and_report_the_first_remaining_seq(
     log: Log, cuts: list[tuple[int, bool]], session: str, before: int, after: int, by_floor: bool
 ) -> None:
     whole = log.index().runs(session, 0, LOTS, LOTS, log.read)
@@ -114,7 +114,7 @@ def test_records_end_where_something_is_gone_and_say_from_where_on_nothing_is(
 
 
 @given(LOGS, CUTS, st.integers(1, 3), st.booleans())
-def test_list_of_sessions_has_each_that_has_messages_in_the_order_of_names(
+def test_session_list_has_every_non_empty_session_sorted_by_name(
     log: Log, cuts: list[tuple[int, bool]], count: int, in_time: bool
 ) -> None:
     index = index_of(log, cuts)
@@ -131,7 +131,7 @@ def test_list_of_sessions_has_each_that_has_messages_in_the_order_of_names(
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.sampled_from(SENDERS), st.data())
-def test_recall_finds_exactly_the_numbers_that_were_asked_for_however_old_G5(
+def test_recall_finds_exactly_the_requested_numbers_however_old_G5(
     log: Log, cuts: list[tuple[int, bool]], session: str, sender_id: str, data: st.DataObject
 ) -> None:
     own = log.numbers.get((session, sender_id), {})
@@ -147,7 +147,7 @@ def test_recall_finds_exactly_the_numbers_that_were_asked_for_however_old_G5(
 
 
 @given(LOGS, CUTS, st.lists(st.sampled_from([*SESSIONS, "unknown"]), unique=True), st.integers(1, 400), st.integers(1, 3))
-def test_states_are_told_in_the_order_asked_a_page_at_a_time(
+def test_states_are_returned_in_request_order_one_page_at_a_time(
     log: Log, cuts: list[tuple[int, bool]], names: list[str], bytes_max: int, senders_max: int
 ) -> None:
     index = index_of(log, cuts)
@@ -166,7 +166,7 @@ def test_states_are_told_in_the_order_asked_a_page_at_a_time(
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.sampled_from([0, 2, 64]))
-def test_keys_are_told_with_the_newest_message_that_has_them_all_of_a_session_that_has_few_G5(
+def test_keys_map_to_their_newest_message_and_are_complete_for_a_session_with_few_keys_G5(
     log: Log, cuts: list[tuple[int, bool]], session: str, few: int
 ) -> None:
     index, known = index_of(log, cuts), log.keys[session]
@@ -183,8 +183,8 @@ def test_keys_are_told_with_the_newest_message_that_has_them_all_of_a_session_th
 
 
 @pytest.mark.parametrize(("last_at_us", "kept"), [(4, True), (5, False)])
-def test_merge_leaves_out_the_keys_whose_time_is_over_and_no_others(last_at_us: int, kept: bool) -> None:
-    log = Log([(0, 0, 3)] * 4)  # all of it was stored at 5
+def test_merge_drops_only_expired_keys(last_at_us: int, kept: bool) -> None:
+    log = Log([(0, 0, 3)] * 4)  # Every message has the timestamp 5.
     keeper = log.keeper()
     for upto in range(1, len(log.frames) + 1):
         log.index(keeper, upto)
@@ -221,7 +221,7 @@ def test_unknown_session_has_no_runs_and_no_records() -> None:
     assert log.index().recall("nobody", SENDERS[0], 1, 5, log.read) == []
 
 
-def test_last_number_of_one_sender_of_a_crowd_is_the_newest_wherever_it_is_G5() -> None:
+def test_last_number_of_one_of_many_senders_is_found_in_any_part_of_the_index_G5() -> None:
     log = Log([(0, 1, 1), (0, 0, 1), (0, 1, 1), (0, 0, 1), (0, 1, 1), (0, 0, 1)])
     keeper = log.keeper()
     for upto, last_n in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):
@@ -234,7 +234,7 @@ def test_last_number_of_one_sender_of_a_crowd_is_the_newest_wherever_it_is_G5() 
         assert (found, whole) == ({SENDERS[1]: last_n}, upto == 1)
 
 
-def test_two_senders_whose_ids_have_the_same_crc_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_senders_whose_ids_have_the_same_crc_are_distinguished(monkeypatch: pytest.MonkeyPatch) -> None:
     from trilogue.actors.index import catalogue, recent
 
     monkeypatch.setattr(catalogue, "sender_crc", lambda _: 5)

@@ -1,4 +1,4 @@
-"""Logs in files, in memory and on a real Redis server: each test runs on all three."""
+"""Fixtures that run each test on all three storage backends: files, memory and a real Redis server."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DURABLE = {"appendonly": "yes", "appendfsync": "always", "maxmemory-policy": "no
 
 @pytest.fixture(scope="module")
 def fast_directory() -> Iterator[Path]:
-    """A directory where a sync costs nothing, for tests that open thousands of journals."""
+    """A directory with free syncs, for tests that open thousands of journals."""
     memory = Path("/dev/shm")
     directory = Path(tempfile.mkdtemp(prefix="trilogue-test-", dir=memory if memory.is_dir() else None))
     yield directory
@@ -28,7 +28,7 @@ def fast_directory() -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def fast_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[], RedisServer]]:
-    """A real server for all tests of this process, started when the first one needs it."""
+    """A real Redis server shared by all tests of this process, started on first use."""
     servers: list[RedisServer] = []
     memory = Path("/dev/shm")
     directory = Path(tempfile.mkdtemp(prefix="trilogue-test-", dir=memory if memory.is_dir() else None))
@@ -51,13 +51,13 @@ def fast_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[]
 
 @pytest.fixture(params=KINDS)
 def kind(request: pytest.FixtureRequest) -> str:
-    """On which medium the logs of a test lie. Parametrise it with `indirect=True` for a test that is about one of them."""
+    """The storage backend under test. Parametrise it with `indirect=True` to test only one backend."""
     return str(request.param)
 
 
 @pytest.fixture
 def new_place(kind: str, fast_directory: Path, fast_redis: Callable[[], RedisServer]) -> Iterator[Callable[[], Place]]:
-    """Makes places for logs."""
+    """A factory of empty storage locations for logs."""
     directories: list[Path] = []
 
     def make() -> Place:
@@ -73,7 +73,7 @@ def new_place(kind: str, fast_directory: Path, fast_redis: Callable[[], RedisSer
 
 @pytest.fixture
 def make_store(new_place: Callable[[], Place]) -> Iterator[Callable[..., Store]]:
-    """Makes stores at places of their own, and closes them."""
+    """A factory of stores, each at its own location. The stores are closed after the test."""
     stores: list[Store] = []
 
     def make(**options: int) -> Store:
@@ -95,14 +95,14 @@ def store(make_store: Callable[..., Store]) -> Store:
 
 @pytest.fixture
 def small(store: Store) -> Store:
-    """A store with a small log, open."""
+    """An open store with a small log."""
     store.fill_small()
     return store
 
 
 @pytest.fixture
 def joined(store: Store) -> Store:
-    """A store that was taken in late, open."""
+    """An open store that joined its partition late."""
     store.fill_joined()
     return store
 
@@ -112,7 +112,7 @@ LOGS = ["small", "joined", "mended", "small in segments", "joined in segments", 
 
 @pytest.fixture(params=LOGS)
 def log(request: pytest.FixtureRequest, make_store: Callable[..., Store]) -> Store:
-    """Each of these logs, in one segment and in several."""
+    """Each sample log, once in a single segment and once in several."""
     story, _, segments = str(request.param).partition(" ")
     store = make_store(file_bytes=1024 if segments else 8192)
     store.open()

@@ -1,4 +1,4 @@
-"""A compacted segment: what is copied, crashes, what is filled in (G2, G8). For damage in one, see ``test_journal_damage``."""
+"""Segment compaction: copying, crashes and backfill (G2, G8). ``test_journal_damage`` covers damaged compacted segments."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def frames_of(store: Store) -> list[bytes]:
     return [store.opened.read(place) for index in range(1, places.last_index + 1) if (place := places.at(index)) is not None]
 
 
-def test_the_bodies_that_are_gone_are_given_back_and_nothing_else(store: Store) -> None:
+def test_compaction_removes_only_trimmed_bodies(store: Store) -> None:
     frames = frames_of(store)
     assert len(frames) == 12
     closed = store.held.places[0].at(9)
@@ -43,7 +43,7 @@ def test_the_bodies_that_are_gone_are_given_back_and_nothing_else(store: Store) 
         assert is_compacted(frame) or frame == store.frames[0, k + 1, store.chains[0][k]]
 
 
-def test_g2_what_is_copied_into_another_log_is_read_back_there_compacted_or_not(
+def test_g2_plain_and_compacted_frames_are_readable_after_copying_to_another_log(
     store: Store, make_store: Callable[..., Store]
 ) -> None:
     frames, copy = frames_of(store), make_store(file_bytes=1024)
@@ -57,7 +57,7 @@ def test_g2_what_is_copied_into_another_log_is_read_back_there_compacted_or_not(
     ]
 
 
-def test_a_segment_can_be_compacted_again_and_again(store: Store) -> None:
+def test_a_segment_can_be_compacted_repeatedly(store: Store) -> None:
     was = store.holdings()
     for gone in ("s", "t"):
         store.compact(1, lambda p, i, place, frame, gone=gone: compact_frame(frame, lambda item: item[1] == gone, 0))
@@ -66,7 +66,7 @@ def test_a_segment_can_be_compacted_again_and_again(store: Store) -> None:
     assert [item[0][0] for frame in frames_of(store)[:3] for item in items_of(frame)] == [GONE] * 3
 
 
-def test_g2_a_compacted_segment_that_has_become_the_last_one_is_not_written_to_whatever_is_damaged_in_it(store: Store) -> None:
+def test_g2_a_compacted_segment_that_became_the_last_is_never_appended_to(store: Store) -> None:
     files, last = dict(store.whole()), store.segments
     end = len(files[segment_name(last - 1)].rstrip(b"\0"))
     del files[segment_name(last)]
@@ -85,7 +85,7 @@ def test_g2_a_crash_leaves_the_old_segment_or_the_new_one(store: Store, is_renam
     path = store.directory / segment_name(1)
     temporary = path.with_name(path.name + ".tmp")
     if is_renamed:
-        temporary.rename(path)  # and the end comes before the old summary is removed
+        temporary.rename(path)  # Crash before the old summary is removed.
     store.open(summaries=True)
     assert store.holdings() == was
     assert len(frames_of(store)) == 12
@@ -93,7 +93,7 @@ def test_g2_a_crash_leaves_the_old_segment_or_the_new_one(store: Store, is_renam
 
 
 @pytest.mark.parametrize("summaries", [False, True])
-def test_a_compacted_frame_that_is_filled_in_is_found_again(make_store: Callable[..., Store], summaries: bool) -> None:
+def test_a_backfilled_compacted_frame_is_replayed(make_store: Callable[..., Store], summaries: bool) -> None:
     store = make_store(file_bytes=1024)
     store.open()
     run = [1, "s", "ann/" + "0" * 32, 1, 1, 5, [1], [bytes(200)]]
@@ -110,14 +110,14 @@ def test_a_compacted_frame_that_is_filled_in_is_found_again(make_store: Callable
 
 
 @pytest.mark.parametrize("times", [0, 2])
-def test_a_new_segment_that_holds_a_frame_more_or_less_than_was_copied_does_not_take_the_old_ones_place_G2(
+def test_a_new_segment_with_an_extra_or_missing_frame_does_not_replace_the_old_one_G2(
     store: Store, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
     assert store.medium is not None
     draft = store.medium.draft
 
     def faulty(segment: int) -> Any:
-        """Writes the fourth record as often as `times` says."""
+        """Return a draft that writes the fourth record `times` times."""
         made: Any = draft(segment)
         written, write = list[bytes](), made.write
 

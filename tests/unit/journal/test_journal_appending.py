@@ -1,4 +1,4 @@
-"""What is appended is durable, in order, in as few calls as promised, or the append says so (G1, G2)."""
+"""An append is durable, ordered and uses one write and one sync, or it raises an error (G1, G2)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ON_FILES = pytest.mark.parametrize("kind", ["files"], indirect=True)
 
 @pytest.fixture
 def tiny_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 256 KiB of its own."""
+    """A private 256 KiB file system."""
     directory = tmp_path / "disk"
     directory.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=256k", "none", str(directory)]
@@ -33,7 +33,7 @@ def tiny_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(write: Callable[[], object], until: type[Exception]) -> None:
-    """Write again and again, until there is no space."""
+    """Write repeatedly until space runs out."""
 
     def write_on() -> None:
         for _ in range(10_000):
@@ -44,7 +44,7 @@ def fill(write: Callable[[], object], until: type[Exception]) -> None:
 
 
 def fails_with(number: int, calls: list[int] | None = None) -> Callable[..., int]:
-    """A system call that fails, and counts how often it was tried."""
+    """Return a fake system call that fails with errno `number` and records each attempt."""
 
     def call(*_: object) -> int:
         if calls is not None:
@@ -54,12 +54,12 @@ def fails_with(number: int, calls: list[int] | None = None) -> Callable[..., int
     return call
 
 
-def test_replay_gives_back_what_was_appended_with_fences_in_their_places(small: Store) -> None:
+def test_replay_returns_the_appended_frames_and_fences_in_order(small: Store) -> None:
     assert small.open() == small.keys
     assert small.places == [w.position for w in small.book if w.key[0] == "frame"]
 
 
-def test_read_gives_back_each_frames_bytes(store: Store) -> None:
+def test_read_returns_each_frames_bytes(store: Store) -> None:
     frames = [store.frame(body=bytes([k]) * k) for k in range(20)]
     positions = store.append(*frames[:7]) + store.append(*(memoryview(f) for f in frames[7:]))
     assert [store.opened.read(position) for position in positions] == frames
@@ -100,7 +100,7 @@ def test_more_buffers_than_one_system_call_takes_are_appended_at_once(make_store
     assert store.opened.status()["files"] == 1
 
 
-def test_rolling_keeps_everything_and_repeats_the_fences_in_force(make_store: Callable[..., Store]) -> None:
+def test_rolling_keeps_everything_and_repeats_the_current_fences(make_store: Callable[..., Store]) -> None:
     store = make_store(file_bytes=2048)
     store.open()
     store.append(FenceRecord(0, 1, "writer-a", "127.0.0.1:1"))
@@ -125,7 +125,7 @@ def test_append_larger_than_a_file_gets_a_larger_file(make_store: Callable[..., 
     assert store.opened.status()["files"] == 2
 
 
-def test_fence_that_takes_back_a_higher_one_breaks_an_invariant_and_writes_nothing(store: Store) -> None:
+def test_stale_fence_violates_an_invariant_and_writes_nothing(store: Store) -> None:
     store.append(FenceRecord(0, 2, "writer-a", "127.0.0.1:1"))
     store.append(FenceRecord(0, 2, "writer-a", "127.0.0.1:9"))
     for lower in (FenceRecord(0, 1, "writer-a", "127.0.0.1:1"), FenceRecord(0, 2, "writer-b", "127.0.0.1:1")):
@@ -134,7 +134,7 @@ def test_fence_that_takes_back_a_higher_one_breaks_an_invariant_and_writes_nothi
     assert store.open() == store.keys
 
 
-def test_read_refuses_another_record_and_a_place_outside(small: Store) -> None:
+def test_read_refuses_a_control_record_and_an_out_of_range_position(small: Store) -> None:
     fence = small.book[0].position
     frame = small.book[2].position
     for wrong in (fence, frame._replace(size=frame.size + 8), frame._replace(segment=7), Position(1, 1 << 20, 72)):
@@ -143,7 +143,7 @@ def test_read_refuses_another_record_and_a_place_outside(small: Store) -> None:
 
 
 @ON_FILES
-def test_read_error_of_the_disk_is_corrupt(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_read_error_raises_corrupt(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pread", fails_with(errno.EIO))
     with pytest.raises(Corrupt, match="cannot be read"):
         small.opened.read(small.book[2].position)
@@ -179,7 +179,7 @@ def test_other_threads_read_while_appends_roll_over_files(make_store: Callable[.
 
 @ON_FILES
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
-def test_g1_failed_sync_ends_the_journal_and_is_never_tried_again(
+def test_g1_failed_sync_breaks_the_journal_and_is_never_retried(
     small: Store, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     calls: list[int] = []
@@ -193,7 +193,7 @@ def test_g1_failed_sync_ends_the_journal_and_is_never_tried_again(
 
 
 @ON_FILES
-def test_failed_write_ends_the_journal(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_breaks_the_journal(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pwritev", fails_with(errno.EIO))
     for _ in range(2):
         with pytest.raises(JournalBroken, match="cannot write"):
@@ -201,7 +201,7 @@ def test_failed_write_ends_the_journal(small: Store, monkeypatch: pytest.MonkeyP
 
 
 @ON_FILES
-def test_failed_sync_while_opening_ends_the_journal(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_sync_while_opening_breaks_the_journal(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", fails_with(errno.EIO))
     with pytest.raises(JournalBroken, match="cannot sync"):
         small.open()
@@ -236,7 +236,9 @@ def test_opening_syncs_each_file_and_drops_its_cached_pages_before_it_reads_it(
 
 
 @ON_FILES
-def test_failed_sync_while_rolling_ends_the_journal(make_store: Callable[..., Store], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_sync_while_rolling_breaks_the_journal(
+    make_store: Callable[..., Store], monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = make_store(file_bytes=512)
     store.open()
     monkeypatch.setattr(os, "fsync", fails_with(errno.EIO))
@@ -273,7 +275,7 @@ def test_no_space_for_a_write_leaves_a_clean_end_and_serves_reads(
 
 
 @ON_FILES
-def test_no_space_when_syncing_writes_nothing_more(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_space_during_sync_stops_all_writes(small: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
     monkeypatch.setattr(os, "fdatasync", fails_with(errno.ENOSPC, calls))
     for _ in range(3):
@@ -284,7 +286,7 @@ def test_no_space_when_syncing_writes_nothing_more(small: Store, monkeypatch: py
 
 
 @ON_FILES
-def test_no_space_for_the_next_file_is_over_when_there_is_space_again(
+def test_rolling_on_a_full_disk_succeeds_once_space_is_freed(
     make_store: Callable[..., Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = make_store(file_bytes=512)
@@ -304,7 +306,7 @@ def test_no_space_for_the_next_file_is_over_when_there_is_space_again(
 
 
 @ON_FILES
-def test_really_full_disk_keeps_what_it_has_and_opens_for_reading(tiny_disk: Path, make_store: Callable[..., Store]) -> None:
+def test_real_full_disk_keeps_its_data_and_opens_read_only(tiny_disk: Path, make_store: Callable[..., Store]) -> None:
     store = make_store(file_bytes=32 * 1024)
     store.directory = store.place.directory = tiny_disk / "store"
     store.directory.mkdir()
@@ -353,7 +355,7 @@ def test_new_store_on_a_full_disk_is_refused(make_store: Callable[..., Store], m
 
 
 @ON_FILES
-def test_files_that_never_got_their_name_are_removed(small: Store) -> None:
+def test_leftover_temporary_files_are_removed(small: Store) -> None:
     leftover = small.directory / "journal-00000002.trl.tmp"
     leftover.write_bytes(b"half")
     assert small.open() == small.keys
@@ -373,7 +375,9 @@ def test_file_is_preallocated_and_closing_twice_is_harmless(small: Store) -> Non
 
 @ON_FILES
 @pytest.mark.parametrize("step", ["store.json", "cut", "record"])
-def test_crash_while_a_tail_is_cut_loses_nothing_more(small: Store, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+def test_crash_while_truncating_a_torn_tail_loses_nothing_more(
+    small: Store, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
     last = small.book[-1].position
     with open((small.directory / segment_name(1)), "r+b") as file:
         file.seek(last.offset + 70)

@@ -1,4 +1,4 @@
-"""A damaged log opens as a correct log with holes, and says so: flips, cuts, lost segments, and what else disks do (G2, G8)."""
+"""After bit flips, truncation, lost segments or misdirected writes, a log opens with holes and reports them (G2, G8)."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def segments_of(files: Files) -> list[tuple[int, bytes]]:
 
 
 def written(data: bytes) -> int:
-    """How much of a segment is not zeros."""
+    """Return the length of a segment's data, excluding the zeros."""
     return len(data.rstrip(b"\0"))
 
 
-# ---------------------------------------------------------------------- anywhere, in any log
+# ---------------------------------------------------------------------- damage at any offset of any log
 
 
-def test_g2_a_flip_anywhere_is_a_hole_that_is_filled_in_again(log: Store) -> None:
+def test_g2_a_bit_flip_anywhere_leaves_a_hole_that_can_be_backfilled(log: Store) -> None:
     files = log.whole()
     for number, data in segments_of(files):
         for at in log.each(range(number % 3, min(len(data), written(data) + 80), 3)):
@@ -48,7 +48,7 @@ def test_g2_a_flip_anywhere_is_a_hole_that_is_filled_in_again(log: Store) -> Non
 
 
 @pytest.mark.parametrize("rest", [b"", b"\0"], ids=["gone", "zeros"])
-def test_g2_a_segment_that_is_cut_anywhere_keeps_what_is_left(log: Store, rest: bytes) -> None:
+def test_g2_a_segment_truncated_anywhere_keeps_its_remaining_records(log: Store, rest: bytes) -> None:
     files = log.whole()
     for number, data in segments_of(files):
         for at in log.each(range(0, written(data), 7)):
@@ -58,7 +58,7 @@ def test_g2_a_segment_that_is_cut_anywhere_keeps_what_is_left(log: Store, rest: 
                 log.compact_damaged()
 
 
-def test_g2_a_missing_segment_is_noticed_once_also_if_it_was_the_last_one(log: Store) -> None:
+def test_g2_a_missing_segment_is_detected_once_even_if_it_was_the_last(log: Store) -> None:
     files = log.whole()
     for number in range(1, log.segments + 1 if log.segments > 1 else 1):
         log.open_damaged({name: data for name, data in files.items() if number_of(name) != number})
@@ -67,7 +67,7 @@ def test_g2_a_missing_segment_is_noticed_once_also_if_it_was_the_last_one(log: S
         log.compact_damaged()
 
 
-def test_g2_a_record_that_a_disk_wrote_over_another_one_is_found(log: Store) -> None:
+def test_g2_a_misdirected_write_over_another_record_is_detected(log: Store) -> None:
     files = log.whole()
     for segment, start, end in log.extents[:: min(log.place.step, 9)]:
         record = files[segment_name(segment)][start:end]
@@ -100,7 +100,7 @@ def test_g2_any_mix_of_damage_leaves_a_correct_log(log: Store) -> None:
     check()
 
 
-def test_g2_summaries_of_the_other_segments_say_what_these_hold_beside_a_damaged_one(log: Store) -> None:
+def test_g2_summaries_of_intact_segments_stay_correct_next_to_a_damaged_segment(log: Store) -> None:
     log.open()
     for number in log.opened.closed_segments():
         with contextlib.suppress(Corrupt):
@@ -120,7 +120,7 @@ def test_g2_summaries_of_the_other_segments_say_what_these_hold_beside_a_damaged
 
 @ON_FILES
 @pytest.mark.parametrize("bad", [0, 4096, 8192])
-def test_g2_a_sector_that_cannot_be_read_is_a_hole_and_never_the_logs_end(
+def test_g2_an_unreadable_sector_is_a_hole_and_never_the_end_of_the_log(
     make_store: Callable[..., Store], monkeypatch: pytest.MonkeyPatch, bad: int
 ) -> None:
     store = make_store(file_bytes=3 * 4096)
@@ -151,7 +151,7 @@ def test_g2_a_sector_that_cannot_be_read_is_a_hole_and_never_the_logs_end(
     ids=["believes any payload", "cuts what was committed", "says nothing", "follows no chain"],
 )
 @pytest.mark.parametrize("kind", ["memory"], indirect=True)
-def test_the_judge_catches_a_scan_that_breaks_its_rules(
+def test_the_checker_catches_a_scan_that_breaks_its_rules(
     small: Store, monkeypatch: pytest.MonkeyPatch, bug: tuple[Any, str, Callable[..., object]]
 ) -> None:
     files = small.whole()
@@ -165,10 +165,10 @@ def test_the_judge_catches_a_scan_that_breaks_its_rules(
     assert caught
 
 
-# ---------------------------------------------------------------------- what it was, as far as can be told
+# ---------------------------------------------------------------------- identifying what was lost
 
 
-def test_g2_only_what_may_have_been_a_fence_a_join_or_the_end_raises_the_incarnation(log: Store) -> None:
+def test_g2_only_damage_that_may_hide_a_fence_a_join_or_the_end_raises_the_incarnation(log: Store) -> None:
     files = log.whole()
     last, ends = log.segments, log.truth.partitions
     for (key, _), (number, start, _) in zip(log.book, log.extents, strict=True):
@@ -184,7 +184,7 @@ def test_g2_only_what_may_have_been_a_fence_a_join_or_the_end_raises_the_incarna
 
 
 @pytest.mark.parametrize("rest", ["gone", "zeros"])
-def test_a_torn_write_is_cut_and_all_before_it_stays(small: Store, rest: str) -> None:
+def test_a_torn_write_is_truncated_and_earlier_records_are_kept(small: Store, rest: str) -> None:
     files = small.whole()
     whole = files[FILE]
     for at in small.each(range(small.book[-2].position.offset, small.extents[-1][2] + 1)):
@@ -195,7 +195,7 @@ def test_a_torn_write_is_cut_and_all_before_it_stays(small: Store, rest: str) ->
         assert len(small.place.snapshot()[FILE]) == small.file_bytes, "the segment is preallocated again"
 
 
-def test_a_store_goes_on_behind_what_it_has_cut(small: Store) -> None:
+def test_a_store_resumes_appending_after_a_truncation(small: Store) -> None:
     files = small.whole()
     last = small.book.pop().position
     assert small.open_damaged(with_bytes(files, last.offset + 70, b"\xff")) == [*small.keys, ("incarnation", 2)]
@@ -204,7 +204,7 @@ def test_a_store_goes_on_behind_what_it_has_cut(small: Store) -> None:
     assert small.opened.incarnation == 2
 
 
-def test_a_write_of_which_a_later_part_alone_reached_the_disk_is_cut(store: Store) -> None:
+def test_a_write_of_which_only_a_later_part_reached_the_disk_is_truncated(store: Store) -> None:
     store.append(store.frame(body=b"one"))
     store.append(store.frame(committed=1, body=b"two"), store.frame(committed=1, body=b"three"), store.frame(1))
     _, offset, size = store.book[1].position
@@ -212,7 +212,7 @@ def test_a_write_of_which_a_later_part_alone_reached_the_disk_is_cut(store: Stor
     assert replayed == [store.keys[0], ("incarnation", 2)]
 
 
-def test_g2_a_frame_that_was_superseded_never_passes_for_the_one_that_is_missing(store: Store) -> None:
+def test_g2_a_superseded_frame_is_never_mistaken_for_its_missing_replacement(store: Store) -> None:
     store.append(store.frame(body=b"one"), store.frame(committed=1, body=b"old"))
     store.append(fence(0, 2))
     store.append(store.frame(epoch=2, index=2, committed=1, body=b"new"))
@@ -224,7 +224,7 @@ def test_g2_a_frame_that_was_superseded_never_passes_for_the_one_that_is_missing
         assert store.held.state.partition(0).lacks == (2, store.chains[0][1])
 
 
-def test_the_first_write_after_a_takeover_is_cut_if_it_is_torn(store: Store) -> None:
+def test_a_torn_first_write_after_a_takeover_is_truncated(store: Store) -> None:
     store.append(store.frame(body=b"one"), store.frame(committed=1, body=b"two"))
     store.append(fence(0, 2))
     store.append(store.frame(epoch=2, committed=2, body=b"three"), store.frame(epoch=2, committed=2, body=b"four"))
@@ -232,10 +232,10 @@ def test_the_first_write_after_a_takeover_is_cut_if_it_is_torn(store: Store) -> 
     assert replayed == [*store.keys[:3], ("incarnation", 2)]
 
 
-# ---------------------------------------------------------------------- what looks like a record
+# ---------------------------------------------------------------------- bytes that look like a record
 
 
-def test_frames_of_another_log_or_another_place_are_never_replayed(small: Store) -> None:
+def test_frames_of_another_log_or_location_are_never_replayed(small: Store) -> None:
     files, end = small.whole(), small.extents[-1][2]
     for log_id, prev_crc in ((0x99, small.chains[0][-1]), (LOG_ID, 1)):
         stale, _ = encode_frame(
@@ -245,14 +245,14 @@ def test_frames_of_another_log_or_another_place_are_never_replayed(small: Store)
 
 
 def claim(upto: int) -> bytes:
-    """A frame of this log that was never appended, and claims that much of partition 0."""
+    """Return a frame of this log that was never appended and claims that partition 0 is committed up to `upto`."""
     data, _ = encode_frame(
         log_id=LOG_ID, partition=0, epoch=1, index=99, prev_crc=0, count=1, committed_upto=upto, payload=b"\x90"
     )
     return data
 
 
-def test_frames_inside_bodies_prove_nothing(store: Store) -> None:
+def test_frames_inside_message_bodies_do_not_count_as_proof_of_a_commit(store: Store) -> None:
     store.append(store.frame(body=b"one"))
     store.append(
         store.frame(committed=1, body=b"12345" + claim(98) + b"tail"), store.frame(committed=1, body=b"12345" + claim(98))
@@ -263,7 +263,7 @@ def test_frames_inside_bodies_prove_nothing(store: Store) -> None:
         assert store.open_damaged(damaged) == [store.keys[0], ("incarnation", 2)]
 
 
-def test_reads_of_a_damaged_frame_say_where_it_is_and_that_it_is_filled_in(small: Store) -> None:
+def test_read_error_of_a_damaged_frame_names_its_location(small: Store) -> None:
     position = small.book[2].position
     small.overwrite(1, position.offset + 65, b"\xff")
     with pytest.raises(Corrupt, match=rf"is damaged at byte {position.offset}: .*CRC"):

@@ -1,4 +1,5 @@
-"""A directory belongs to one store of one cluster, and to one process at a time; what is not fit is refused in one line."""
+"""A directory belongs to one store, one cluster and one process at a time. Unsuitable ones are refused with a one-line
+error."""
 
 from __future__ import annotations
 
@@ -34,7 +35,7 @@ def reopen(store: Store, cluster: str = CLUSTER, log_id: int = LOG_ID) -> Identi
     return open_identity(store.medium, cluster=cluster, log_id=log_id, fresh_store="cd" * 16, jump=1000)
 
 
-def test_new_place_becomes_a_store_and_keeps_its_identity(small: Store) -> None:
+def test_new_location_becomes_a_store_and_keeps_its_identity(small: Store) -> None:
     assert reopen(small) == Identity(STORE, 1, CLUSTER, LOG_ID)
     written = json.loads(small.place.snapshot()[IDENTITY])
     assert {key: written[key] for key in ("format", "store", "incarnation", "cluster", "log_id")} == {
@@ -52,7 +53,7 @@ def test_log_of_another_cluster_is_refused(small: Store, cluster: str, log_id: i
         reopen(small, cluster, log_id)
 
 
-def test_g2_flip_in_every_byte_of_the_identity_leaves_the_same_store_under_another_incarnation(small: Store) -> None:
+def test_g2_bit_flip_in_any_byte_of_the_identity_keeps_the_store_and_raises_its_incarnation(small: Store) -> None:
     files = small.place.snapshot()
     good = files[IDENTITY]
     for at in small.each(range(len(good.rstrip()))):
@@ -61,9 +62,7 @@ def test_g2_flip_in_every_byte_of_the_identity_leaves_the_same_store_under_anoth
 
 
 @pytest.mark.parametrize("said", [None, b"", b"[]", b'{"format": 1}'])
-def test_g2_a_store_whose_identity_is_gone_is_told_by_its_log_and_cannot_tell_what_it_held(
-    small: Store, said: bytes | None
-) -> None:
+def test_g2_a_lost_identity_is_recovered_from_the_log_with_a_raised_incarnation(small: Store, said: bytes | None) -> None:
     small.restore({name: data for name, data in small.place.snapshot().items() if name != IDENTITY})
     if said is not None:
         small.restore({**small.place.snapshot(), IDENTITY: said})
@@ -77,7 +76,7 @@ def test_g2_a_store_without_any_log_is_a_new_one(small: Store) -> None:
     assert reopen(small) == Identity("cd" * 16, 0, CLUSTER, LOG_ID)
 
 
-def test_g2_a_log_that_does_not_say_whose_it_is_either_is_no_new_store(small: Store) -> None:
+def test_g2_an_unidentifiable_log_is_refused_and_not_treated_as_a_new_store(small: Store) -> None:
     files = with_bytes(small.place.snapshot(), 10, b"??")
     small.restore({**files, IDENTITY: b"{}"})
     damaged = small.place.snapshot()
@@ -86,7 +85,7 @@ def test_g2_a_log_that_does_not_say_whose_it_is_either_is_no_new_store(small: St
     assert small.place.snapshot() == damaged
 
 
-def test_g2_a_segment_of_another_store_is_left_out(make_store: Callable[..., Store], small: Store) -> None:
+def test_g2_a_segment_of_another_store_is_skipped(make_store: Callable[..., Store], small: Store) -> None:
     other = make_store()
     reopen(other)
     assert other.medium is not None
@@ -99,7 +98,7 @@ def test_g2_a_segment_of_another_store_is_left_out(make_store: Callable[..., Sto
         assert "of store efef" in small.opened.damage[0].what
 
 
-def test_g2_an_older_identity_that_was_put_back_is_raised_above_the_log(small: Store) -> None:
+def test_g2_a_restored_old_identity_gets_an_incarnation_above_the_logs(small: Store) -> None:
     old = small.place.snapshot()[IDENTITY]
     small.overwrite(1, small.book[-1].position.offset + 70, b"\xff")
     small.open()
@@ -159,7 +158,7 @@ def test_segment_of_another_format_is_refused_and_never_taken_for_damage(
     assert small.place.snapshot() == before
 
 
-def test_record_of_a_newer_version_is_refused_and_never_cut(small: Store) -> None:
+def test_record_of_a_newer_version_is_refused_and_never_truncated(small: Store) -> None:
     files = small.place.snapshot()
     for at in [0, small.book[2].position.offset, small.book[-1].position.offset]:
         header = bytearray(files[segment_name(1)][at : at + HEADER_BYTES])
@@ -173,7 +172,7 @@ def test_record_of_a_newer_version_is_refused_and_never_cut(small: Store) -> Non
         assert small.place.snapshot() == newer
 
 
-def test_second_process_is_told_who_holds_the_directory(tmp_path: Path) -> None:
+def test_lock_error_names_the_process_that_holds_the_directory(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from trilogue.actors.journal import try_lock\n"
         "lock = try_lock(Path(sys.argv[1]), allow_tmpfs=True); print('locked', flush=True); sys.stdin.read()"
@@ -239,7 +238,7 @@ def test_path_of_a_file_is_refused(tmp_path: Path) -> None:
         try_lock(tmp_path / "file", allow_tmpfs=True)
 
 
-def test_full_disk_does_not_keep_a_directory_from_being_locked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_on_a_full_disk_can_still_be_locked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     try_lock(tmp_path, allow_tmpfs=True).release()
     real = os.open
 

@@ -1,4 +1,4 @@
-"""A log with joins and frames that were filled in is replayed as it was written (G2, G9)."""
+"""A log with joins and backfilled frames is replayed as it was written (G2, G9)."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from trilogue.actors.protocol.frames import decode_frame
 from trilogue.actors.protocol.invariants import InvariantBroken
 
 
-def test_joins_and_filled_frames_are_replayed_as_they_were_appended(joined: Store) -> None:
+def test_joins_and_backfilled_frames_are_replayed_as_they_were_appended(joined: Store) -> None:
     assert joined.open() == joined.keys
     kinds = [key[0] for key in joined.keys]
     assert (kinds.count("join"), kinds.count("filled")) == (2, 3)
 
 
-def test_place_of_a_filled_frame_is_that_of_the_frame_itself(joined: Store) -> None:
+def test_position_of_a_backfilled_frame_excludes_its_fill_header(joined: Store) -> None:
     for key, position in joined.book:
         if key[0] == "filled":
             assert decode_frame(joined.opened.read(position), 1000).index == key[2]
 
 
-def test_g2_a_frame_that_was_filled_in_takes_the_place_of_an_old_one_though_the_join_before_it_is_lost(joined: Store) -> None:
+def test_g2_a_backfilled_frame_replaces_an_old_one_even_if_the_preceding_join_is_lost(joined: Store) -> None:
     start, end = joined.extents[7][1], joined.extents[9][2]
     joined.open_damaged(with_bytes(joined.whole(), start, bytes(end - start)))
     assert joined.held.crc_at(0, 4) == joined.chains[0][3]
 
 
-def test_torn_filled_frame_is_cut_whatever_the_frames_in_it_say(store: Store) -> None:
+def test_torn_backfilled_frame_is_truncated_regardless_of_its_contents(store: Store) -> None:
     frames = [store.frame(epoch=2, committed=k, body=b"12345" + store.frame(1, epoch=9, committed=k)) for k in range(9)]
     store.append(store.join(0, 2, 1, 10), FillRecord(0, frames[-1]))
     files = store.whole()
@@ -40,7 +40,7 @@ def test_torn_filled_frame_is_cut_whatever_the_frames_in_it_say(store: Store) ->
         assert store.open_damaged(with_bytes(files, at, b"\xee")) == [store.keys[0], ("incarnation", 2)]
 
 
-def test_fence_of_a_join_is_in_force_in_the_next_segment_and_its_number_is_not_forgotten_G9(
+def test_fence_and_number_of_a_join_carry_over_to_the_next_segment_G9(
     make_store: Callable[..., Store],
 ) -> None:
     store = make_store(file_bytes=1024)
@@ -58,7 +58,7 @@ def test_fence_of_a_join_is_in_force_in_the_next_segment_and_its_number_is_not_f
     assert store.open() == store.keys
 
 
-def test_join_with_a_number_that_was_there_is_read_as_damage(joined: Store) -> None:
+def test_join_with_a_repeated_number_is_treated_as_damage(joined: Store) -> None:
     again = joined.join(0, 4, 3, 12)
     with pytest.raises(InvariantBroken, match="join 3 cannot come after join 3"):
         joined.opened.append([again])

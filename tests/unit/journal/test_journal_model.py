@@ -1,4 +1,4 @@
-"""Any mix of appends, fences, take-overs, torn writes and openings replays what was appended (G2, G9)."""
+"""After any mix of appends, fences, takeovers, torn writes and restarts, replay returns what was appended (G2, G9)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PARTITIONS = 3
 
 
 class JournalMachine(RuleBasedStateMachine):
-    """Drives one store; its model is the book, and per partition an epoch, a length and what is committed."""
+    """Drives one store against a model: the expected records, and each partition's epoch, length and commit index."""
 
     def __init__(self, store: Store) -> None:
         super().__init__()
@@ -83,7 +83,7 @@ class JournalMachine(RuleBasedStateMachine):
         assert self.store.opened.incarnation == self.incarnation
         if raised:
             assert replayed[-1] == ("incarnation", self.incarnation)
-            # The record of the new incarnation lies behind what the book knows of: begin a new line behind it.
+            # The new INCARNATION record follows the last record known to the model, so continue after it.
             self.append_frames([(0, 1)])
 
     def expected(self) -> list[Any]:

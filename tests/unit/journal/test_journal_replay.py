@@ -1,4 +1,4 @@
-"""A store that is opened again holds what it held: frames, fences, joins, fills, in any order (G2, G9)."""
+"""A reopened store has the same contents after any sequence of frames, fences, joins and backfills (G2, G9)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def _log(partition: int, epoch: int, common: list[bytes]) -> list[bytes]:
 
 COMMON = [_log(partition, 1, []) for partition in range(PARTITIONS)]
 LOGS = [[COMMON[p], _log(p, 2, COMMON[p][:3]), _log(p, 3, COMMON[p][:3])] for p in range(PARTITIONS)]
-"""Each partition's log, and what two later epochs made of its end."""
+"""Each partition's log, plus two variants whose tails were rewritten in later epochs."""
 
 INDEXES = st.integers(1, LENGTH)
 INTERVALS = st.lists(st.tuples(INDEXES, INDEXES).map(lambda pair: (min(pair), max(pair))), max_size=2)
@@ -78,7 +78,7 @@ def contents(state: PartitionState) -> Any:
 
 
 class Opened:
-    """One opening of the journal: what it replayed, and what is decided and written from then on."""
+    """An open journal with its replayed state, to which the test applies further writes."""
 
     def __init__(self, place: Place) -> None:
         self.contents = StoreContents(LOG_ID, DEFAULT_LIMITS)
@@ -93,7 +93,7 @@ class Opened:
         return {partition: self.contents.places.get(partition) or FramePlaces() for partition in range(PARTITIONS)}
 
     def summarise(self) -> None:
-        """As a store does with its closed segments, after a while: every other one is done."""
+        """Summarise every other closed segment, like a store that is partway through that work."""
         for number in self.journal.closed_segments()[::2]:
             deque(self.journal.summarise(number))
 
@@ -140,12 +140,12 @@ class Opened:
 
     @staticmethod
     def _is_legal(state: PartitionState, header: Header) -> bool:
-        """Whether a writer that keeps the rules may send this: the others break an invariant."""
+        """Return True if a correct writer may send this frame. Other frames violate an invariant."""
         fits = state.base <= header.index <= state.last_index and header.prev_crc == state.crc_before(header.index)
         return not fits or state.crc_at(header.index) == header.header_crc or not state.problem(header)
 
 
-def test_g2_replay_gives_the_same_holdings_and_places_as_the_running_store_had(new_place: Callable[[], Place]) -> None:
+def test_g2_replay_restores_the_frames_and_positions_of_the_running_store(new_place: Callable[[], Place]) -> None:
     @settings(max_examples=300 // new_place().step, deadline=None)
     @given(STEPS)
     def check(steps: list[tuple[Any, ...]]) -> None:
@@ -155,7 +155,7 @@ def test_g2_replay_gives_the_same_holdings_and_places_as_the_running_store_had(n
 
 
 def play(place: Place, steps: list[tuple[Any, ...]]) -> None:
-    """Do the steps, and compare at each reopening."""
+    """Run the steps, and compare the state after each reopening."""
     opened = Opened(place)
     epochs = [10] * PARTITIONS
     for partition in range(PARTITIONS):

@@ -1,4 +1,4 @@
-"""An opening replays ordinary frames many at a time, with the same result as one by one."""
+"""Replaying ordinary frames in batches gives the same result as replaying them one by one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LOG_ID, WRITER = 7, (0, 1, "w")
 
 
 def opened(directory: Path, *, summaries: bool) -> tuple[Journal, StoreContents, int]:
-    """Also returns in how many steps the journal was replayed."""
+    """Open the journal, and return it with its contents and the number of replay steps."""
     held, entries, medium = StoreContents(LOG_ID, DEFAULT_LIMITS), [], FilesMedium(directory, 1 << 20)
     identity = open_identity(medium, cluster="c", log_id=LOG_ID, fresh_store="a" * 32)
     journal = Journal.open(medium, identity, lambda entry: entries.append(held.replay(entry)), summaries=summaries)
@@ -33,7 +33,7 @@ def says(held: StoreContents) -> Any:
 
 
 @pytest.mark.parametrize("summarised", [False, True])
-def test_store_that_was_away_and_was_filled_is_replayed_in_a_few_steps(tmp_path: Path, summarised: bool) -> None:
+def test_backfilled_store_is_replayed_in_a_few_batches(tmp_path: Path, summarised: bool) -> None:
     frames, crcs = [], [0]
     for index in range(1, 601):
         frame, crc = encode_frame(

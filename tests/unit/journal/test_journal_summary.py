@@ -1,4 +1,4 @@
-"""A closed segment's summary stands for it, and only for it."""
+"""A summary is replayed instead of its closed segment, and never instead of a different segment."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LOG_ID = 0x1122334455667788
 
 @pytest.fixture
 def store(make_store: Callable[..., Store]) -> Store:
-    """A store of several files, of which all that are closed have a summary."""
+    """A store with several segments, each closed one with a summary."""
     store = make_store(file_bytes=4096)
     store.open()
     for k in range(FRAMES):
@@ -36,7 +36,7 @@ def store(make_store: Callable[..., Store]) -> Store:
 
 
 def opened(store: Store, monkeypatch: pytest.MonkeyPatch, *, summaries: bool = True) -> tuple[StoreContents, list[int]]:
-    """What an opening finds, and the files that it read."""
+    """Open the journal, and return its contents and the numbers of the segments that were read."""
     read: list[int] = []
 
     class Noticed(SegmentReader):
@@ -94,9 +94,7 @@ def test_segment_whose_summary_is_damaged_or_missing_is_read(
 
 
 @pytest.mark.parametrize("other", ["a longer segment", "another segment's summary"])
-def test_segment_that_is_not_the_one_that_was_summarised_is_read(
-    store: Store, monkeypatch: pytest.MonkeyPatch, other: str
-) -> None:
+def test_segment_that_does_not_match_its_summary_is_read(store: Store, monkeypatch: pytest.MonkeyPatch, other: str) -> None:
     files = store.place.snapshot()
     if other == "a longer segment":
         files[segment_name(2)] += bytes(8)

@@ -1,4 +1,4 @@
-"""Files stay open for reading single records, but not too many, and never after they were replaced."""
+"""A bounded number of segment files stay open for reading single records. Replaced files are closed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def open_files(directory):
     return [name for name in names if name.startswith(f"{directory}/")]
 
 
-def test_few_files_stay_open_and_none_that_compaction_has_replaced(tmp_path):
+def test_open_files_are_bounded_and_exclude_those_replaced_by_compaction(tmp_path):
     medium = FilesMedium(tmp_path, 4096)
     for segment in range(1, 21):
         medium.append(segment, 0, [b"old %02d" % segment], 6)

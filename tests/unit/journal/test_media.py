@@ -1,4 +1,4 @@
-"""What every medium of a log promises: one owner, a full medium, a write that was torn."""
+"""Behaviour common to all storage backends: exclusive ownership, running out of space, and torn writes."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ LOG_ID = 0x1122334455667788
 
 
 @pytest.mark.parametrize("kind", ["memory", "redis"], indirect=True)
-def test_a_former_owner_gets_nothing_in_any_more_G9(small: Store) -> None:
-    """In files, the directory's lock keeps the second one out."""
+def test_a_former_owner_cannot_write_G9(small: Store) -> None:
+    """For files, the directory lock excludes the second owner."""
     medium = small.place.medium(small.file_bytes)
     identity = open_identity(medium, cluster=CLUSTER, log_id=LOG_ID, fresh_store="")
     journal = Journal.open(medium, identity, lambda _: None)
@@ -33,7 +33,7 @@ def test_a_former_owner_gets_nothing_in_any_more_G9(small: Store) -> None:
     journal.close()
 
 
-def test_a_frame_that_went_bad_is_noticed_by_who_checks_it_G2(joined: Store) -> None:
+def test_check_frame_detects_a_corrupted_frame_G2(joined: Store) -> None:
     for one in (one for one in joined.book if one.key[0] in ("frame", "filled")):
         frame, position = joined.opened.read(one.position), one.position
         header = decode_frame(frame, len(frame))
@@ -47,7 +47,7 @@ def test_a_frame_that_went_bad_is_noticed_by_who_checks_it_G2(joined: Store) -> 
 
 
 @pytest.mark.parametrize("kind", ["memory"], indirect=True)
-def test_a_write_that_the_machines_end_tore_costs_nothing_that_was_answered_G2(make_store: Callable[..., Store]) -> None:
+def test_a_write_torn_by_a_machine_crash_loses_no_acknowledged_data_G2(make_store: Callable[..., Store]) -> None:
     for seed in range(100):
         random, store = Random(seed), make_store(file_bytes=4096)
         store.open()
@@ -64,7 +64,7 @@ def test_a_write_that_the_machines_end_tore_costs_nothing_that_was_answered_G2(m
 
 
 @pytest.mark.parametrize("kind", ["memory"], indirect=True)
-def test_a_full_medium_stores_nothing_serves_reads_and_goes_on_when_it_has_room(small: Store) -> None:
+def test_a_full_backend_refuses_writes_serves_reads_and_resumes_when_space_is_freed(small: Store) -> None:
     small.place.disk.bytes_free = 10
     frame = small.frame(1)
     with pytest.raises(JournalFull):

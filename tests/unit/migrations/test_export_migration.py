@@ -193,7 +193,7 @@ async def test_json_manifest_without_files_does_not_hide_a_later_parquet_manifes
 
 
 @in_loop
-async def test_missing_and_damaged_data_files_stay_so_and_are_reported(old):
+async def test_missing_and_damaged_data_files_are_left_unchanged_and_reported(old):
     missing, damaged = data_files(old)
     missing.unlink()
     damaged.write_bytes(b"not Parquet")
@@ -238,7 +238,7 @@ async def test_foreign_or_invalid_export_is_refused_unchanged(old, text, replace
 
 
 @in_loop
-async def test_migration_ends_when_an_earlier_release_writes_meanwhile(old, any_file_system):
+async def test_migration_aborts_when_an_earlier_release_writes_concurrently(old, any_file_system):
     first = old.with_name("first")
     async with system() as known:
         with pytest.raises(TrilogueError, match="another export writes"):

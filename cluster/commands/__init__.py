@@ -1,1 +1,1 @@
-"""The commands of `trilogue`. ``cli`` parses them, ``show`` prints their results; only `up` and `down` need Ray."""
+"""The commands of `trilogue`. `cli` parses them and `show` prints their results. Only `up` and `down` need Ray."""

@@ -1,8 +1,8 @@
-"""`trilogue verify --repair --accept-loss`: replaces frames that no store has, and that no index describes, by placeholders.
+"""`trilogue verify --repair --accept-loss`: replace frames that no store has, and that no index describes, with placeholders.
 
-A running system waits for such a frame, because it cannot know which numbers were in it. Here the numbers are inferred from the
-gaps in the frames that follow, which are kept. A session whose last messages were lost shows no gap, and reuses their seqs:
-that is the loss that the operator accepts.
+A running system waits for such a frame, because it cannot know which seqs and sender numbers the frame used. This module infers
+them from the gaps in the later frames, which are kept. A session whose last messages were lost shows no gap and reuses their
+seqs: that is the loss that the operator accepts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ UNKNOWN_SENDER: Final = "lost/" + "0" * 32
 
 
 def replace_lost_frames(data: Path, record: ClusterRecord) -> None:
-    """Append each placeholder to one store in files; a start backfills the others. The system must be stopped.
+    """Append each placeholder to one file-backed store; the next start backfills the others. The system must be stopped.
 
     A frame whose header is lost on all stores is left as it is. Raises `DataError` if a store cannot be read.
     """
@@ -80,7 +80,7 @@ def _placeholders(partition: int, stores: list[ScannedStore]) -> list[bytes]:
 
 
 def _missing_records(frames: Iterable[bytes | None]) -> dict[int, list[list[Any]]]:
-    """For the index of each lost frame (None), the records that close the gaps between it and the next lost frame."""
+    """Map the index of each lost frame (None in `frames`) to the records that close the gaps before the next lost frame."""
     missing: dict[int, list[list[Any]]] = {}
     gaps, latest = _Gaps(), list[list[Any]]()
     for index, frame in enumerate(frames, 1):
@@ -93,14 +93,14 @@ def _missing_records(frames: Iterable[bytes | None]) -> dict[int, list[list[Any]
 
 
 class _Gaps:
-    """Follows the seqs of sessions and the numbers of senders through a partition's log."""
+    """Tracks each session's seqs and each sender's numbers through a partition's log, to find gaps."""
 
     def __init__(self) -> None:
         self._last_seq: dict[str, int] = {}
         self._last_n: dict[tuple[str, str], int] = {}
 
     def before(self, record: Record) -> list[list[Any]]:
-        """Take the next record, and return records for the numbers that are missing before it."""
+        """Consume the next record, and return placeholder records for the numbers that are missing before it."""
         if isinstance(record, Run | Gone):
             count = len(record.bodies) if isinstance(record, Run) else record.messages
             missing = self._seqs(record.session, record.first_seq - 1)

@@ -1,13 +1,13 @@
-"""`trilogue backup`: copies all messages while the system runs. `trilogue up` can start a system from the copy.
+"""`trilogue backup`: copy all messages while the system runs. `trilogue up` can start a system from the backup.
 
-The copy is a data directory with one store. Rules:
+The backup is a data directory with one store. Rules:
 
 1. It has every frame of a partition that was committed when the copying of that partition began. Each frame is checked, and
-   must follow the one before.
-2. It has its own register, in a later era (``protocol.register.charter``): so it never waits for the stores of the old system,
+   must follow the previous one.
+2. It has its own register, in a later era (`protocol.register.charter`), so it never waits for the original system's stores,
    and their votes do not count in it.
-3. Each partition's record names the copy's store and a vacant place: nothing is acked before another store has taken that.
-4. `cluster.json` is written last. A directory without it is a backup that was interrupted.
+3. Each partition record names the backup's store and a vacancy: nothing is acked until another store takes the vacancy.
+4. `cluster.json` is written last. A directory without that file is an interrupted backup.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ ONLY, NEXT = store_name(1), store_name(2)
 
 
 async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
-    """Copy everything; {"to", "partitions": {partition: frames}, "bytes"}. Raises `Unavailable`, or a `DataError` for `to`."""
+    """Write a backup to `to`. Return `{"to", "partitions": {partition: frames}, "bytes"}`. Raises `Unavailable`,
+    `DataError`."""
     known.trust.need_all_rights("make a backup")
     make_directory(to)
     if any(to.iterdir()):
@@ -54,7 +55,7 @@ async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
     status = await gather(known)
     record = record_of(leading(status["actors"]).get("record", {}))
     if record is None:
-        raise Unavailable("no Supervisor answers, and only it knows all that the system is: try again in a while")
+        raise Unavailable("no Supervisor responds, and a backup needs its record of the system: try again shortly")
     directory = to / ONLY
     make_directory(directory)
     medium = FilesMedium(directory, DEFAULT_LIMITS.journal_file_bytes)
@@ -78,22 +79,22 @@ async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
 
 
 async def _frames(known: Known, status: dict[str, Any], partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
-    """The partition's committed frames, a page at a time, and how many there are in all. If a store fails, the next goes on."""
+    """Yield (page of committed frames, total frame count) for the partition. If a store fails, continue from the next one."""
     owner = status["partitions"][partition]["address"]
     upto, holders = await ask(owner, known.trust, Say.HOLDERS, partition)
     index, crc = 1, 0
-    problem: Exception = Unavailable(f"no store has the whole of partition {partition} yet: try again later")
+    problem: Exception = Unavailable(f"no store has all of partition {partition} yet: try again later")
     for holder in holders:
         try:
             async with connection_to(holder, known.trust) as connection:
                 while index <= upto:
                     frames = await connection.request(Say.FRAMES, partition, index, upto)
                     if not frames:
-                        raise Unavailable(f"{holder} hands out no frame {index} of partition {partition}")
+                        raise Unavailable(f"{holder} returns no frame {index} of partition {partition}")
                     for frame in frames:
                         header = header_of(frame, DEFAULT_LIMITS.frame_bytes_max)
                         if (header.index, header.prev_crc) != (index, crc):
-                            raise Corrupt(f"frame {index} of partition {partition} on {holder} does not follow the one before")
+                            raise Corrupt(f"frame {index} of partition {partition} on {holder} breaks the CRC chain")
                         index, crc = index + 1, header.header_crc
                     yield frames, upto
                 return
@@ -103,7 +104,7 @@ async def _frames(known: Known, status: dict[str, Any], partition: int) -> Async
 
 
 async def _found_register(directory: Path, record: ClusterRecord, status: dict[str, Any], member: Member) -> None:
-    """Create the copy's register, with the partitions' records (rules 2 and 3)."""
+    """Create the backup's register and write the partition records to it (rules 2 and 3)."""
     name = uuid.uuid4().hex
     acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)
     try:
@@ -112,7 +113,8 @@ async def _found_register(directory: Path, record: ClusterRecord, status: dict[s
         vacant = Member(NEXT, VACANT + uuid.uuid4().hex, 0)
         members = (member, vacant) if record.min_copies > 1 else (member,)
         for partition in range(record.partitions):
-            epoch = int(status["partitions"][partition]["epoch"]) + EPOCH_STEP  # above writers that have come meanwhile
+            # above any writer that started during the backup
+            epoch = int(status["partitions"][partition]["epoch"]) + EPOCH_STEP
             written = encode_record(PartitionRecord(epoch, f"backup {name}", "", (Range(1, members),)))
             await _vote(acceptor, charter, record_key(partition), written)
     finally:

@@ -1,12 +1,10 @@
-"""`trilogue certs`: a small authority, for those who have none.
+"""`trilogue certs`: a minimal certificate authority (CA) for users who have none.
 
-::
-
-    DIR/authority/      ca.crt and ca.key: it stays with you
+    DIR/authority/      ca.crt and ca.key: keep these private
     DIR/system/         for `trilogue up --tls`, on each machine
     DIR/clients/NAME/   for a client of a system that is started with --mutual
 
-A certificate is renewed with the key that it has: so one file changes, and no process ever sees half a pair.
+A renewal reuses the certificate's key, so only one file changes, and no process can read a mismatched pair.
 """
 
 from __future__ import annotations
@@ -32,18 +30,18 @@ Key = ec.EllipticCurvePrivateKey
 
 
 def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
-    """Make or renew the certificate of the system, or of a client; the authority, too, if there is none. Returns its directory.
+    """Issue or renew the certificate of the system or of a client, and return its directory. Create the CA if there is none.
 
     Raises `UsageError` or `DirectoryUnusable`.
     """
     if client is not None and not re.fullmatch(r"\w[\w.-]{0,63}", client, re.ASCII):
-        raise UsageError(f"--client {client!r}: write letters, digits, - . and _, 64 at most")
+        raise UsageError(f"--client {client!r}: use at most 64 letters, digits, '-', '.' and '_'")
     own = directory / "clients" / client if client is not None else directory / "system"
     try:
         authority, signer = _authority(directory / "authority")
         key = _key(own / KEY)
     except (OSError, ValueError, TypeError) as error:
-        raise DirectoryUnusable(f"{directory} cannot be used ({error}): put its files back, or name a new directory") from None
+        raise DirectoryUnusable(f"{directory} cannot be used ({error}): restore its files, or name a new directory") from None
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * (client is None)]
     draft = _draft(_name(client or NAME), key, authority.subject, signer, days).add_extension(
         x509.ExtendedKeyUsage(uses), False
@@ -86,7 +84,7 @@ def _name(text: str) -> x509.Name:
 
 def _draft(subject: x509.Name, key: Key, issuer: x509.Name, signer: Key, days: int) -> x509.CertificateBuilder:
     now, signs = datetime.now(UTC), key is signer
-    begin, end = now - timedelta(days=1), now + timedelta(days=days)  # other clocks may be behind
+    begin, end = now - timedelta(days=1), now + timedelta(days=days)  # Backdated, since other clocks may be behind.
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=signs, crl_sign=signs, content_commitment=False, key_encipherment=False,
         data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,

@@ -1,8 +1,8 @@
-"""The command line: `trilogue`, and `python -m trilogue.cluster`.
+"""The command line: `trilogue` and `python -m trilogue.cluster`.
 
-Here are the commands' names, options and exit codes: 0 fine, 1 the answer is no, 2 wrong usage, 130 interrupted. An error is
-one line on standard error, never a traceback. Slow modules are imported only by the command that needs them. Groups of commands
-(`handlers`, `tokens`, `bench`, and those of other packages) come through the entry-point group `trilogue.commands`.
+This module defines the commands, their options and the exit codes: 0 success, 1 failure or failed check, 2 usage error, 130
+interrupted. An error is one line on standard error, never a traceback. Each command imports its own slow modules. Command
+groups (`handlers`, `tokens`, `bench`, and those of other packages) are loaded from the entry points `trilogue.commands`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ FINE, NO, WRONG_USAGE = 0, 1, 2
 
 app = typer.Typer(
     name="trilogue",
-    help="A conversation kept by three: every message on three disks before its sender hears `stored`.",
+    help="Ordered, durable sessions on Ray: every message is on three disks before its sender gets the ack.",
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
@@ -69,67 +69,66 @@ def root(context: typer.Context, version: Annotated[bool, _flag("Show the versio
 
 
 @app.command(
-    help="""Start the system, wait until every partition takes messages, and leave it running.
+    help="""Start the system, wait until every partition accepts messages, and leave it running.
 
-    One that runs is waited for, too. Exit code 1: not every partition takes messages within --timeout.
+    If it is already running, apply the options to it and wait. Exit code 1: a partition is not ready within --timeout.
     """
 )
 def up(
     partitions: Annotated[
-        int | None, _option("N", "Partitions of new data (4; more on a cluster); fixed from then on.")
+        int | None, _option("N", "Number of partitions, fixed at the first start. Default: 4; up to 64 on a cluster.")
     ] = None,
-    copies: Annotated[int | None, _option("N", "Stores that hold each message (3).")] = None,
+    copies: Annotated[int | None, _option("N", "Number of stores that hold each message. Default: 3.")] = None,
     stores: Annotated[
-        int | None, _option("N", "Stores in all (one more than copies; one a node on a cluster); may grow.")
+        int | None,
+        _option("N", "Number of stores; can only grow. Default: copies + 1; on 3 or more nodes, enough to lose any one node."),
     ] = None,
     store: Annotated[
         list[str] | None,
-        _option("URL", "Where a store is: file://DIR, redis://HOST:PORT/DB or rediss://…; once for each, instead of --stores."),
+        _option(
+            "URL", "A store's location: file://DIR, redis://HOST:PORT/DB or rediss://…. Repeat per store; replaces --stores."
+        ),
     ] = None,
-    spare_sessions: Annotated[int | None, _option("N", "SessionActors that wait to take a partition over (1).")] = None,
+    spare_sessions: Annotated[
+        int | None, _option("N", "Spare SessionActors. Default: 1; on a cluster, enough to replace those of any node.")
+    ] = None,
     min_copies: Annotated[
-        int | None, _option("N", "Go on with so many copies while stores are missing (as many as copies).")
+        int | None, _option("N", "Fewest copies to continue with while stores are missing. Default: --copies.")
     ] = None,
     keep_for: Annotated[
         str | None,
-        _option(
-            "TIME",
-            "Let messages go that are older: 30d, 2w, 1.5h or 90m; `forever` keeps them again. Stays in force until it is "
-            "said otherwise.",
-        ),
+        _option("TIME", "Delete messages older than TIME (30d, 2w, 1.5h, 90m). Stays in force until changed or `forever`."),
     ] = None,
     keep_bytes: Annotated[
         str | None,
         _option(
             "SIZE",
-            "Let a partition's oldest messages go when it has more: 50GiB, 50G or 500MB; `all` keeps them again. With both "
-            "options, whichever lets go first.",
+            "Delete a partition's oldest messages when it exceeds SIZE (50GiB, 50G, 500MB); `all` removes the limit. With "
+            "--keep-for, whichever limit is reached first applies.",
         ),
     ] = None,
     data: Data = None,
     listen: Annotated[
         str | None,
-        _option(
-            "HOST:PORT", "Where actors listen (127.0.0.1:0): PORT is the first one, 0 any; 0.0.0.0 opens it to the network."
-        ),
+        _option("HOST:PORT", "The actors' host and first port (0: any). Default: 127.0.0.1:0. 0.0.0.0 allows remote clients."),
     ] = None,
     ray_address: Annotated[
-        str | None, _option("ADDR", "Join this Ray (HOST:PORT of its head, or auto) instead of starting one.")
+        str | None, _option("ADDR", "Join this Ray cluster (HOST:PORT of its head, or auto) instead of starting one.")
     ] = None,
     spread: Annotated[bool | None, typer.Option("--spread/--no-spread", hidden=True)] = None,
-    name: Annotated[str | None, _option("NAME", "For a second system on the same Ray.")] = None,
+    name: Annotated[str | None, _option("NAME", "System name; needed for a second system on the same Ray cluster.")] = None,
     on: Annotated[
         list[str] | None,
-        _option(
-            "WHAT",
-            "Use only Ray nodes with this label (KEY=VALUE) or resource (NAME); given again: with all of these. `any` takes "
-            "all nodes.",
-        ),
+        _option("WHAT", "Use only Ray nodes with this label (KEY=VALUE) or resource (NAME); repeatable. `any` uses all nodes."),
     ] = None,
-    cpus: Annotated[float | None, _option("N", "CPUs that Ray reserves for each store and SessionActor (0).")] = None,
-    memory: Annotated[str | None, _option("SIZE", "Memory that Ray reserves for each of them (1MiB).")] = None,
-    tls: Annotated[str | None, _option("DIR", "Certificates, on each machine (`trilogue certs`); stays until `off`.")] = None,
-    mutual: Annotated[bool | None, _flag("Whether clients need a certificate, too.", "--mutual/--no-mutual")] = None,
+    cpus: Annotated[float | None, _option("N", "CPUs that Ray reserves for each store and SessionActor. Default: 0.")] = None,
+    memory: Annotated[
+        str | None, _option("SIZE", "Memory that Ray reserves per store and SessionActor. Default: 1MiB.")
+    ] = None,
+    tls: Annotated[
+        str | None, _option("DIR", "Certificate directory on each machine (see `trilogue certs`). Persists until `--tls off`.")
+    ] = None,
+    mutual: Annotated[bool | None, _flag("Require client certificates (mutual TLS).", "--mutual/--no-mutual")] = None,
     http: Annotated[
         str | None, _option("[HOST:]PORT", "Serve HTTP and the chat page on this machine, until `down` or `--http off`.")
     ] = None,
@@ -138,8 +137,8 @@ def up(
     http_audience: gateway_command.Audiences = None,
     http_issuer: gateway_command.Issuers = None,
     http_leeway: gateway_command.Leeway = None,
-    allow_tmpfs: Annotated[bool, _flag("Take a data directory that a power cut empties.", "--allow-tmpfs")] = False,
-    timeout: Annotated[float, seconds_option("How long that may take: seconds, or 5m.", least=1)] = 90.0,
+    allow_tmpfs: Annotated[bool, _flag("Allow a data directory in RAM, which a power cut erases.", "--allow-tmpfs")] = False,
+    timeout: Annotated[float, seconds_option("How long to wait for the start, such as 90 (seconds) or 5m.", least=1)] = 90.0,
     json: Json = False,
 ) -> None:
     from trilogue.cluster.commands import gateway, show, up_down
@@ -150,7 +149,7 @@ def up(
     if spread is not None:
         _deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
     if store and stores not in (None, len(store)):
-        raise UsageError(f"--stores {stores} and {counted(len(store), 'place')} with --store: leave --stores out")
+        raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
     wish = gateway.wish_of_up(http, http_key, http_origin, http_audience, http_issuer, http_leeway)
     settings = settings_of(
         partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
@@ -160,8 +159,8 @@ def up(
 
     def left() -> str:
         if data_run_file(settings.data).exists():
-            return f"it runs, or a part of it: `{to_paste('down', '--data', settings.data)}` ends it"
-        return f"nothing of it runs, and the data is kept in {settings.data}"
+            return f"it is at least partly running: `{to_paste('down', '--data', settings.data)}` stops it"
+        return f"nothing is running, and the data is kept in {settings.data}"
 
     with says("starting the system", left), show.progress() as progress:
         outcome = up_down.up(settings, ray_address, timeout, progress)
@@ -173,31 +172,31 @@ def up(
 app.command(help=gateway_command.HELP)(gateway_command.gateway)
 
 
-@app.command(help="End what `up` started. The data stays. Exit code 0: nothing runs any more.")
+@app.command(help="Stop the system that `up` started. The data is kept. Exit code 0: nothing is running any more.")
 def down(address: Address = None, data: Data = None, json: Json = False) -> None:
     from trilogue.cluster.commands import show, up_down
 
-    with says("ending the system", "some of it may still run: the same command again ends it"), show.progress() as progress:
+    with says("stopping the system", "parts may still be running: repeat the command"), show.progress() as progress:
         ended = up_down.down(address, data, progress)
-    said = f"ended; the data is kept in {ended.data}" if ended is not None else "nothing was running"
+    said = f"stopped; the data is kept in {ended.data}" if ended is not None else "nothing was running"
     report = {"ended": ended is not None, "data": ended.data if ended is not None else None}
     end_with(report, json, lambda _: typer.echo(said), True)
 
 
-@app.command(help="Show where everything is and how it is. Exit code 1 unless every partition is open.")
+@app.command(help="Show the state of every partition and store. Exit code 1 unless all are open and every actor responds.")
 def status(address: Address = None, data: Data = None, json: Json = False) -> None:
     from trilogue.cluster.asking import locate
     from trilogue.cluster.commands import show
     from trilogue.cluster.commands.status import gather, healthy
 
-    with says("asking the actors how they are"):
+    with says("querying the actors' status"):
         found = finish(gather(locate(address, data)))
     end_with(found, json, lambda _: show.status(found, named_by(address, data)), healthy(found))
 
 
-@app.command(help="Watch the system: what is wrong, rates and waits of partitions and stores, machines. Ctrl-C ends it.")
+@app.command(help="Show a live view of problems, throughput and latency by partition, store and machine. Ctrl-C exits.")
 def top(
-    seconds: Annotated[int | None, seconds_option("Watch for so long, then print one picture.", least=1, whole=True)] = None,
+    seconds: Annotated[int | None, seconds_option("Watch for TIME, then print one snapshot.", least=1, whole=True)] = None,
     address: Address = None,
     data: Data = None,
 ) -> None:
@@ -208,13 +207,13 @@ def top(
         finish(watch(locate(address, data), seconds))
 
 
-@app.command(help="Check clocks, disks, limits, versions, Ray and ports, also before a start. Exit code 1: mend something.")
+@app.command(help="Check clocks, disks, limits, versions, Ray and ports, even before `up`. Exit code 1: a fix is needed.")
 def doctor(address: Address = None, data: Data = None, json: Json = False) -> None:
     from trilogue.cluster.asking import data_unless_running, locate
     from trilogue.cluster.commands import show
     from trilogue.cluster.watch.doctor import examine_machine, examine_system
 
-    with says("examining"):
+    with says("running the checks"):
         resting = finish(data_unless_running(address, data))
         found = finish(examine_system(locate(address, data)) if resting is None else examine_machine(resting))
     topics, ok = [one.topic for one in found], not any(one.advice for one in found)
@@ -222,12 +221,12 @@ def doctor(address: Address = None, data: Data = None, json: Json = False) -> No
     end_with({"ok": ok, "findings": [one._asdict() for one in found]}, json, show.findings, ok)
 
 
-@app.command(help="Print what has happened, on all machines. When the system is down: on this one.")
+@app.command(help="Print the event log of all machines, or only of this machine if the system is down.")
 def logs(
-    last: Annotated[int, _option("N", "So many of the newest events.", min=1, max=LOG_EVENTS_MAX)] = 100,
-    level: Annotated[str, _option("LEVEL", "Only from this level up: info, warning or error.", "--level")] = "info",
-    follow: Annotated[bool, _flag("Go on with what comes.", "--follow", "-f")] = False,
-    json: Annotated[bool, _flag("One JSON object an event.", "--json")] = False,
+    last: Annotated[int, _option("N", "Print the last N events.", min=1, max=LOG_EVENTS_MAX)] = 100,
+    level: Annotated[str, _option("LEVEL", "Minimum level: info, warning or error.", "--level")] = "info",
+    follow: Annotated[bool, _flag("Keep printing new events.", "--follow", "-f")] = False,
+    json: Annotated[bool, _flag("Print one JSON object per event.", "--json")] = False,
     address: Address = None,
     data: Data = None,
 ) -> None:
@@ -236,7 +235,7 @@ def logs(
     from trilogue.cluster.watch.logs import events_of
 
     if level.upper() not in LEVELS:
-        raise UsageError(f"--level {level}: write info, warning or error")
+        raise UsageError(f"--level {level}: use info, warning or error")
 
     async def print_all(least: int, text_of: Callable[[Any], str]) -> None:
         resting = await data_unless_running(address, data)
@@ -251,9 +250,9 @@ def logs(
         finish(print_all(LEVELS[level.upper()], json_text if json else line_of))
 
 
-@app.command(help="Print all metrics as Prometheus reads them, or serve them; or write the dashboard and the alert rules.")
+@app.command(help="Print or serve all metrics in Prometheus format, or write the Grafana dashboard and the alert rules.")
 def metrics(
-    listen: Annotated[str | None, _option("HOST:PORT", "Serve them here until Ctrl-C, to anybody who asks.")] = None,
+    listen: Annotated[str | None, _option("HOST:PORT", "Serve the metrics here, without authentication, until Ctrl-C.")] = None,
     grafana: Annotated[Path | None, _option("DIR", "Write the dashboard and the alert rules here.", parser=named_path)] = None,
     address: Address = None,
     data: Data = None,
@@ -275,39 +274,39 @@ def metrics(
         typer.echo(SystemCollector(locate(address, data)).text(), nl=False)
 
 
-@app.command(help="Make a small authority and the system's certificate, or a client's. The same command again renews it.")
+@app.command(help="Issue or renew the TLS certificate of the system or of a client. Creates a private CA if needed.")
 def certs(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Where they are kept.", parser=named_path)],
-    client: Annotated[str | None, _option("NAME", "Make this client's certificate, for `up --mutual`.")] = None,
-    days: Annotated[int, days_option("How long it is valid: days, or 2w, 1y.", least=1, most=3_650)] = 365,
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for the certificates.", parser=named_path)],
+    client: Annotated[str | None, _option("NAME", "Issue a certificate for this client, for `up --mutual`.")] = None,
+    days: Annotated[int, days_option("Validity, such as 90 (days), 2w or 1y.", least=1, most=3_650)] = 365,
     json: Json = False,
 ) -> None:
     from trilogue.cluster.commands.certs import issue
 
     made = issue(directory.absolute(), client, days)
-    use = f"TRILOGUE_TLS_DIR={made}" if client else f"copy it to each machine; a start needs `{to_paste('up', '--tls', made)}`"
+    use = (
+        f"TRILOGUE_TLS_DIR={made}" if client else f"copy it to each machine, then start with `{to_paste('up', '--tls', made)}`"
+    )
     said = f"{made} is valid for {counted(days, 'day')}: {use}"
     end_with({"directory": str(made), "days": days}, json, lambda _: typer.echo(said), True)
 
 
-@app.command(help="Show the machines of the system, and what is on each.")
+@app.command(help="List the system's machines, with the actors and copies on each.")
 def nodes(address: Address = None, data: Data = None, json: Json = False) -> None:
     from trilogue.cluster.asking import locate
     from trilogue.cluster.commands import show
     from trilogue.cluster.commands.nodes import nodes as find
 
-    with says("asking the actors where they are"):
+    with says("querying the actors' locations"):
         found = finish(find(locate(address, data)))
     end_with(found, json, show.nodes, True)
 
 
-@app.command(
-    help="Move everything away from a machine while the system runs, and wait until it is empty. Exit code 1: it is not yet."
-)
+@app.command(help="Move everything off a machine while the system runs, and wait until done. Exit code 1: not empty yet.")
 def drain(
-    machine: Annotated[str, typer.Argument(metavar="MACHINE", help="Its address, as `trilogue nodes` shows it.")],
-    undo: Annotated[bool, _flag("Let it be used again.", "--undo")] = False,
-    timeout: Annotated[float, seconds_option("How long to wait until it is empty: seconds, or 2h.", least=1)] = 3600.0,
+    machine: Annotated[str, typer.Argument(metavar="MACHINE", help="The machine's address in `trilogue nodes`.")],
+    undo: Annotated[bool, _flag("Return the machine to service.", "--undo")] = False,
+    timeout: Annotated[float, seconds_option("How long to wait, such as 600 (seconds) or 2h.", least=1)] = 3600.0,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -315,22 +314,22 @@ def drain(
     from trilogue.cluster.asking import locate
     from trilogue.cluster.commands import nodes, show
 
-    state = "it goes on being emptied; `trilogue drain --undo` lets it be used again"
-    with says(f"emptying {machine}", state), show.progress() as progress:
+    state = "the drain continues; `trilogue drain --undo` returns the machine to service"
+    with says(f"draining {machine}", state), show.progress() as progress:
         found = finish(nodes.drain(locate(address, data), machine, undo=undo, timeout_s=timeout, progress=progress))
     end_with(found, json, lambda _: show.drained(machine, undo, named_by(address, data)), True)
 
 
-@app.command(help="Send one message, and wait until it is on every store. Exit code 1: it may have been stored.")
+@app.command(help="Send one message and wait until all its copies are stored. Exit code 1: it may still have been stored.")
 def send(
     session: Session,
     text: Annotated[str, typer.Argument(metavar="TEXT", help="The message; - reads it from standard input.")],
-    sender: Annotated[str | None, _option("NAME", "Who says it (you).")] = None,
+    sender: Annotated[str | None, _option("NAME", "The sender's name. Default: the token's name, or your user name.")] = None,
     outbox: Annotated[
         Path | None,
-        _option("FILE", "Keep it here until it is acked: the next send with this file sends it.", parser=named_path),
+        _option("FILE", "Keep the message in FILE until acked; the next send with FILE retries it.", parser=named_path),
     ] = None,
-    timeout: Annotated[float, seconds_option("How long to wait for the ack: seconds, or 500ms, 2m.")] = 10.0,
+    timeout: Annotated[float, seconds_option("How long to wait for the ack, such as 10 (seconds), 500ms or 2m.")] = 10.0,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -351,10 +350,10 @@ def send(
 @app.command(help="Print a session's messages: seq, time, sender, text.")
 def tail(
     session: Session,
-    after: Annotated[int | None, _option("SEQ", "Only what follows this seq (without it: the newest that are there).")] = None,
-    limit: Annotated[int | None, _option("N", "At most so many (10 of the newest).", min=1)] = None,
-    follow: Annotated[bool, _flag("Go on with what comes.", "--follow", "-f")] = False,
-    json: Annotated[bool, _flag("One JSON object a message.", "--json")] = False,
+    after: Annotated[int | None, _option("SEQ", "Start after this seq. Default: print the newest messages.")] = None,
+    limit: Annotated[int | None, _option("N", "Print at most N messages. Default: 10, or all with --after.", min=1)] = None,
+    follow: Annotated[bool, _flag("Keep printing new messages.", "--follow", "-f")] = False,
+    json: Annotated[bool, _flag("Print one JSON object per message.", "--json")] = False,
     address: Address = None,
     data: Data = None,
 ) -> None:
@@ -365,12 +364,10 @@ def tail(
         finish(talk.tail(locate(address, data), session, after, limit, follow=follow, as_json=json))
 
 
-@app.command(
-    help="Let a session's older messages go, for good. Numbers go on where they were. Exit code 1: it may have been done."
-)
+@app.command(help="Permanently delete a session's older messages; seqs are not reused. Exit code 1: it may still have run.")
 def trim(
     session: Session,
-    before: Annotated[int, _option("SEQ", "All messages below this seq; the last seq + 1 for all there are.")],
+    before: Annotated[int, _option("SEQ", "Delete all messages below this seq; the last seq + 1 deletes every message.")],
     json: Json = False,
     address: Address = None,
     data: Data = None,
@@ -378,13 +375,13 @@ def trim(
     from trilogue.cluster.asking import locate
     from trilogue.cluster.commands import talk
 
-    with says("waiting for the answer", "it may have been done, and doing it again is harmless"):
+    with says("waiting for the response", "the trim may have been applied, and is safe to repeat"):
         first = finish(talk.trim(locate(address, data), session, before))
     report = {"session": session, "before": before, "first_available": first}
     end_with(report, json, lambda _: typer.echo(talk.trimmed(session, first)), True)
 
 
-@app.command(help="Erase one message, for good: also from the disks. It keeps its seq. Exit code 1: it may have been done.")
+@app.command(help="Permanently erase one message, also from the disks; its seq remains. Exit code 1: it may still have run.")
 def erase(
     session: Session,
     seq: Annotated[int, typer.Argument(metavar="SEQ", help="The message's seq.", min=1)],
@@ -395,19 +392,19 @@ def erase(
     from trilogue.cluster.asking import locate
     from trilogue.cluster.commands import talk
 
-    with says("waiting for the answer", "it may have been done, and doing it again is harmless"):
+    with says("waiting for the response", "the message may have been erased, and the command is safe to repeat"):
         finish(talk.erase(locate(address, data), session, seq))
-    said = f"message {seq} is erased. Within ten minutes it is gone from the disks, too: `trilogue logs` says when"
+    said = f"message {seq} is erased. It is removed from the disks within ten minutes: `trilogue logs` shows when"
     end_with({"session": session, "seq": seq}, json, lambda _: typer.echo(said), True)
 
 
-@app.command(help="Write histories as Parquet files, sorted by session and seq. A second run adds what is new since the first.")
+@app.command(help="Export messages as Parquet files, sorted by session and seq. Later runs add only the new messages.")
 def export(
-    to: Annotated[str, _option("DIR_OR_URL", "A directory, or s3://…, gs://…: new files are added.", "--to")],
-    session: Annotated[list[str] | None, _option("S", "Only this session; said again: these.")] = None,
-    partition: Annotated[int | None, _option("P", "Only this partition.")] = None,
-    everything: Annotated[bool, _flag("Everything; so it is without --session and --partition.", "--all")] = False,
-    after: Annotated[int, _option("SEQ", "Of each session only what follows this seq.")] = 0,
+    to: Annotated[str, _option("DIR_OR_URL", "Where to add the files: a directory, s3://… or gs://….", "--to")],
+    session: Annotated[list[str] | None, _option("S", "Export only this session; repeatable.")] = None,
+    partition: Annotated[int | None, _option("P", "Export only this partition.")] = None,
+    everything: Annotated[bool, _flag("Export everything (the default).", "--all")] = False,
+    after: Annotated[int, _option("SEQ", "In each session, export only the messages after this seq.")] = 0,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -417,17 +414,17 @@ def export(
     from trilogue.cluster.export import exporting
 
     if (session is not None) + (partition is not None) + everything > 1:
-        raise UsageError("say one of --session, --partition and --all")
+        raise UsageError("pass only one of --session, --partition and --all")
     chosen = exporting.Chosen(session or [], partition, after)
-    state = f"the files in {to} are whole, and the same command again adds the rest"
+    state = f"the files in {to} are intact: repeat the command to add the rest"
     with says("exporting", state), show.progress() as progress:
         report = finish(exporting.export(locate(address, data), to, chosen, progress))
     end_with(report, json, show.exported, report["ok"])
 
 
-@app.command(help="Copy everything into an empty directory while the system runs. `trilogue up --data COPY` restores it.")
+@app.command(help="Back up all data into an empty directory while the system runs. `trilogue up --data COPY` restores it.")
 def backup(
-    to: Annotated[Path, _option("DIR", "An empty directory, or a new one.", "--to", parser=named_path)],
+    to: Annotated[Path, _option("DIR", "An empty or new directory for the backup.", "--to", parser=named_path)],
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -436,15 +433,15 @@ def backup(
     from trilogue.cluster.commands import show
     from trilogue.cluster.commands.backup import backup as copy
 
-    with says("copying", f"what is in {to} is no backup: remove it"), show.bars() as bars:
+    with says("copying", f"the backup in {to} is incomplete: remove it"), show.bars() as bars:
         report = finish(copy(locate(address, data), to.absolute(), bars))
     end_with(report, json, show.backed_up, True)
 
 
 @app.command(
-    help="""Re-read every frame on every store, and check that nothing is damaged, lost, doubled or out of order.
+    help="""Re-read every frame on every store, and check that nothing is damaged, lost, duplicated or out of order.
 
-    When the system is down, the stores' directories of this machine are read.
+    If the system is down, read the store directories on this machine.
     """
 )
 def verify(
@@ -493,20 +490,17 @@ def _verify_export(address: str | None, data: Path | None, export: str, json: bo
 
 
 @app.command(
-    help="""Bring a running system back whose stores are gone for good in such a number that its register stands still.
+    help="""Recover a running system after the permanent loss of its metadata quorum.
 
-    Nothing is done while a majority of the register's stores answers: lost stores are then replaced by themselves.
+    Changes nothing while a majority of the quorum's stores responds: lost stores are then replaced automatically.
     """
 )
 def rescue(
     lost: Annotated[
-        list[str] | None,
-        _option("STORE", "This store is gone for good, or its directory is: once for each such one.", "--lost"),
+        list[str] | None, _option("STORE", "A store whose process or directory is permanently lost; repeatable.", "--lost")
     ] = None,
-    accept_loss: Annotated[
-        bool, _flag("Go on also when only the lost stores may have had some acked messages.", "--accept-loss")
-    ] = False,
-    yes: Annotated[bool, _flag("Do not ask.", "--yes")] = False,
+    accept_loss: Annotated[bool, _flag("Continue even if acked messages may be lost.", "--accept-loss")] = False,
+    yes: Annotated[bool, _flag("Skip the confirmation prompt.", "--yes")] = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -520,12 +514,12 @@ def rescue(
         if yes:
             return True
         if not sys.stdin.isatty():
-            raise UsageError("nobody can be asked here: say --yes")
-        return typer.confirm("Are the lost stores gone for good, and shall this be done?", default=False, err=True)
+            raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
+        return typer.confirm("Confirm that these stores are permanently lost, and start the rescue?", default=False, err=True)
 
     known = locate(address, data)
     known.trust.need_all_rights("rescue the system")
-    with says("rescuing", "the same command again goes on"), show.lines() as say:
+    with says("rescuing the system", "repeat the command to continue"), show.lines() as say:
         report = finish(bring_back(known, lost or [], confirm, say, accept_loss=accept_loss))
     if report is None:
         raise Unavailable("nothing was changed")
@@ -538,12 +532,12 @@ def _deprecated(option: str, advice: str) -> None:
 
 
 def named_by(address: str | None, data: Path | None) -> tuple[object, ...]:
-    """How the system was named, for commands to paste."""
+    """Return the option that selected the system, for use in suggested commands."""
     return ("--address", address) if address is not None else ("--data", data) if data is not None else ()
 
 
 def end_with(report: dict[str, Any], json: bool, show: Callable[[dict[str, Any]], None], ok: bool) -> NoReturn:
-    """Print the report, as JSON or for people, and exit with 0 or 1."""
+    """Print the report as JSON or as text, and exit with 0 if `ok`, otherwise with 1."""
     if json:
         _print_json(report)
     else:
@@ -552,7 +546,7 @@ def end_with(report: dict[str, Any], json: bool, show: Callable[[dict[str, Any]]
 
 
 def _print_json(value: dict[str, Any]) -> None:
-    """Print JSON. If its reader ends early, the command still ends with its own exit code."""
+    """Print JSON. A closed pipe does not change the command's exit code."""
     try:
         typer.echo(json_text(value, indent=1))
     except BrokenPipeError:
@@ -563,15 +557,16 @@ def _print_json(value: dict[str, Any]) -> None:
 
 
 def main() -> None:
-    """The `trilogue` script."""
+    """Entry point of the `trilogue` script."""
     prepare_streams()
     stop_once()
     sys.exit(run(sys.argv[1:]))
 
 
 def run(arguments: list[str]) -> int:
-    """Run one command line; return its exit code. Errors are one line on standard error, never a traceback."""
-    logging.getLogger("trilogue").addHandler(logging.NullHandler())  # else Python prints log lines beside the error
+    """Run one command line and return its exit code. Errors are one line on standard error, never a traceback."""
+    # Without a handler, Python prints log lines beside the error.
+    logging.getLogger("trilogue").addHandler(logging.NullHandler())
     _add_plugins(arguments)
     try:
         with _unit_warnings_as_lines():
@@ -588,7 +583,7 @@ def run(arguments: list[str]) -> int:
     except (KeyboardInterrupt, typer.Abort):
         return _say("interrupted", INTERRUPTED)
     except BrokenPipeError:
-        # The reader of our output has ended. Python must not try to write the rest at exit.
+        # The output pipe is closed, so Python must not flush the rest at exit.
         silence(sys.stdout)
         return FINE
     except OSError as error:
@@ -599,7 +594,7 @@ def run(arguments: list[str]) -> int:
 
 @contextlib.contextmanager
 def _unit_warnings_as_lines() -> Iterator[None]:
-    """Print each `UnitWarning` at once as one line on standard error, whatever PYTHONWARNINGS says."""
+    """Print each `UnitWarning` immediately as one line on standard error, regardless of PYTHONWARNINGS."""
     show_other = warnings.showwarning
 
     def show(message: Warning | str, category: type[Warning], *details: Any, **named: Any) -> None:
@@ -615,7 +610,7 @@ def _unit_warnings_as_lines() -> Iterator[None]:
 
 
 def _add_plugins(arguments: list[str]) -> None:
-    """Add the group of commands that is named, or all of them if no command is: they are slow to import."""
+    """Load only the command group that the arguments name, since groups are slow to import. Load all if none matches."""
     first = next((word for word in arguments if not word.startswith("-")), None)
     if first is not None and first in {command.callback.__name__ for command in app.registered_commands if command.callback}:
         return
@@ -638,12 +633,10 @@ def _say(what: object, code: int) -> int:
 
 
 def _say_usage(error: Exception) -> int:
-    """An error of the option parser, whichever module of typer or click it comes from; anything else is a bug, and
-    raised.
-    """
+    """Print a usage error from Typer or Click, and return its exit code. Any other exception is a bug, and is re-raised."""
     message: Callable[[], str] | None = getattr(error, "format_message", None)
     if message is None:
-        sys.excepthook = sys.__excepthook__  # Ray's own one asks its head first: if that is gone, nothing is ever printed
+        sys.excepthook = sys.__excepthook__  # Ray's hook contacts the head first, and never prints if the head is down.
         raise error
     if type(error).__name__ == "NoArgsIsHelpError":
         print(message())

@@ -1,4 +1,4 @@
-"""`trilogue gateway` serves in this process; `trilogue up --http` leaves a gateway on this machine, as a Ray actor."""
+"""Run a gateway: in this process for `trilogue gateway`, or as a Ray actor on this machine for `trilogue up --http`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from trilogue.cluster.settings import LOOPBACK, split_listen
 
 
 class Wish(NamedTuple):
-    """Where a gateway listens, its key files, the origins that may use it, and its policy for tokens."""
+    """A gateway's options: listen address, key files, allowed origins and token policy."""
 
     host: str
     port: int
@@ -38,7 +38,7 @@ def wish_of(
     issuers: list[str] | None = None,
     leeway_s: float | None = None,
 ) -> Wish:
-    """Check the options; `listen` is PORT or HOST:PORT. Raises `UsageError`."""
+    """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
     if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
         raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
     from trilogue.cluster.gateway.members import TokenPolicy, read_key
@@ -59,7 +59,7 @@ def wish_of_up(
     issuers: list[str] | None,
     leeway_s: float | None,
 ) -> Wish | None:
-    """Check the `--http` options of `trilogue up`. Return None if they ask for no gateway. Raises `UsageError`."""
+    """Validate the `--http` options of `trilogue up`. Return None if they request no gateway. Raises `UsageError`."""
     if not http and (keys or origins):
         raise UsageError("--http-key and --http-origin are for a gateway: give --http PORT, too")
     if not http and (audiences or issuers or leeway_s is not None):
@@ -68,7 +68,7 @@ def wish_of_up(
 
 
 async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> None:
-    """Serve until this is cancelled."""
+    """Run the gateway until cancelled."""
     from trilogue.cluster.gateway import Gateway, server
 
     await check_answers(known)
@@ -82,10 +82,10 @@ async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> 
 
 
 def leave_running(run: RunFile, wish: Wish | None) -> str:
-    """Replace this machine's gateway, or only end it; return the new one's URL. Raises `LaunchError`."""
+    """Replace this machine's gateway and return the new URL, or only stop it if `wish` is None. Raises `LaunchError`."""
     from trilogue.cluster.ray_head import head_environment, join
 
-    if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # `join` must be the first to import it
+    if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # `join` must be the first to import Ray.
         join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
     import ray
 
@@ -103,7 +103,7 @@ def leave_running(run: RunFile, wish: Wish | None) -> str:
         url: Any = ray.get(actor.ready.remote(), timeout=DEFAULT_LIMITS.ray_notice_ms / 1000)
     except ray.exceptions.RayError:
         ray.kill(actor, no_restart=True)
-        raise LaunchError("the system is up, but its gateway does not start: `trilogue gateway` says why") from None
+        raise LaunchError("the system is up, but its gateway does not start: run `trilogue gateway` to see why") from None
     return str(url)
 
 

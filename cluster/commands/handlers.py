@@ -1,4 +1,4 @@
-"""`trilogue handlers …`: run a group of handlers, see how it is, and help its sessions on."""
+"""`trilogue handlers …`: run a group of handlers, show its status, and manage its sessions."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ from trilogue.cluster.launcher import join_system
 from trilogue.cluster.terminal import run as finish
 from trilogue.cluster.terminal import says, to_paste
 
-app = typer.Typer(help="Run a group of handlers, see how it is, and help its sessions on.", no_args_is_help=True)
+app = typer.Typer(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
-GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name that its App has.")]
+GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name of the group's App.")]
 ORDERS: Final[dict[operating.Order, tuple[str, str, str]]] = {
-    "retry": ("Let parked or retrying sessions try again now.", "tries again", "is not parked"),
-    "skip": ("Let sessions continue without the event that has failed, or that hangs.", "goes on", "is not parked"),
-    "pause": ("Handle nothing of these sessions until `resume`. Messages are still stored.", "is paused", "waits already"),
-    "resume": ("Let paused sessions go on.", "goes on", "is not paused"),
+    "retry": ("Retry parked or retrying sessions now.", "is being retried", "is not parked"),
+    "skip": ("Skip the failed or hung event of each session, and continue.", "has resumed", "is not parked"),
+    "pause": ("Stop handling these sessions until `resume`. Messages are still stored.", "is paused", "is already waiting"),
+    "resume": ("Resume paused sessions.", "has resumed", "is not paused"),
 }
-"""{command: (its help, what it says if it has changed a session, and if not)}"""
+"""For each command: its help text, its output for a changed session, and its output for an unchanged session."""
 
 
-@app.command(help="Run the handlers of an App. They end at Ctrl-C, or when they are stopped or replaced.")
+@app.command(help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
 def run(
     target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")],
-    workers: Annotated[int, typer.Option(metavar="N", help="So many Ray actors; 0: this process works itself.")] = 0,
+    workers: Annotated[int, typer.Option(metavar="N", help="Number of Ray actors; 0 runs in this process.")] = 0,
     address: Address = None,
     data: Data = None,
 ) -> None:
@@ -51,12 +51,12 @@ def run(
     finish(check_answers(known))
     sys.path.insert(0, os.getcwd())
     if workers > 0:
-        join_system(known)  # before the module may import Ray
+        join_system(known)  # Join before the user's module can import Ray.
     group = _group_in(target)
     logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
-    with says(f"running {group.name}", "its workers have ended"), start_workers(group, known, workers, {}) as running:
+    with says(f"running {group.name}", "its workers have stopped"), start_workers(group, known, workers, {}) as running:
         where = f"in {counted(workers, 'Ray actor')}" if workers else "in this process"
-        typer.echo(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C ends it")
+        typer.echo(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C stops it")
         running.wait()
     typer.echo(f"{group.name} was stopped, or other workers have replaced these")
 
@@ -74,7 +74,7 @@ def _group_in(target: str) -> Group:
 
 
 @app.command(
-    help="Show what is behind, and what is parked and why. Exit code 1: a handler has failed, a group has no worker, "
+    help="Show each group's backlog and parked sessions. Exit code 1: a handler has failed, a group has no worker, "
     "or its workers have different patterns."
 )
 def status(
@@ -87,7 +87,7 @@ def status(
         async with client_of(locate(address, data)) as client:
             return [await operating.status(client, name) for name in await _groups(client, group)]
 
-    with says("asking how the handlers are"):
+    with says("querying the handlers' status"):
         groups = finish(gather())
     is_fine = all(
         one["workers"] and not one["patterns_differ"] and all(parked["paused"] for parked in one["parked"]) for one in groups
@@ -96,10 +96,10 @@ def status(
 
 
 async def _groups(client: Client, only: str | None) -> list[str]:
-    """All groups, or this one. Raises `UsageError` if it is not there."""
+    """Return all group names, or just `only` if it is given. Raises `UsageError` if that group does not exist."""
     groups = await operating.groups(client)
     if only is not None and only not in groups:
-        raise UsageError(f"there is no group {only!r}; these are: {', '.join(groups) or 'none'}")
+        raise UsageError(f"there is no group {only!r}; existing groups: {', '.join(groups) or 'none'}")
     return groups if only is None else [only]
 
 
@@ -110,17 +110,19 @@ def _add_order(what: operating.Order) -> None:
     def order(
         group: GroupName,
         sessions: Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="The sessions' ids.")] = None,
-        everything: Annotated[bool, typer.Option("--all", help="All that wait for this (not for `pause`).")] = False,
+        everything: Annotated[bool, typer.Option("--all", help="All eligible sessions (not for `pause`).")] = False,
         address: Address = None,
         data: Data = None,
         json: Json = False,
     ) -> None:
         if bool(sessions) == everything or (everything and what == "pause"):
-            raise UsageError("name the sessions" + ("" if what == "pause" else ", or say --all"))
-        with says("changing the sessions", "see `trilogue handlers status`, and name the session again if it is behind"):
+            raise UsageError("name the sessions" + ("" if what == "pause" else ", or pass --all"))
+        with says(
+            "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
+        ):
             done = finish(_order(locate(address, data), group, sessions or (), what))
         said = "\n".join(f"{session} {changed if is_changed else same}" for session, is_changed in done.items())
-        end_with({"group": group, "changed": done}, json, lambda _: typer.echo(said or "no session waits for that"), True)
+        end_with({"group": group, "changed": done}, json, lambda _: typer.echo(said or "no session is eligible"), True)
 
 
 for _what in ORDERS:
@@ -138,29 +140,29 @@ async def _order(known: Known, group: str, sessions: Sequence[str], what: operat
         return done
 
 
-@app.command(help="End the group's workers after their commits, wherever they run. Its states and timers stay.")
+@app.command(help="Stop the group's workers on all machines after their pending commits. States and timers are kept.")
 def stop(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
     async def check() -> None:
         async with client_of(known) as client:
             await _groups(client, group)
 
     known, stopped = locate(address, data), set[str]()
-    with says("stopping the workers", "the same command again goes on"):
+    with says("stopping the workers", "repeat the command to continue"):
         finish(check())
         with contextlib.suppress(Unavailable):
             stopped.update(finish(stop_workers(known, group)))
-        with contextlib.suppress(LaunchError):  # actors that hang, or that Ray is restarting just now
+        with contextlib.suppress(LaunchError):  # Also kill actors that are hung, or that Ray is restarting.
             join_system(known)
             from trilogue.cluster.worker_actors import actors_of
 
             for actor in actors_of(own_namespace(), group):
                 actor.kill()
         stopped.update(finish(stop_workers(known, group)))
-    said = f"{group}: {counted(len(stopped), 'worker')} ended" if stopped else f"{group} has no worker"
+    said = f"{group}: {counted(len(stopped), 'worker')} stopped" if stopped else f"{group} has no worker"
     end_with({"group": group, "stopped": sorted(stopped)}, json, lambda _: typer.echo(said), True)
 
 
-@app.command(help="Delete the states and timers of a stopped group. It can begin anew then: messages stay.")
+@app.command(help="Delete the states and timers of a stopped group. Messages are kept, so the group can start over.")
 def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
     async def delete() -> int:
         async with client_of(locate(address, data)) as client:
@@ -173,7 +175,7 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
     end_with({"group": group, "sessions": sessions}, json, lambda _: typer.echo(said), True)
 
 
-# ---------------------------------------------------------------------- for people
+# ---------------------------------------------------------------------- text output
 
 
 def _show(groups: list[dict[str, Any]], named: Named) -> None:
@@ -199,9 +201,9 @@ def _show(groups: list[dict[str, Any]], named: Named) -> None:
 
 def _behind_in_words(behind: dict[str, Any]) -> str:
     if not behind["messages"]:
-        return "nothing" if behind["exact"] else "not known: too much was stored since the last checkpoint"
+        return "nothing" if behind["exact"] else "unknown: too much was stored since the last checkpoint"
     much = f"{counted(behind['messages'], 'message')} in {counted(behind['sessions'], 'session')}"
-    oldest = f"; the oldest came {_duration(behind['oldest_s'])} ago, to {behind['oldest']!r}" if behind["oldest"] else ""
+    oldest = f"; the oldest arrived {_duration(behind['oldest_s'])} ago, in {behind['oldest']!r}" if behind["oldest"] else ""
     return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
 
 

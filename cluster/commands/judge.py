@@ -1,21 +1,20 @@
-"""Checks that one partition's frames on all of its stores are as trilogue promises: the pure half of `trilogue verify`.
+"""Check one partition's frames on all of its stores against the guarantees: the pure part of `trilogue verify`.
 
-``verify`` reads the frames, and hands them in store by store, in the order of their indexes. What is checked of each frame:
+`verify` reads the frames and passes them in store by store, in index order. The checks for each frame:
 
-1. Its CRCs are right, it is of this log and partition, its index follows that of the frame before, and its `prev_crc` is the
-   CRC of that frame.
-2. Its epoch is not lower than that of the frame before, and the frames that it calls committed come before it.
+1. Its CRCs are valid, it belongs to this log and partition, its index follows the previous frame's, and its `prev_crc` is the
+   previous frame's CRC.
+2. Its epoch is not lower than the previous frame's, and its `committed_upto` is below its own index.
 3. All stores have the same frame at the same index.
-4. Its records can be read. A session's seqs are 1, 2, 3 …, and so are the numbers of each sender in it, with its skips: so each
-   `(sender_id, n)` is there once. Each session is in its own partition.
-5. If its messages were trimmed, a store may have kept only their numbers (`Gone`), which are checked as well. There must be a
-   record of the trim. It may come after the checked frames, for a system that runs may trim meanwhile.
-6. An idempotency key belongs to one message of its session within its time; an alias stands for such a message, with the same
-   body.
-7. A session's revisions are 1, 2, 3 …, and no message follows its end. The numbers of relays may jump to a later epoch.
+4. Its records can be decoded. A session's seqs are 1, 2, 3 …, and so are each sender's numbers in it, including skips, so each
+   `(sender_id, n)` occurs once. Each session is in the partition that its name maps to.
+5. For trimmed messages a store may keep only the numbers (`Gone`), which are checked too. A trim record must cover them. That
+   record may come after the checked frames, because a running system can trim during the check.
+6. Within its lifetime, an idempotency key belongs to one message of its session. An alias refers to such a message and has the
+   same body.
+7. A session's revisions are 1, 2, 3 …, and no message follows its close. Mutation numbers may jump to a later epoch.
 
-It keeps in memory: the sessions and senders, the keys whose time is not over, and the frames that only some stores have handed
-in yet.
+Memory use: all sessions and senders, the unexpired keys, and the CRCs of frames that only some stores have delivered so far.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ PROBLEMS_KEPT_MAX = 1_000
 
 
 class Problem(NamedTuple):
-    """One thing that is not as promised. `kind` is one word, which later versions do not change."""
+    """One violation of the guarantees. `kind` is a single word that is stable across releases."""
 
     kind: str
     where: str
@@ -62,7 +61,7 @@ class Problem(NamedTuple):
 
 @dataclass(slots=True)
 class Findings:
-    """The counts and the problems of all partitions. Keeps the first `PROBLEMS_KEPT_MAX` problems."""
+    """Counts and problems across all partitions. Only the first `PROBLEMS_KEPT_MAX` problems are kept."""
 
     problems: list[Problem] = field(default_factory=list)
     problem_count: int = 0
@@ -76,14 +75,13 @@ class Findings:
     senders: int = 0
 
     def add(self, kind: str, where: str, text: str) -> None:
-        """Add a problem."""
         self.problem_count += 1
         if len(self.problems) < PROBLEMS_KEPT_MAX:
             self.problems.append(Problem(kind, where, text))
 
 
 class _Copy:
-    """The last frame of one store that was checked."""
+    """The checker's position in one store's log."""
 
     __slots__ = ("broken", "crc", "epoch", "first", "index")
 
@@ -92,14 +90,14 @@ class _Copy:
         self.index = first - 1
         self.crc = 0
         self.epoch = 0
-        self.broken = first > 1  # the frame before could not be read: the next one's `prev_crc` cannot be checked
+        self.broken = first > 1  # True if the previous frame was not read, so the next `prev_crc` cannot be checked.
 
 
 class PartitionJudge:
-    """Checks one partition. Hand in each store's frames with `take` and `unreadable`; then, while it `misses_trims`, the frames
-    after those with `take_trims`; then call `finish`.
+    """Checks one partition. Pass each store's frames to `take` and `unreadable`. Then, while `misses_trims` is true, pass the
+    later frames to `take_trims`. Finally call `finish`.
 
-    `firsts`: {store: the index of its first frame}. For one of them that is 1.
+    `firsts` maps each store to the index of its first frame. At least one store must start at 1.
     """
 
     def __init__(
@@ -126,7 +124,7 @@ class PartitionJudge:
         self._trims = TrimJudge(findings)
 
     def next_index(self, store: str) -> int:
-        """The index of the frame that is expected from `store` next."""
+        """Return the index of the next frame expected from `store`."""
         return self._copies[store].index + 1
 
     def take(self, store: str, frames: Sequence[bytes]) -> None:
@@ -135,18 +133,18 @@ class PartitionJudge:
             self._take_one(store, frame)
 
     def unreadable(self, store: str, why: str) -> None:
-        """The next frame of `store` cannot be read: it is damaged."""
+        """Record that the next frame of `store` is damaged and cannot be read."""
         index = self.next_index(store)
         self._findings.add("damaged", self._where(store, index), why)
         self._step(store, index, None)
 
     @property
     def misses_trims(self) -> bool:
-        """Whether messages are gone of which no trim has been found so far."""
+        """True if some deleted messages are not covered by any trim record seen so far."""
         return bool(self._trims.unnamed())
 
     def take_trims(self, store: str, frames: Sequence[bytes]) -> None:
-        """Look for trims in frames of `store` that come after the checked ones."""
+        """Scan frames that follow the checked ones for trim records only."""
         for frame in frames:
             with contextlib.suppress(ProtocolError):
                 index = header_of(frame, self._frame_bytes_max).index
@@ -157,10 +155,12 @@ class PartitionJudge:
                         self._trims.trim(record)
 
     def finish(self, end: int) -> None:
-        """Report the stores that have not handed in all frames up to `end`, and the messages that are gone without a trim."""
+        """Report stores whose logs stop before frame `end`, and deleted messages that no trim covers."""
         for store, copy in self._copies.items():
             if copy.index < end:
-                self._findings.add("missing", self._where(store, copy.index + 1), f"it ends here; others go on to frame {end}")
+                self._findings.add(
+                    "missing", self._where(store, copy.index + 1), f"the log ends here; other stores continue to frame {end}"
+                )
         self._findings.sessions += len(self._last_seq)
         self._findings.senders += len(self._last_n)
         self._trims.finish()
@@ -194,10 +194,12 @@ class PartitionJudge:
         if header.epoch < copy.epoch:
             self._findings.add("epoch", where, f"epoch {header.epoch} comes after epoch {copy.epoch}")
         if header.committed_upto >= index:
-            self._findings.add("committed", where, f"it calls frame {header.committed_upto} committed, which is not before it")
+            self._findings.add(
+                "committed", where, f"it marks frame {header.committed_upto} as committed, which is not an earlier frame"
+            )
 
     def _step(self, store: str, index: int, header: Header | None) -> None:
-        """Go on to the store's next frame; compare the stores as soon as all have handed in this one."""
+        """Advance to the store's next frame, and compare the stores once all of them have delivered frame `index`."""
         copy = self._copies[store]
         copy.index = index
         copy.broken = header is None
@@ -214,7 +216,7 @@ class PartitionJudge:
                 "disagree", f"partition {self.partition} frame {index}", f"the stores hold different frames: {shown}"
             )
         if self._read_upto < index:
-            # No copy could be read: go on after it. The gaps in the numbers show what was in it.
+            # No copy was readable, so skip the frame. The gaps in later numbers show what it contained.
             self._findings.add("lost", f"partition {self.partition} frame {index}", "no store holds a readable copy")
             self._read_upto = index
 
@@ -238,7 +240,7 @@ class PartitionJudge:
             elif isinstance(record, Gone):
                 self._keys.take_gone(record)
             elif isinstance(record, Alias) and not self._trims.is_gone(record.session, record.seq):
-                self._keys.take_alias(where, record)  # a message that is gone keeps no key whose time is over
+                self._keys.take_alias(where, record)  # Skipped for a deleted message, which keeps no expired key.
         return True
 
     def _judge(self, where: str, index: int, record: Record) -> None:
@@ -259,7 +261,7 @@ class PartitionJudge:
         if isinstance(record, Trim):
             last_seq = self._last_seq.get(session, 0)
             if record.before > last_seq + 1:
-                text = f"session {session!r} is trimmed below {record.before}, and ends at {last_seq}"
+                text = f"session {session!r} is trimmed below {record.before}, but its last seq is {last_seq}"
                 self._findings.add("trim", where, text)
             self._trims.trim(record)
             return
@@ -295,7 +297,7 @@ class PartitionJudge:
         if isinstance(record, Revised):
             self._properties[session] = record.properties
         elif record.seq > self._last_seq.get(session, 0):
-            self._findings.add("revision", where, f"session {session!r}: seq {record.seq} is edited before it is there")
+            self._findings.add("revision", where, f"session {session!r}: seq {record.seq} is edited before it exists")
         if (revision := record.properties.revision if isinstance(record, Revised) else record.revision) != before + 1:
             self._findings.add("revision", where, f"session {session!r}: revision {revision} after {before}")
 
@@ -304,38 +306,38 @@ class PartitionJudge:
 
 
 class TrimJudge:
-    """Checks, in the order of the log, that a trim says of all messages that are gone that they are.
+    """Checks, in log order, that a trim record covers every deleted message.
 
-    A trim takes all messages of a session below a seq, so only the last run that is gone in each session has to be checked.
+    A trim deletes all of a session's messages below a seq, so only each session's last deleted run needs to be checked.
     """
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
         self._floor = 0
-        self._before: dict[str, int] = {}  # session -> its messages below this seq were trimmed
-        self._gone: dict[str, tuple[str, int, int]] = {}  # session -> of its last run that is gone: where, frame, last seq
+        self._before: dict[str, int] = {}  # session -> seq below which its messages were trimmed
+        self._gone: dict[str, tuple[str, int, int]] = {}  # session -> its last deleted run: (location, frame, last seq)
 
     def floor(self, where: str, index: int, record: Floor) -> None:
-        """This record trims all messages in the frames up to `record.upto`."""
+        """Record a retention trim of all messages in the frames up to `record.upto`."""
         if record.upto >= index:
-            self._findings.add("trim", where, f"it trims up to frame {record.upto}, which does not lie before it")
+            self._findings.add("trim", where, f"it trims up to frame {record.upto}, which is not an earlier frame")
         self._floor = max(self._floor, record.upto)
 
     def trim(self, record: Trim) -> None:
-        """This record trims a session's messages below `record.before`."""
+        """Record a trim of one session's messages below `record.before`."""
         self._before[record.session] = max(record.before, self._before.get(record.session, 0))
 
     def gone(self, where: str, index: int, record: Gone) -> None:
-        """The messages of this run are gone."""
+        """Record a run whose messages were deleted."""
         self._findings.gone += record.messages
         self._gone[record.session] = where, index, record.first_seq + record.messages - 1
 
     def is_gone(self, session: str, seq: int) -> bool:
-        """Whether this message is gone, or comes before one of its session that is."""
+        """Return true if this message, or a later one in its session, was deleted."""
         return session in self._gone and seq <= self._gone[session][2]
 
     def unnamed(self) -> list[tuple[str, str, int]]:
-        """The sessions with messages that are gone without a trim: (session, where the last such run is, its last seq)."""
+        """Return (session, location, last seq) for each session whose last deleted run no trim covers."""
         return [
             (session, where, last_seq)
             for session, (where, index, last_seq) in self._gone.items()
@@ -343,25 +345,24 @@ class TrimJudge:
         ]
 
     def finish(self) -> None:
-        """Report what is gone without a trim."""
+        """Report the deleted messages that no trim covers."""
         for session, where, last_seq in self.unnamed():
-            self._findings.add("gone", where, f"session {session!r}: seq {last_seq} is gone, and no trim names it")
+            self._findings.add("gone", where, f"session {session!r}: seq {last_seq} was deleted, but no trim covers it")
 
 
 class KeyJudge:
-    """Checks one partition's idempotency keys, in the order of the log. It forgets each one when its time is over."""
+    """Checks one partition's idempotency keys in log order, and forgets each key when it expires."""
 
     def __init__(self, findings: Findings, honoured_ms: int = DEFAULT_LIMITS.key_honoured_ms) -> None:
         self._findings, self._honoured_us = findings, honoured_ms * 1000
-        self._leaps: Times = ()  # the last known leaps of the log's clock
-        self._unsure_until_us = 0  # until then an alias may stand for a key that was forgotten before these leaps were known
+        self._leaps: Times = ()  # the most recently recorded clock jumps of the log
+        self._unsure_until_us = 0  # Until this time, an alias may refer to a key dropped before the jumps were known.
         self._seqs: dict[tuple[str, str], int] = {}  # (session, key) -> the seq of its newest message
-        self._keyed: dict[
-            tuple[str, int], tuple[str, int, bytes]
-        ] = {}  # (session, seq) -> key, stored_at_us, digest; oldest first
+        # (session, seq) -> (key, stored_at_us, digest), oldest first
+        self._keyed: dict[tuple[str, int], tuple[str, int, bytes]] = {}
 
     def take(self, where: str, run: Run, keys: list[str | None]) -> None:
-        """Take in a run whose messages have these keys."""
+        """Record the keys of a run's messages, and report duplicates."""
         self._forget(run.stored_at_us)
         for k, key in enumerate(keys):
             if key is None:
@@ -374,26 +375,26 @@ class KeyJudge:
             self._keyed[run.session, seq] = key, run.stored_at_us, digest_of(run.bodies[k])
 
     def take_gone(self, record: Gone) -> None:
-        """Take in the keys that are left of a run whose messages are gone."""
+        """Record the keys that remain from a run whose messages were deleted."""
         self._forget(record.stored_at_us)
         for k, key, digest in record.keyed:
             self._seqs[record.session, key] = record.first_seq + k
             self._keyed[record.session, record.first_seq + k] = key, record.stored_at_us, digest
 
     def take_leaps(self, record: Leaps) -> None:
-        """From here on, count ages with these leaps."""
+        """Use the record's clock jumps to compute the ages of keys from now on."""
         self._leaps = record.leaps
         self._unsure_until_us = record.stored_at_us + self._honoured_us
 
     def take_alias(self, where: str, alias: Alias) -> None:
-        """Check a record that stands for an earlier message."""
+        """Check that an alias refers to a message with an unexpired key and the same body."""
         self._forget(alias.stored_at_us)
         known = self._keyed.get((alias.session, alias.seq))
         if known is None and alias.stored_at_us < self._unsure_until_us:
             return
         if known is None or known[2] != alias.digest:
-            why = "has no key that is honoured" if known is None else "has another body"
-            text = f"sender {alias.sender_id!r} in {alias.session!r}: n {alias.n} stands for seq {alias.seq}, which {why}"
+            why = "has no unexpired key" if known is None else "has a different body"
+            text = f"sender {alias.sender_id!r} in {alias.session!r}: n {alias.n} refers to seq {alias.seq}, which {why}"
             self._findings.add("alias", where, text)
 
     def _forget(self, now_us: int) -> None:

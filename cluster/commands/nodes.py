@@ -1,4 +1,4 @@
-"""`trilogue nodes` and `trilogue drain`: the machines of a system, and what is on each."""
+"""`trilogue nodes` and `trilogue drain`: list the machines of a system, and move everything off one of them."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from trilogue.cluster.terminal import Progress
 
 
 async def nodes(known: Known) -> dict[str, Any]:
-    """{"machines": see `machines_of`}. Raises `Unavailable`."""
+    """Return `{"machines": ...}` as built by `machines_of`. Raises `Unavailable`."""
     return {"machines": machines_of(await gather(known))}
 
 
 def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
-    """What is on each machine, from the system's status. `copies`: how many partitions need a store there."""
+    """List what each machine hosts, from the system's status. `copies` is the number of partitions with a replica on it."""
     actors, supervisor = status["actors"], leading(status["actors"])
     at = {name: machine_of(one["address"]) for name, one in actors.items()}
     needed = defaultdict[int, set[str]](set)
@@ -32,7 +32,7 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
             needed[one["partition"]] |= {name for _, stores in one["ranges"] for name in stores}
     places, drained = supervisor.get("machines", {}), supervisor.get("drained", [])
     found = []
-    # Those where nothing is to be, and nothing ever was, are shown only if somebody has drained them.
+    # A machine that has never hosted anything and has nothing assigned is listed only if it was drained.
     for machine in sorted({*at.values(), *places.values(), *supervisor.get("record", {}).get("drained", [])}):
         here = sorted(name for name, host in at.items() if host == machine)
         stores = [name for name, host in places.items() if host == machine and name not in at]
@@ -54,14 +54,14 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 async def ask_supervisor(known: Known, say: Say, *items: Any) -> Any:
-    """Ask the Supervisor that leads, and again if it ends or moves meanwhile. Raises `Unavailable`, also for a refusal."""
+    """Send a request to the leading Supervisor, and retry if it exits or moves. Raises `Unavailable`, also on a refusal."""
     known.trust.need_all_rights("change the system")
-    wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # it writes the change down on each machine
+    wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # The Supervisor persists the change on every machine.
 
     async def once() -> Any:
         supervisor = leading((await gather(known))["actors"])
         if not supervisor:
-            raise Unavailable("no Supervisor answers, and nothing is changed without it: try again in a while")
+            raise Unavailable("no Supervisor responds, and changes need one: try again shortly")
         async with connection_to(supervisor["address"], known.trust) as connection:
             return await connection.request(say, *items, timeout_ms=wait_ms)
 
@@ -73,9 +73,9 @@ async def ask_supervisor(known: Known, say: Say, *items: Any) -> Any:
 
 
 async def drain(known: Known, machine: str, *, undo: bool, timeout_s: float, progress: Progress) -> dict[str, Any]:
-    """Empty the machine, and wait until it is empty; with `undo`, let it be used again. Returns what is on it then.
+    """Drain the machine and wait until it is empty; with `undo`, return it to service. Return its entry in `machines_of`.
 
-    Raises `Unavailable`, also if it must not be drained, or is not empty in time: then the system goes on emptying it.
+    Raises `Unavailable` if the drain is refused or times out. After a timeout the drain continues.
     """
     machine = machine_name(machine)
     await ask_supervisor(known, Say.DRAIN, machine, not undo)
@@ -86,7 +86,7 @@ async def drain(known: Known, machine: str, *, undo: bool, timeout_s: float, pro
                 if undo or found["state"] == "empty":
                     return found
                 actors, copies = counted(len(found["actors"]), "actor"), counted(found["copies"], "partition")
-                progress(f"{machine}: {actors}, and copies of {copies}, are still there")
+                progress(f"{machine}: still has {actors} and copies of {copies}")
                 await asyncio.sleep(DEFAULT_LIMITS.machines_look_ms / 1000)
     except TimeoutError:
-        raise Unavailable(f"{machine} is not empty yet, and goes on being emptied: see `trilogue nodes`") from None
+        raise Unavailable(f"{machine} is not empty yet, and the drain continues: see `trilogue nodes`") from None

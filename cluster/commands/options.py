@@ -9,9 +9,9 @@ import typer
 
 
 def named_path(text: str) -> Path:
-    """Parse an option that names a file or a directory. An empty one is refused: it would mean the working directory."""
+    """Parse a file or directory option. An empty value is refused, because it would mean the working directory."""
     if not text:
-        raise typer.BadParameter("it is empty: name a file or a directory")
+        raise typer.BadParameter("the path is empty: name a file or a directory")
     return Path(text)
 
 
@@ -25,7 +25,8 @@ def flag(help: str, *names: str) -> Any:
 
 Session = Annotated[str, typer.Argument(metavar="SESSION", help="The session's id.")]
 Address = Annotated[
-    str | None, option("HOST:PORT", "Any actor of the system; the token comes from TRILOGUE_TOKEN_FILE.", "--address")
+    str | None,
+    option("HOST:PORT", "Address of any actor of the system. The token is read from TRILOGUE_TOKEN_FILE.", "--address"),
 ]
 Data = Annotated[Path | None, option("DIR", "The system's data directory.", "--data", parser=named_path)]
-Json = Annotated[bool, flag("One JSON object, whose keys stay what they are.", "--json")]
+Json = Annotated[bool, flag("Print one JSON object. Its keys are stable across releases.", "--json")]

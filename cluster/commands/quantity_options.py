@@ -13,19 +13,19 @@ from trilogue.cluster.quantities import SECONDS, parse_duration, parse_size
 
 
 def seconds_option(help: str, *names: str, least: float = 0, most: float = math.inf, whole: bool = False) -> Any:
-    """An option whose value is seconds: a `float`, or an `int` if `whole`."""
+    """Return an option whose value is in seconds: a `float`, or an `int` if `whole`."""
     parser = _parser(parse_duration, "seconds", "90, 90s, 5m or 1.5h", least, most, whole)
     return typer.Option(*names, metavar="TIME", help=help, parser=parser)
 
 
 def days_option(help: str, *, least: int, most: int) -> Any:
-    """An option whose value is whole days."""
+    """Return an option whose value is a whole number of days."""
     parser = _parser(lambda text: parse_duration(text) / SECONDS["d"], "days", "90, 90d, 2w or 1y", least, most, True)
     return typer.Option(metavar="TIME", help=help, parser=parser)
 
 
 def bytes_option(help: str, *, least: int, most: int) -> Any:
-    """An option whose value is whole bytes."""
+    """Return an option whose value is a whole number of bytes."""
     return typer.Option(metavar="SIZE", help=help, parser=_parser(parse_size, "bytes", "256, 4KB or 4KiB", least, most, True))
 
 
@@ -39,10 +39,10 @@ def _parser(
             try:
                 value = float(parse(text))
             except ValueError as error:
-                raise typer.BadParameter(f"{text!r}: {error}; write it as in {examples}") from None
+                raise typer.BadParameter(f"{text!r}: {error}; use a value such as {examples}") from None
         if not least <= value <= most or (whole and not value.is_integer()):
             bounds = f"at least {least:,}" if most == math.inf else f"from {least:,} to {most:,}"
-            raise typer.BadParameter(f"{text!r} is not in the range: give {'whole ' * whole}{unit}, {bounds}")
+            raise typer.BadParameter(f"{text!r} is out of range: give {'whole ' * whole}{unit}, {bounds}")
         return int(value) if whole else value
 
     return convert

@@ -1,8 +1,8 @@
-"""The deprecated `trilogue verify --repair`: returns when the stores are whole again.
+"""The deprecated `trilogue verify --repair`, which returns when the stores are intact again.
 
 A running system backfills damaged stores from their peers. So a stopped system is started on a private Ray, verified until the
-backfill is complete, and stopped again. A start gives up frames that no store has, so it then needs `--accept-loss`.
-If the stores' indexes do not know what was in such a frame, ``accept_loss`` replaces it, and the system is started again.
+backfill is complete, and stopped again. A start discards frames that no store has, which requires `--accept-loss`. If the
+stores' indexes do not describe such a frame, `accept_loss` replaces it, and the system is started again.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from trilogue.cluster.terminal import run, to_paste
 
 START_TIMEOUT_S: Final = 180
 LOSSY_START_TIMEOUT_S: Final = 30
-"""For the first start with lost frames, whose partitions may never open. The time to read the stores is added to both."""
+"""Timeout of the first start with lost frames, which may never finish. The stores' read time is added to both timeouts."""
 STALL_TIMEOUT_S: Final = 60
-"""The repair ends when no store has received a frame for this long."""
+"""The repair stops when no store has received a frame for this many seconds."""
 VERIFY_INTERVAL_S: Final = 1.0
 
 
 def repair(address: str | None, data: Path | None, bars: Bars, *, accept_loss: bool) -> dict[str, Any]:
-    """Repair the stores, and return the report of `trilogue verify` afterwards. Frames that were given up are problems in it.
+    """Repair the stores, and return the report of a final `trilogue verify`. Discarded frames are listed as problems.
 
     Raises `Unavailable` if there is no data, and `LaunchError` if the system does not start.
     """
@@ -65,14 +65,14 @@ def repair(address: str | None, data: Path | None, bars: Bars, *, accept_loss: b
     for store, copies in kept.items():
         if store in stores and store not in after["damaged_files"]:
             after["repairs"].append(_summary(stores[store], copies))
-            after["notes"].append(f"{store} was repaired; {copies} has copies of its damaged files, and may be removed")
+            after["notes"].append(f"{store} was repaired; {copies} has copies of its damaged files, and can be removed")
     given_up = [problem for problem in _losses(before) if problem not in after["problems"]]
     count = after["problem_count"] + len(given_up)
     return after | {"ok": count == 0, "problem_count": count, "problems": [*after["problems"], *given_up]}
 
 
 def _backfill(data: Path, timeout_s: float, bars: Bars) -> dict[str, Any]:
-    """Run the system until its stores are whole or the backfill stalls, and return their status."""
+    """Run the system until its stores are intact or the backfill stalls, and return the stores' status."""
     with start_isolated(settings_of(data=data, allow_tmpfs=True), timeout_s) as cluster:
         known = Known.of(cluster.run_file)
         _verify_until_whole(known, bars)
@@ -84,20 +84,20 @@ def _losses(report: dict[str, Any]) -> list[dict[str, str]]:
 
 
 def _refusal(data: Path, report: dict[str, Any], *, accept_loss: bool, was_migrated: bool) -> str:
-    """Why the system must not be started for a repair; empty if it may be."""
+    """Return the reason why the system must not be started for a repair, or an empty string if it may be."""
     record = read_record(data)
     if record is not None and record.places is not None and record.places.machines > 1:
         return "the stores are on several machines; `trilogue up --ray-address ADDRESS` backfills them over the network"
-    if not report["damaged_files"] and not was_migrated:  # A migration leaves damaged records out, so they are missing instead.
-        return "no store that could be read is damaged"
+    if not report["damaged_files"] and not was_migrated:  # A migration omits damaged records, so they show up as missing.
+        return "no readable store is damaged"
     if not report["mendable"] and not accept_loss:
         command = to_paste("verify", "--data", data, "--repair", "--accept-loss")
-        return f"some frames are on no store; look for older copies of the stores, or give these frames up with `{command}`"
+        return f"some frames are on no store; look for older copies of the stores, or discard these frames with `{command}`"
     return ""
 
 
 def _keep_copies(data: Path, store: str, files: list[str]) -> Path:
-    """Copy a store's damaged files into a new directory: a start may truncate or compact them."""
+    """Copy a store's damaged files into a new directory, because a start may truncate or compact them."""
     kept = Path(tempfile.mkdtemp(prefix=f"damaged-{store}-", dir=data))
     for file in filter(Path.is_file, map(Path, files)):
         shutil.copy2(file, kept)
@@ -119,7 +119,7 @@ def _stores(status: dict[str, Any]) -> dict[str, Any]:
 
 
 def _verify_until_whole(known: Known, bars: Bars) -> dict[str, Any]:
-    """Verify a running system until it is whole or the backfill stalls. A store learns of a damaged frame by reading it."""
+    """Repeat `verify` until the system is intact or the backfill stalls. Reading a damaged frame triggers its backfill."""
     filled, deadline = -1, 0.0
     while True:
         report, status = run(verify(known, bars)), run(gather(known))

@@ -1,16 +1,16 @@
-"""`trilogue rescue`: makes a new register from the stores that are left, when the old one has lost its majority.
+"""`trilogue rescue`: form a new register from the surviving stores after the old one has lost its majority.
 
-The system must run. The steps: look at the stores, ask the operator, fence every partition, decide how each one goes on
-(``rescue_plan``), create the new register, write the partitions' records into it. Rules:
+The system must be running. The steps: inspect the stores, get the operator's confirmation, fence every partition, plan how each
+one resumes (`rescue_plan`), create the new register, and write the partition records to it. Rules:
 
-1. While a majority of the charter's stores answers there is nothing to rescue, and nothing is changed.
-2. Only the operator can know that stores are gone for good, and names them. Every other store must answer; and a store that was
-   named, but still has its data, is not lost: then nothing is changed.
-3. The operator hears what may be lost before anything is changed. It is given up only with `--accept-loss`.
-4. First every store that is left is fenced in every partition, far above every epoch: no earlier writer gets an ack any more.
-   Only then it is decided how each partition goes on.
-5. The new charter begins a new era. As soon as the stores know it, they give no vote under the old one. A partition opens when
-   its record is written. If the rescue is interrupted before, running it again finishes it.
+1. While a majority of the voter set responds, there is nothing to rescue, and nothing is changed.
+2. Only the operator can know that stores are permanently lost, and must name them. Nothing is changed if any other store does
+   not respond, or if a named store still has its data.
+3. The operator is shown what may be lost before anything is changed. Data is discarded only with `--accept-loss`.
+4. Every surviving store is first fenced in every partition, far above every known epoch, so that no earlier writer can get
+   another ack. Only then is each partition's recovery planned.
+5. The new voter set begins a new era. A store that knows it never votes under the old one again. A partition opens when its
+   record is written. If the rescue is interrupted before that, running it again completes it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from trilogue.cluster.commands.rescue_plan import VACANT, Holding, Recovery, lea
 from trilogue.cluster.commands.status import gather, leading
 
 EPOCH_STEP: Final = 1 << 20
-"""The fences are so far above the highest known epoch that they are also above a writer that only lost stores knew."""
+"""How far above the highest known epoch a rescue fences: enough to exceed any epoch that only the lost stores knew."""
 VERSION_STEP: Final = 1 << 40
 FENCE_ATTEMPTS: Final = 5
 CHARTERS_BACK: Final = 64
@@ -47,13 +47,13 @@ Progress = Callable[[str], None]
 
 
 class Facts(NamedTuple):
-    """What the operator is shown before anything is changed."""
+    """The findings that the operator must confirm before anything is changed."""
 
     charter: Charter
-    votes: tuple[str, ...]  # the charter's stores that still have their votes
+    votes: tuple[str, ...]  # the voters whose register state is intact
     lost: tuple[str, ...]
     left: tuple[str, ...]
-    fresh: tuple[str, ...]  # lost ones in whose place a new store of the same name runs
+    fresh: tuple[str, ...]  # lost stores that were replaced by an empty store with the same name
     partitions: int
     least: int
     uncertain: tuple[str, ...]
@@ -61,12 +61,12 @@ class Facts(NamedTuple):
 
     @property
     def whole(self) -> bool:
-        """Whether no acked message can be lost (``rescue_plan``, rule 1)."""
+        """True if no acked message can have been lost (`rescue_plan`, rule 1)."""
         return len({*self.lost, *self.uncertain}) < self.least
 
 
 class Layout(NamedTuple):
-    """The settings of the system that a rescue needs."""
+    """The system settings that a rescue needs."""
 
     stores: tuple[str, ...]
     partitions: int
@@ -83,17 +83,17 @@ async def rescue(
     accept_loss: bool = False,
     limits: Limits = DEFAULT_LIMITS,
 ) -> dict[str, Any] | None:
-    """Rescue the system; the report, or None if `confirm` says no. Raises `UsageError`, or `Unavailable` with the reason."""
-    progress("asking all stores")
+    """Rescue the system and return the report, or None if `confirm` returns false. Raises `UsageError` or `Unavailable`."""
+    progress("querying all stores")
     status = await gather(known)
     layout = _layout(status)
     if strange := sorted(set(lost) - set(layout.stores)):
-        raise UsageError(f"no store is called {' or '.join(strange)}: they are {', '.join(layout.stores)}")
+        raise UsageError(f"no store is named {' or '.join(strange)}; the stores are {', '.join(layout.stores)}")
     watched = leading(status["actors"]).get("watched", {})
     if alive := [name for name in lost if name in status["missing"] and watched.get(name) == "connected"]:
         raise Unavailable(
-            f"nothing was changed: {' and '.join(alive)} may not be lost, the Supervisor is still connected there; if the "
-            "machine is off, try again in a while; if not, `trilogue status` says what to do"
+            f"nothing was changed: the Supervisor is still connected to {' and '.join(alive)}, which may not be lost; if the "
+            "machine is off, try again shortly; otherwise see `trilogue status`"
         )
     async with AsyncExitStack() as stack:
         connections: dict[str, Connection] = {}
@@ -104,31 +104,31 @@ async def rescue(
         work = Rescue(layout, connections, tuple(dict.fromkeys(lost)), limits)
         facts = await work.look()
         if not facts.whole and not accept_loss:
-            raise Unavailable(f"nothing was changed: {may_lose(facts)}; look for their disks first, then say --accept-loss")
+            raise Unavailable(f"nothing was changed: {may_lose(facts)}; try to recover their disks, or pass --accept-loss")
         if not confirm(facts):
             return None
         return {"data": status["data"], **await work.carry_out(facts, progress, accept_loss=accept_loss)}
 
 
 def may_lose(facts: Facts) -> str:
-    """Why acked messages may be lost, in words."""
+    """Explain to the operator why acked messages may be lost."""
     doubted = [*facts.lost, *(name for name in facts.uncertain if name not in facts.lost)]
-    text = f"an acked message is on {facts.least} stores at least, and it may be that those were among {', '.join(doubted)}"
+    text = f"an acked message may have had only {facts.least} copies, all of them on {', '.join(doubted)}"
     cut = [name for name in facts.uncertain if name not in facts.lost]
-    return text + (f" ({', '.join(cut)} cut a damaged end, and cannot tell what was there)" if cut else "")
+    return text + (f" ({', '.join(cut)} truncated a damaged log tail, whose contents are unknown)" if cut else "")
 
 
 def _layout(status: dict[str, Any]) -> Layout:
-    """Raises `Unavailable` unless a Supervisor answers that knows the last change: no store may be forgotten."""
+    """Read the layout from the Supervisor. Raises `Unavailable` unless it is up to date, since no store may be overlooked."""
     supervisor = leading(status["actors"])
     if not supervisor.get("is_current"):
-        raise Unavailable("only a Supervisor knows which stores there are, and none answers that is sure: try again in a while")
+        raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
     stores, partitions = tuple(supervisor["stores"]), len(supervisor["partitions"])
     return Layout(stores, partitions, supervisor["copies"], supervisor["min_copies"])
 
 
 class Rescue:
-    """One rescue. `look` changes nothing."""
+    """One run of a rescue: `look` only reads, and `carry_out` makes the changes."""
 
     def __init__(
         self, layout: Layout, connections: dict[str, Connection], lost: tuple[str, ...], limits: Limits = DEFAULT_LIMITS
@@ -141,14 +141,14 @@ class Rescue:
         self._epochs: dict[int, int] = {}
         self._addresses: dict[int, str] = {}
 
-    # ------------------------------------------------------------------ looking
+    # ------------------------------------------------------------------ inspection
 
     async def look(self) -> Facts:
-        """Find out what is left. Raises `Unavailable` when there is nothing to rescue, or when it cannot be done."""
+        """Inspect the surviving stores. Raises `Unavailable` if a rescue is unnecessary or impossible."""
         survey = await self._register.survey()
         charter = survey.charter
         if charter is None:
-            raise Unavailable("no store that answers knows of a register: nothing was ever kept here, or too much is lost")
+            raise Unavailable("no responding store knows of a metadata quorum: it never existed, or too much is lost")
         self._acceptors = survey.acceptors
         resumed = await self._check_lost(charter)
         await self._check_left(charter)
@@ -171,19 +171,19 @@ class Rescue:
         return self._acceptors.get(name) == charter.acceptors[name]
 
     async def _check_lost(self, charter: Charter) -> bool:
-        """Check rules 1 and 2; return whether an earlier rescue was begun and not finished."""
+        """Check rules 1 and 2. Return true if an earlier rescue was interrupted."""
         votes = [name for name in charter.acceptors if self._has_vote(charter, name)]
         enough = len(votes) >= charter.majority
         if enough and is_first(charter.number) and charter.number > 1 and not await self._is_complete():
-            return True  # a named store may be in the new charter: it is a new one with the old name
+            return True  # A store named as lost may be in the new voter set: it is a replacement with the same name.
         for name in self._lost:
             if name in votes:
-                raise Unavailable(f"{name} answers, and has its memory: it is not lost; nothing was changed")
+                raise Unavailable(f"{name} responds and its state is intact: it is not lost; nothing was changed")
         if not enough:
             return False
         raise Unavailable(
-            f"nothing to rescue: {len(votes)} of the {len(charter.acceptors)} stores that keep the register answer "
-            f"({', '.join(votes)}), and {charter.majority} are enough; lost stores are replaced by themselves"
+            f"nothing to rescue: {len(votes)} of the {len(charter.acceptors)} stores of the metadata quorum respond "
+            f"({', '.join(votes)}), and {charter.majority} are enough; lost stores are replaced automatically"
         )
 
     async def _is_complete(self) -> bool:
@@ -197,27 +197,25 @@ class Rescue:
         return [record_key(partition) for partition in range(self._layout.partitions)]
 
     async def _check_left(self, charter: Charter) -> None:
-        """Raise unless every store that is left answers, and is the same store as before, as far as that is known."""
+        """Raise `Unavailable` unless every surviving store responds and, if it is a voter, has kept its identity."""
         for name in self._left:
             connection = self._connections.get(name)
             if connection is None:
                 raise Unavailable(
-                    f"{name} does not answer: a rescue needs every store that is not lost; wait until it is there, or say "
-                    f"--lost {name} if it is gone for good"
+                    f"{name} does not respond: a rescue needs every store that is not lost; wait until it is back, or pass "
+                    f"--lost {name} if it is permanently lost"
                 )
             info = connection.peer_info
             if not isinstance(info.get("store"), str) or not isinstance(info.get("incarnation"), int):
-                raise Unavailable(f"{name} is not open yet, or refuses to serve (`trilogue status` says why): mend that first")
+                raise Unavailable(f"{name} is not open yet, or refuses to serve (`trilogue status` shows why): fix that first")
             self._members[name] = Member(name, info["store"], info["incarnation"])
             if name in charter.acceptors and name in self._acceptors and not self._has_vote(charter, name):
-                raise Unavailable(
-                    f"{name} is another store than the one that was there, its directory was emptied: say --lost {name}, too"
-                )
+                raise Unavailable(f"{name} is no longer the same store, because its directory was emptied: add --lost {name}")
         if not self._left:
-            raise Unavailable("no store is left: there is nothing to rescue from")
+            raise Unavailable("no store has survived: there is no data to recover")
 
     async def _old_records(self, charter: Charter) -> dict[int, PartitionRecord]:
-        """The partitions' records that the stores that are left last accepted. Lost stores may have had newer ones."""
+        """Return the newest partition records that the surviving stores accepted. Lost stores may have had newer ones."""
         found: dict[int, PartitionRecord] = {}
         first = max(1, charter.number // ERA * ERA, charter.number - CHARTERS_BACK)
         for number in range(charter.number, first - 1, -1):
@@ -227,35 +225,35 @@ class Rescue:
         return found
 
     async def _accepted(self, number: int, key: str) -> bytes:
-        """The value that a store has accepted under the highest ballot; empty if there is none."""
+        """Return the value that was accepted under the highest ballot, or empty bytes if there is none."""
         best = NO_BALLOT, b""
         for name in self._left:
             try:
                 answer = await self._connections[name].request(Say.PREPARE, number, key, *NO_BALLOT)
             except Refused:
-                continue  # it took no part in that charter
+                continue  # This store was not in that voter set.
             vote = vote_from_prepare(answer, self._limits.register_data_bytes_max)
             if vote.value is not None and vote.value.version:
                 best = max(best, (vote.accepted, vote.value.data))
         return best[1]
 
     def _check_records(self, records: dict[int, PartitionRecord]) -> None:
-        """Raise if a lost store that the records name still has its data, or a store that is left is another one than named."""
+        """Raise `Unavailable` if a "lost" replica still has its data, or if a surviving replica's identity has changed."""
         for partition, record in records.items():
             self._epochs[partition] = record.epoch
             self._addresses[partition] = record.address
             for member in (member for one in record.ranges for member in one.members):
                 now = self._connections[member.name].peer_info.get("store") if member.name in self._connections else None
                 if member.name in self._lost and now == member.store:
-                    raise Unavailable(f"{member.name} answers, and has its data: it is not lost; nothing was changed")
+                    raise Unavailable(f"{member.name} responds and still has its data: it is not lost; nothing was changed")
                 if member.name in self._left and now != member.store:
                     raise Unavailable(
-                        f"{member.name} is another store than the one that partition {partition} names, its directory was "
-                        f"emptied: say --lost {member.name}, too"
+                        f"{member.name} is not the store that partition {partition} was written to, because its directory was "
+                        f"emptied: add --lost {member.name}"
                     )
 
     async def _look_at_partitions(self, records: dict[int, PartitionRecord]) -> tuple[str, ...]:
-        """Learn the highest known epochs; return the stores that cannot say what they once held."""
+        """Record the highest known epochs, and return the stores that may have lost frames that they once held."""
         uncertain: set[str] = set()
         for name in self._left:
             status = await self._connections[name].request(Say.STATUS)
@@ -269,10 +267,10 @@ class Rescue:
                     uncertain.add(name)
         return tuple(sorted(uncertain))
 
-    # ------------------------------------------------------------------ carrying it out
+    # ------------------------------------------------------------------ recovery
 
     async def carry_out(self, facts: Facts, progress: Progress, *, accept_loss: bool) -> dict[str, Any]:
-        """Do all steps after the operator's yes. Raises `Unavailable` if more may be lost than was accepted."""
+        """Perform the confirmed rescue. Raises `Unavailable` if it would lose data and `accept_loss` is false."""
         writer = f"rescue {uuid.uuid4().hex}"
         epochs: dict[int, int] = {}
         recoveries: dict[int, Recovery] = {}
@@ -284,7 +282,7 @@ class Rescue:
             recoveries[partition] = recover(holdings, self._layout.copies, self._layout.min_copies, vacant)
         self._check_recoveries(recoveries, accept_loss=accept_loss)
         charter = facts.charter if facts.resumed else rescued(facts.charter.number, self._keepers(facts))
-        progress(f"founding charter {charter.number} of the register on {', '.join(charter.acceptors)}")
+        progress(f"forming the new metadata quorum (voter set {charter.number}) on {', '.join(charter.acceptors)}")
         await self._register.adopt(charter)
         await self._register.tell(charter, self._connections)
         kept = set()
@@ -293,16 +291,16 @@ class Rescue:
             record = PartitionRecord(epochs[partition], writer, self._addresses.get(partition, ""), recovery.ranges)
             version = charter.number // ERA * VERSION_STEP
             if isinstance(await self._register.restore(record_key(partition), version, encode_record(record)), NotInForce):
-                kept.add(partition)  # an earlier run restored it
+                kept.add(partition)  # An earlier rescue already restored this record.
         return self._report(facts, charter, recoveries, kept)
 
     def _keepers(self, facts: Facts) -> dict[str, str]:
-        """The stores of the new charter: first those of the old one, then others that are left, then new ones."""
+        """Choose the new voters: first the intact old voters, then other surviving stores, then empty replacements."""
         order = dict.fromkeys([*facts.votes, *self._left, *facts.fresh])
         return {name: self._acceptors[name] for name in [name for name in order if name in self._acceptors][:FOUNDERS]}
 
     async def _fence(self, partition: int, writer: str) -> tuple[int, dict[str, FenceAnswer]]:
-        """Fence the partition (rule 4): the new epoch, and what each store that is left holds."""
+        """Fence the partition (rule 4). Return the new epoch and each surviving store's response."""
         for _ in range(FENCE_ATTEMPTS):
             views = await self._of_all_left(Say.INSPECT, partition)
             seen = max(self._epochs.get(partition, 0), *(StoreView(*view).epoch for view in views.values()))
@@ -312,18 +310,18 @@ class Rescue:
             except Refused as refusal:
                 if refusal.code != Code.DEPOSED:
                     raise Unavailable(f"partition {partition} cannot be fenced: {refusal.text}") from None
-                continue  # a writer was faster
+                continue  # A writer took over with a higher epoch first.
             answers = {name: FenceAnswer.of(answer) for name, answer in told.items()}
             return epoch, answers
-        raise Unavailable(f"partition {partition} cannot be fenced, others take it over all the time: run it again")
+        raise Unavailable(f"partition {partition} cannot be fenced, because writers keep taking it over: run the rescue again")
 
     async def _of_all_left(self, say: Say, *items: Any) -> dict[str, Any]:
-        """Ask every store that is left: {store: answer}. Raises `Unavailable` or `Refused` if one of them gives none."""
+        """Send a request to every surviving store, and return the responses by name. Raises `Unavailable` or `Refused`."""
         answers = await asyncio.gather(*(self._connections[name].request(say, *items) for name in self._left))
         return dict(zip(self._left, answers, strict=True))
 
     async def _holdings(self, partition: int, answers: dict[str, FenceAnswer]) -> list[Holding]:
-        """The answers, with the CRCs that show which chain leads to which (``rescue_plan``, rule 4)."""
+        """Add to each fence response the CRCs that link one store's log to another's (`rescue_plan`, rule 4)."""
         bases = sorted({answer.base for answer in answers.values() if answer.base > 1})
         holdings = []
         for name, answer in answers.items():
@@ -356,11 +354,11 @@ class Rescue:
                 )
             if one.doubts and not accept_loss:
                 raise Unavailable(
-                    f"nothing was rescued: in partition {partition} {one.doubts[0]}; say --accept-loss to go on without them"
+                    f"nothing was rescued: in partition {partition} {one.doubts[0]}; pass --accept-loss to discard them"
                 )
 
     def _report(self, facts: Facts, charter: Charter, recoveries: dict[int, Recovery], kept: Iterable[int]) -> dict[str, Any]:
-        # One that refuses to serve answers, too, but tells no identity.
+        # A store that refuses to serve still responds, but reports no identity.
         there = [name for name, connection in self._connections.items() if "store" in connection.peer_info]
         return {
             "ok": not any(one.holes for one in recoveries.values()),

@@ -1,7 +1,7 @@
-"""What the commands show: progress on standard error while they work, results on standard output when they are done.
+"""Output of the commands: progress on standard error, results on standard output.
 
-If standard error is no terminal, progress is plain lines, so that logs stay readable. If the reader of the output ends (`|
-head`), the command still does all of its work, and ends with the same exit code.
+If standard error is not a terminal, progress is printed as plain lines, so that logs stay readable. If the output pipe is
+closed early (`| head`), the command still does all of its work and exits with the same code.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ WIDTH_WITHOUT_TERMINAL: Final = 200
 PROBLEMS_SHOWN: Final = 20
 CLOCK_SHOWN_S: Final = 5
 Named = Sequence[object]
-"""The option with which the user has named the system, for commands that name the same one."""
+"""The `--data` or `--address` option that the user passed, to be repeated in suggested commands."""
 
 
 class Paper(Console):
-    """Standard output, or standard error."""
+    """A console for standard output or standard error."""
 
     def __init__(self, *, stderr: bool = False, highlight: bool = False) -> None:
         super().__init__(stderr=stderr, highlight=highlight, emoji=False)
@@ -42,11 +42,11 @@ class Paper(Console):
             self.width = WIDTH_WITHOUT_TERMINAL
 
     def write_line(self, text: str, style: str | None = None) -> None:
-        """Write plain text on one line, however long it is."""
+        """Write plain text without wrapping it."""
         self.print(text, style=style, markup=False, soft_wrap=True)
 
     def on_broken_pipe(self) -> None:
-        """Go on without output."""
+        """Discard further output instead of exiting."""
         self.quiet = True
         silence(self.file)
 
@@ -55,16 +55,16 @@ class Paper(Console):
 
 
 class Bars(Protocol):
-    """Shows the progress of work in several parts of known size."""
+    """Progress bars for work that has several parts of known size."""
 
     def advance(self, part: str, done: int, total: int) -> None:
-        """Show that `done` of `total` of this part is done."""
+        """Report that `done` of the part's `total` units are complete."""
         ...
 
 
 @contextmanager
 def progress() -> Iterator[Callable[[str], None]]:
-    """Gives a function that shows what the command is doing now."""
+    """Yield a function that displays the command's current step."""
     paper = Paper(stderr=True)
     if paper.is_terminal:
         with paper.status("…") as status:
@@ -83,7 +83,7 @@ def progress() -> Iterator[Callable[[str], None]]:
 
 @contextmanager
 def lines() -> Iterator[Callable[[str], None]]:
-    """As `progress`, with one line for each step: for a command that asks questions in between."""
+    """Like `progress`, but print one line per step, for commands that prompt the user between steps."""
     yield Paper(stderr=True).write_line
 
 
@@ -102,7 +102,7 @@ class _RichBars:
 
 @contextmanager
 def bars() -> Iterator[Bars]:
-    """Progress bars on a terminal; nothing elsewhere."""
+    """Yield progress bars, which are drawn only on a terminal."""
     shown = _RichBars(Paper(stderr=True))
     with shown.progress:
         yield shown
@@ -112,13 +112,13 @@ def bars() -> Iterator[Bars]:
 
 
 def started(outcome: Outcome) -> None:
-    """Show what runs, where, and what to do next."""
+    """Print the result of `up`: what is running, where, and which commands to try next."""
     run, paper = outcome.run, Paper()
     stores = [name for name in run.actors if name.startswith("store-")]
     sessions = [name for name in run.actors if name.startswith("session-")]
     option = ("--data", run.data)
     for line in (
-        f"trilogue {'runs already' if outcome.was_running else 'is up'}: "
+        f"trilogue {'is already running' if outcome.was_running else 'is up'}: "
         f"{counted(len(stores), 'store')}, {counted(len(sessions), 'SessionActor')}",
         *(
             f"  changed  {option_text(name, now)} (before: {option_text(name, was)})"
@@ -126,7 +126,7 @@ def started(outcome: Outcome) -> None:
         ),
         f"  address  {next(iter(run.addresses), '')}   (token: {run.token_file})",
         *[f"  TLS      {run.tls}"] * bool(run.tls),
-        *[f"  HTTP     {outcome.http}   (open it for the chat)"] * bool(outcome.http),
+        *[f"  HTTP     {outcome.http}   (open this URL for the chat page)"] * bool(outcome.http),
         f"  data     {run.data}",
         f"  logs     {run.logs}",
         "next:",
@@ -137,24 +137,24 @@ def started(outcome: Outcome) -> None:
     ):
         paper.write_line(line)
     if other := outcome.overshadowed:
-        paper.write_line(f"the system of {other} keeps running: see `{to_paste('status', '--data', other)}`")
+        paper.write_line(f"the system in {other} is still running: see `{to_paste('status', '--data', other)}`")
 
 
 # ---------------------------------------------------------------------- status
 
 
 def status(found: dict[str, Any], named: Named = ()) -> None:
-    """Show the status of a system (``status.gather``)."""
+    """Print the system status that `status.gather` returned."""
     paper = Paper()
     ray, retention = found["ray"], found["retention"]
     for label, value in (
         ("cluster", found["cluster"]),
         ("data", found["data"]),
-        ("address", f"{found['addresses'][0]}  (any of {len(found['addresses'])} leads to all)"),
+        ("address", f"{found['addresses'][0]}  (one of {len(found['addresses'])}; clients can connect to any)"),
         ("copies", found["protects_against"]),
-        ("register", register_in_words(found["register"], found["missing"], named)),
+        ("quorum", register_in_words(found["register"], found["missing"], named)),
         ("retention", "" if None in retention.values() else kept_in_words(retention["keep_s"], retention["keep_bytes"])),
-        ("margins", f"stores that may be lost {margins_in_words(found['may_lose'])}"),
+        ("margins", f"stores that can be lost {margins_in_words(found['may_lose'])}"),
         ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
         ("logs", found["logs"]),
     ):
@@ -181,7 +181,7 @@ def _partitions(partitions: Sequence[dict[str, Any]]) -> Table:
     for one in partitions:
         since = (one["since"] or "").replace("T", " ").removesuffix("Z")
         stores, spares = (" ".join(name.removeprefix("store-") for name in one[key]) for key in ("stores", "spares"))
-        # How many frames were written, and the first one whose messages are kept.
+        # Show the number of committed frames and, after retention, the first frame whose messages are kept.
         frames = f"{one['committed']}, from {one['floor'] + 1}" if one["floor"] else one["committed"]
         row = (
             one["partition"], one["state"], one["actor"], since, one["epoch"], one["failovers"], one["copies"],
@@ -216,103 +216,103 @@ def _style(one: dict[str, Any]) -> str | None:
 
 
 def problems_in_words(found: dict[str, Any]) -> list[str]:
-    """All that is wrong now, the worst first."""
+    """Describe all current problems, the most severe first."""
     register, problems = found["register"], list[str]()
     if (register["may_lose"] or 0) < 0:
-        problems.append(f"the register is {register_in_words(register, found['missing'])}")
+        problems.append(f"the metadata quorum is {register_in_words(register, found['missing'])}")
     problems += (f"partition {one['partition']}: {one['state']}" for one in found["partitions"] if one["state"] != "open")
     problems += (f"{one['name']}: {one['state']}" for one in found["stores"] if one["state"] != "open")
-    problems += filter(None, [head_in_words(found), found["missing"] and f"not answering: {', '.join(found['missing'])}"])
+    problems += filter(None, [head_in_words(found), found["missing"] and f"not responding: {', '.join(found['missing'])}"])
     for name, one in found["actors"].items():
         if one["state"] == "open" and one.get("whole_copies", 0) < one.get("copies_wanted", 0):
-            filling = f"; {', '.join(refilling(one))} is being filled" * bool(refilling(one))
+            filling = f"; {', '.join(refilling(one))} is being backfilled" * bool(refilling(one))
             problems.append(f"partition {one['partition']} has {one['whole_copies']} of {one['copies_wanted']} copies{filling}")
         if one.get("is_paused"):
-            problems.append(f"partition {one['partition']} holds its clients back: the stores do not keep up")
+            problems.append(f"partition {one['partition']} is throttling its clients: the stores cannot keep up")
         if one.get("frames_bad"):
-            problems.append(f"{name} has damaged frames, which other stores fill in")
+            problems.append(f"{name} has damaged frames, which are being restored from other stores")
     return [*problems, *clocks_in_words(found)]
 
 
 def findings(report: dict[str, Any]) -> None:
-    """Show what the doctor has found."""
+    """Print the findings of `doctor`."""
     table = Table(box=None, pad_edge=False, show_header=False)
     for one in report["findings"]:
-        mark = Text("mend", "bold yellow") if one["advice"] else Text("ok", "green")
+        mark = Text("fix", "bold yellow") if one["advice"] else Text("ok", "green")
         found = Text.assemble(one["found"], (f"\n-> {one['advice']}" if one["advice"] else "", "yellow"))
         table.add_row(mark, one["topic"], Text(one["where"]), found)
     Paper().print(table)
 
 
 def head_in_words(found: Mapping[str, Any]) -> str:
-    """Say what to do if Ray's head is gone; nothing if it answers."""
+    """Return advice if Ray's head does not respond, or an empty string."""
     ray = found["ray"] or {}
     if ray.get("answers") is not False:
         return ""
     first = "" if ray["temp_dir"] else "start it again, then "
     return (
-        f"Ray's head at {ray['address']} does not answer, and Ray ends everything a minute after it was lost: "
+        f"Ray's head at {ray['address']} does not respond, and Ray stops all actors a minute after losing it: "
         f"{first}`{up_again(found)}`"
     )
 
 
 def missing_in_words(found: Mapping[str, Any]) -> str:
-    """Say which actors do not answer, why, and what helps; nothing if all answer."""
+    """Describe which actors do not respond, why, and what to do. Return an empty string if all respond."""
     missing, supervisor = found["missing"], leading(found["actors"])
     if not missing:
         return ""
     if not supervisor:
         return (
-            f"not answering: {', '.join(missing)}. Ray starts a Supervisor again within seconds, and that one the others; "
-            f"if not, Ray's head is gone: `{up_again(found)}`"
+            f"not responding: {', '.join(missing)}. Ray restarts a Supervisor within seconds, which restarts the other actors; "
+            f"if that does not happen, Ray's head is down: `{up_again(found)}`"
         )
     states = {name: str(supervisor["watched"].get(name, "")).partition(";")[0] for name in missing}
     hanging = [str(supervisor["processes"].get(name, "PID")) for name, state in states.items() if state == "connected"]
-    text = f"not answering: {', '.join(f'{name} ({state})' if state else name for name, state in states.items())}"
+    text = f"not responding: {', '.join(f'{name} ({state})' if state else name for name, state in states.items())}"
     if hanging:
         kill = f"kill -9 {' '.join(hanging)}"
-        return f"{text}. Who is connected and says nothing hangs: `{kill}` on its machine, and Ray starts it again"
-    return f"{text}. Ray starts an actor again within a few seconds, if its machine is there"
+        return f"{text}. An actor that is still connected is hung: run `{kill}` on its machine, and Ray restarts it"
+    return f"{text}. Ray restarts an actor within a few seconds if its machine is up"
 
 
 def register_in_words(register: dict[str, Any], missing: Sequence[str] = (), named: Named = ()) -> str | None:
-    """Which stores keep the register, which of them are missing, and what to do when it has stopped."""
+    """Describe the metadata quorum: its voters, the missing ones, and what to do if it has lost its majority."""
     if not register["charter"]:
         return None
     gone = register["gone"]
     away = [
         f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in register["answering"]
     ]
-    text = f"kept by {', '.join(register['stores'])}" + (f"; missing: {', '.join(away)}" if away else "")
+    text = f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(away)}" if away else "")
     if register["may_lose"] < 0:
         silent = {*register["stores"], *filter(lambda name: name.startswith("store-"), missing)} - {*register["answering"]}
         rescue = to_paste("rescue", *named, *(word for name in sorted(silent) for word in ("--lost", name)))
-        text += f": IT STANDS STILL until most of them are back with their data; if they are gone for good: `{rescue}`"
+        text += f": UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
     return text
 
 
 def margins_in_words(found: Mapping[str, Mapping[str, int | None]]) -> str:
-    """How many more stores may be lost, in one line."""
+    """Describe in one line how many more stores can be lost."""
 
     def some(one: Mapping[str, int | None]) -> str:
         if one["in_turn"] is None:
-            return "it stands still now"
+            return "already stopped"
         return f"{one['in_turn']} one after another, {one['at_once']} at once" if one["in_turn"] else "none"
 
-    return f"before acks stop: {some(found['acks'])}; before the register stops: {some(found['register'])}"
+    return f"before acks stop: {some(found['acks'])}; before the metadata quorum stops: {some(found['register'])}"
 
 
 def clocks_in_words(found: dict[str, Any]) -> list[str]:
-    """Warnings of wrong clocks; empty when all agree within seconds."""
+    """Return a warning for each clock that is off by `CLOCK_SHOWN_S` or more."""
     ahead = [one for one in found["partitions"] if (one.get("clock_ahead_s") or 0) >= CLOCK_SHOWN_S]
     jumped = [one for one in found["stores"] if abs(one["clock_jump_s"]) >= CLOCK_SHOWN_S]
     return [
-        f"partition {one['partition']}: new messages get times {_span(one['clock_ahead_s'])} ahead of the stores' clocks; "
-        "ages are counted rightly all the same"
+        f"partition {one['partition']}: new messages get timestamps {_span(one['clock_ahead_s'])} ahead of the stores' clocks; "
+        "message ages are still computed correctly"
         for one in ahead
     ] + [
         f"{one['name']}: its machine's clock has jumped {'ahead' if one['clock_jump_s'] > 0 else 'back'} by "
-        f"{_span(abs(one['clock_jump_s']))}; that counts when it has lasted for ten minutes. Is it right?"
+        f"{_span(abs(one['clock_jump_s']))}; the new time is accepted after ten minutes. Check that it is correct"
         for one in jumped
     ]
 
@@ -322,7 +322,7 @@ def _span(seconds: float) -> str:
 
 
 def niceness_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
-    """A warning if stores or SessionActors run at a raised niceness, or empty."""
+    """Return a warning if stores or SessionActors run at a raised niceness, or an empty string."""
     niceness = max((int(one.get("niceness") or 0) for one in actors.values()), default=0)
     if niceness <= 0:
         return ""
@@ -333,7 +333,7 @@ def niceness_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def size(count: int | None) -> str:
-    """A number of bytes, as people read it."""
+    """Format a byte count with a binary unit, or as "?" if it is unknown."""
     if count is None:
         return "?"
     value, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
@@ -347,8 +347,8 @@ def size(count: int | None) -> str:
 
 
 def nodes(found: dict[str, Any]) -> None:
-    """Show the machines (``nodes.nodes``)."""
-    table = Table("machine", "state", "serves", "copies of", "register", "actors", box=None, pad_edge=False)
+    """Print the table of machines that `nodes.nodes` returned."""
+    table = Table("machine", "state", "serves", "copies of", "quorum", "actors", box=None, pad_edge=False)
     for one in found["machines"]:
         missing = f"; missing: {' '.join(one['missing'])}" if one["missing"] else ""
         row = (
@@ -364,19 +364,19 @@ def _partitions_in_words(count: int) -> str:
 
 
 def drained(machine: str, undo: bool, named: Named = ()) -> None:
-    """Say what may be done with the machine now."""
+    """Print the result of `drain`."""
     if undo:
-        Paper().write_line(f"{machine} may be used again: stores and SessionActors come back by themselves")
+        Paper().write_line(f"{machine} is back in service: stores and SessionActors return to it automatically")
     else:
         back = to_paste("drain", *named, "--undo", machine)
-        Paper().write_line(f"{machine} is empty and may go; `{back}` lets it be used again")
+        Paper().write_line(f"{machine} is empty and can be removed; `{back}` returns it to service")
 
 
 # ---------------------------------------------------------------------- verify and export
 
 
 def verified(report: dict[str, Any]) -> None:
-    """Show the result of `verify`, and the first problems."""
+    """Print the result of `verify` and its first `PROBLEMS_SHOWN` problems."""
     console = Paper()
     counts = report["counts"]
     console.write_line(
@@ -385,9 +385,9 @@ def verified(report: dict[str, Any]) -> None:
         f"{counted(report['partitions'], 'partition')}, {report['seconds']:.1f} s"
     )
     _problems(console, report)
-    console.print("verified: nothing damaged, lost, doubled or out of order" if report["ok"] else "NOT OK: see above")
+    console.print("verified: nothing damaged, lost, duplicated or out of order" if report["ok"] else "NOT OK: see above")
     if report.get("offline") and not report["ok"]:
-        console.write_line(f"`{to_paste('up', '--data', report['data'])}` fills in on each store what the others have")
+        console.write_line(f"`{to_paste('up', '--data', report['data'])}` backfills each store from the others")
 
 
 def _problems(paper: Paper, report: dict[str, Any]) -> None:
@@ -400,30 +400,30 @@ def _problems(paper: Paper, report: dict[str, Any]) -> None:
 
 
 def compared(report: dict[str, Any]) -> None:
-    """Show the result of `verify --export`, and the first problems."""
+    """Print the result of `verify --export` and its first `PROBLEMS_SHOWN` problems."""
     paper = Paper()
     compared = f"{counted(report['messages'], 'message')} in {counted(report['files'], 'file')} compared"
     paper.write_line(f"{compared}, {report['seconds']:.1f} s")
     _problems(paper, report)
-    paper.write_line("the export is what the stores hold" if report["ok"] else "NOT OK: see above")
+    paper.write_line("the export matches the stores" if report["ok"] else "NOT OK: see above")
 
 
 def exported(report: dict[str, Any]) -> None:
-    """Show what an export has added."""
+    """Print what `export` added."""
     paper, in_all = Paper(), counted(report["messages_in_all"], "message")
     if report["edited"]:
         paper.write_line(f"{counted(report['edited'], 'message')} of earlier exports: replaced or erased")
     if not report["files"]:
-        paper.write_line(f"nothing new: {in_all} are there")
+        paper.write_line(f"nothing new: the export has {in_all}")
         return
     added = f"{counted(report['messages'], 'message')} of {counted(report['sessions'], 'session')}"
     paper.write_line(
-        f"{added} in {counted(report['files'], 'new file')}, {report['seconds']:.1f} s; {in_all} in all in {report['to']}"
+        f"{added} in {counted(report['files'], 'new file')}, {report['seconds']:.1f} s; {in_all} in total in {report['to']}"
     )
 
 
 def backed_up(report: dict[str, Any]) -> None:
-    """Show what a backup has copied, and how to restore it."""
+    """Print what `backup` copied, and how to restore it."""
     frames = sum(report["partitions"].values())
     paper = Paper()
     paper.write_line(f"{counted(frames, 'frame')} ({size(report['bytes'])}) are in {report['to']}")
@@ -434,7 +434,7 @@ def backed_up(report: dict[str, Any]) -> None:
 
 
 def rescue_asked(facts: Facts) -> None:
-    """Show what a rescue will do, and what may be lost."""
+    """Print the rescue plan and its risk of data loss, for the operator to confirm."""
     from trilogue.cluster.commands.rescue import may_lose
 
     console = Paper(stderr=True)
@@ -442,22 +442,22 @@ def rescue_asked(facts: Facts) -> None:
     lost = ", ".join(facts.lost) or "none"
     unseen = [name for name in facts.lost if name not in facts.fresh]
     for line in (
-        f"the register is kept by {keepers} (charter {facts.charter.number}), as far as the stores know that are left; with "
-        f"their memory are there: {votes}",
-        f"gone for good, as you say: {lost}"
-        + (f"; new and empty under their names: {', '.join(facts.fresh)}" * bool(facts.fresh)),
-        *(f"{name} CANNOT BE SEEN FROM HERE: if it still runs, what it takes from now on is lost" for name in unseen),
-        f"what is left: {', '.join(facts.left)}",
-        "a rescue that was begun before is finished:" if facts.resumed else "what will be done:",
-        f"  1. on {', '.join(facts.left)}, no writer of before is obeyed any more, in {counted(facts.partitions, 'partition')}",
-        "  2. the register is founded anew by what is left, and gives no vote under its old charter for ever",
-        "  3. each partition goes on from the longest log that is left, as soon as there are enough stores",
-        "a lost store that comes back with its old data after this is like an empty one: its votes count for nothing",
+        f"metadata quorum, according to the surviving stores: {keepers} (voter set {facts.charter.number}); "
+        f"voters with intact state: {votes}",
+        f"declared permanently lost with --lost: {lost}"
+        + (f"; already replaced by empty stores with the same name: {', '.join(facts.fresh)}" * bool(facts.fresh)),
+        *(f"{name} IS UNREACHABLE FROM HERE: if it is still running, any messages it accepts now are lost" for name in unseen),
+        f"surviving stores: {', '.join(facts.left)}",
+        "an earlier rescue was interrupted; this run completes it:" if facts.resumed else "the rescue will do the following:",
+        f"  1. make {', '.join(facts.left)} reject all previous writers of {counted(facts.partitions, 'partition')}",
+        "  2. form a new metadata quorum from the surviving stores, and permanently disable the old one",
+        "  3. resume each partition from the longest surviving log, as soon as enough stores are available",
+        "a lost store that later returns with its old data is treated as empty, and its old votes are ignored",
     ):
         console.print(line, markup=False, soft_wrap=True)
     if facts.whole:
         console.print(
-            f"no acked message is lost: each is on {facts.least} stores at least, and so on one that is left",
+            f"no acked message is lost: each was on at least {facts.least} stores, so a surviving store has it",
             markup=False,
             soft_wrap=True,
         )
@@ -466,32 +466,32 @@ def rescue_asked(facts: Facts) -> None:
 
 
 def rescued(report: dict[str, Any], named: Named = ()) -> None:
-    """Show what a rescue has done, and what to do next."""
+    """Print the result of a rescue, and what to do next."""
     console = Paper()
     console.print(
-        f"rescued: the register is kept by {', '.join(report['keepers'])} (charter {report['charter']})", soft_wrap=True
+        f"rescued: the metadata quorum is now {', '.join(report['keepers'])} (voter set {report['charter']})", soft_wrap=True
     )
     for one in report["partitions"]:
         where = f"partition {one['partition']}"
         console.print(
-            f"  {where}: goes on from {one['from']}, with {counted(one['frames'], 'frame')}", markup=False, soft_wrap=True
+            f"  {where}: resumes from {one['from']}, with {counted(one['frames'], 'frame')}", markup=False, soft_wrap=True
         )
         for first, last in one["lost"]:
-            text = f"  {where} STAYS CLOSED: no store that is left has its frames {first}-{last}"
-            console.print(f"{text}; look for the lost stores' disks", markup=False, soft_wrap=True)
+            text = f"  {where} STAYS CLOSED: no surviving store has its frames {first}-{last}"
+            console.print(f"{text}; try to recover the lost stores' disks", markup=False, soft_wrap=True)
         for given_up in one["given_up"]:
-            console.print(f"  {where}: given up: {given_up}", markup=False, soft_wrap=True)
+            console.print(f"  {where}: discarded: {given_up}", markup=False, soft_wrap=True)
     there, least = report["stores_there"], report["min_copies"]
     if there < least:
         up = to_paste("up", "--data", report["data"] or "DIR")
         console.write_line(
-            f"{_are_there(there)}, and nothing is acked before {least} are: start the missing ones (empty ones will do), "
-            f"add others with `{up} --stores N`, or go on with fewer copies with `{up} --min-copies {there}`"
+            f"{_are_there(there)}, but acks need {least}: start the missing stores (they may be empty), "
+            f"add new ones with `{up} --stores N`, or continue with fewer copies with `{up} --min-copies {there}`"
         )
     elif there < report["copies"]:
-        console.print(f"{_are_there(there)}: messages get so many copies until there are {report['copies']}", soft_wrap=True)
-    console.write_line(f"see `{to_paste('status', *named)}`, then `{to_paste('verify', *named)}`")
+        console.print(f"{_are_there(there)}: messages get fewer copies until {report['copies']} are up", soft_wrap=True)
+    console.write_line(f"next, run `{to_paste('status', *named)}`, then `{to_paste('verify', *named)}`")
 
 
 def _are_there(stores: int) -> str:
-    return f"{counted(stores, 'store')} {'is' if stores == 1 else 'are'} there"
+    return f"{counted(stores, 'store')} {'is' if stores == 1 else 'are'} up"

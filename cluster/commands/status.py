@@ -1,14 +1,13 @@
-"""The state of a running system as one object: that of `trilogue status --json`. Later versions keep its keys.
+"""Collect the status of a running system: the object that `trilogue status --json` prints. Its keys are stable.
 
-An actor that does not answer is listed as missing. `may_lose` says how many more stores may be lost before acks stop, and
-before the register stops. `at_once`: in the same instant. `in_turn`: one after another, each after a spare store has replaced
-the one before, and the register has moved. None: it has stopped already, or this cannot be known. Rules:
+An actor that does not respond is listed as missing. `may_lose` is how many more stores can be lost before acks stop, and before
+the register stops. `at_once` counts simultaneous losses. `in_turn` counts successive losses, each after a spare has replaced
+the previous store and the voter set has been updated. None means already stopped, or unknown. Rules:
 
-1. To replace a store, a partition needs the register; and a writer that misses two stores at once replaces none. So of two that
-   are lost in the same instant one must come back.
+1. A partition needs the register to replace a store, and a writer that is missing two stores at once replaces neither. So if
+   two stores are lost simultaneously, one of them must return.
 2. A partition acks as long as it has `min_copies` stores.
-3. The register needs a majority of its charter's stores. If they are lost one after another, it moves to other stores, until
-   only two of three are left.
+3. The register needs a majority of its voters. Voters that are lost one by one are replaced, until only two of three remain.
 """
 
 from __future__ import annotations
@@ -32,16 +31,16 @@ from trilogue.cluster.watch.gateways import STOPPED
 FORMAT: Final = 1
 HOPS: Final = 4
 FACTS: Final = ("data", "started_by", "ray", "logs")
-"""What `RunFile.facts` says."""
+"""The keys of `RunFile.facts`."""
 
 
 async def gather(known: Known) -> dict[str, Any]:
-    """Ask all actors for their status. The result is the same on every machine and by every address. Raises `Unavailable` if
-    none answers, `NotAuthorized` for a wrong token."""
+    """Request every actor's status. The result does not depend on the caller's machine or on the address that it starts from.
+    Raises `Unavailable` if no actor responds, and `NotAuthorized` for a wrong token."""
     answers: dict[str, Any] = {}
     routes: list[dict[str, Any]] = []
     found = known.addresses
-    # Each actor that answers knows addresses of others: of those that have moved, or of all when only one was given.
+    # Follow the addresses in the responses: actors may have moved, or the caller may know only one address.
     for _ in range(HOPS):
         new, told = await asyncio.gather(*(ask_all(found, known.trust, say) for say in (Say.STATUS, Say.WHERE)))
         answers |= new
@@ -49,7 +48,7 @@ async def gather(known: Known) -> dict[str, Any]:
         there = {address: answer for address, answer in answers.items() if is_answer(answer)}
         found = [address for address in newest(routes)["addresses"] if address not in answers] if routes else []
         if there and not found and all(answer["role"] == "store" for answer in there.values()):
-            found = [*there]  # a store that has just come back will soon be told where the others are
+            found = [*there]  # A store that has just restarted will soon learn the other actors' addresses.
             await asyncio.sleep(DEFAULT_LIMITS.supervisor_look_ms / 1000)
         if not found:
             break
@@ -69,13 +68,13 @@ def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
 
 
 class Watcher:
-    """Asks for the status again and again, also when the actors move. `name` is the system's label."""
+    """Polls the status, and follows the actors when their addresses change. `name` is the system's label."""
 
     def __init__(self, known: Known) -> None:
         self.known, self.name, self._first = known, "", known.addresses
 
     async def status(self) -> dict[str, Any]:
-        """As `gather`."""
+        """Return the current status, like `gather`."""
         try:
             status = await gather(self.known)
         except Unavailable:
@@ -90,21 +89,21 @@ class Watcher:
 
 
 def leading(actors: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
-    """The status of the Supervisor that leads, from the status of all actors; empty when none answers."""
+    """Return the leading Supervisor's status from `actors`, else any Supervisor's, else an empty dict."""
     said = [actors[name] for name in SUPERVISORS if name in actors]
     return next((one for one in said if one.get("leads")), said[0] if said else {})
 
 
 def healthy(status: dict[str, Any]) -> bool:
-    """Whether every partition accepts messages, and every actor and Ray's head answer."""
+    """Return true if every partition and store is open, and every actor and Ray's head respond."""
     is_headless = (status.get("ray") or {}).get("answers") is False
     are_open = all(one["state"] == "open" for one in (*status["partitions"], *status["stores"]))
     return are_open and not status["missing"] and not is_headless
 
 
 def has_become(status: dict[str, Any], new_stores: Collection[str], copies: int = 0) -> bool:
-    """Whether a change is complete: the new stores are open, and every partition accepts messages and writes them to `copies`
-    stores (0: to any number). Old stores may be away: that may be the reason for the change."""
+    """Return true if a change is complete: the new stores are open, and every partition is open with `copies` replicas (any
+    number if 0). Old stores may be missing, since that may be the reason for the change."""
     there = {one["name"] for one in status["stores"] if one["state"] == "open"}
     is_open = all(one["state"] == "open" and copies in (0, len(one["stores"])) for one in status["partitions"])
     return set(new_stores) <= there and is_open
@@ -115,7 +114,7 @@ def _shape(known: Known, actors: dict[str, dict[str, Any]], route: dict[str, Any
     sessions = [one for one in actors.values() if one.get("role") == "session"]
     supervisor = leading(actors)
     heard = supervisor.get("partitions", {})
-    # Of two SessionActors that say that they serve a partition, the one in the higher epoch does; the other one ends by itself.
+    # If two SessionActors claim a partition, the one with the higher epoch owns it; the other exits on its own.
     serving = sorted((one for one in sessions if one["partition"] is not None), key=lambda one: int(one["epoch"]))
     owners = {int(one["partition"]): one for one in serving}
     count = int(route.get("partitions") or len(heard) or max(owners, default=-1) + 1)
@@ -128,7 +127,7 @@ def _shape(known: Known, actors: dict[str, dict[str, Any]], route: dict[str, Any
     there = sum(one["state"] == "open" for one in stores.values())
 
     def setting(name: str) -> int | None:
-        """A setting, from the Supervisor or else from a SessionActor; None if none of them answers."""
+        """Return a setting from the Supervisor or a SessionActor, or None if none of them responded."""
         return next((int(one[name]) for one in (supervisor, *serving[::-1]) if name in one), None)
 
     return {
@@ -153,10 +152,10 @@ def _shape(known: Known, actors: dict[str, dict[str, Any]], route: dict[str, Any
 def _partition(
     partition: int, one: dict[str, Any] | None, heard: dict[str, Any] | None, route: dict[str, Any]
 ) -> dict[str, Any]:
-    """A partition: `one` is its owner's status, `heard` what the Supervisor knows. Without an owner, the stores' answer counts.
+    """Build a partition's status from its owner's status `one` and the Supervisor's view `heard`, or else from `route`.
 
-    `stores` are the members of its last range, `spares` the stores that could replace one of them now. All messages in the
-    frames up to `floor` were deleted. The times in its log are `clock_ahead_s` ahead of the stores' clocks.
+    `stores` are the replicas of its last range, and `spares` the stores that could replace one of them now. All messages in the
+    frames up to `floor` were deleted. The log's timestamps are `clock_ahead_s` ahead of the stores' clocks.
     """
     about = {key: heard.get(key) if heard is not None else None for key in ("since", "failovers")}
     if one is None:
@@ -176,7 +175,7 @@ def _partition(
 
 def _store(one: dict[str, Any]) -> dict[str, Any]:
     journal, index, partitions = (one.get(key) or {} for key in ("journal", "index", "partitions"))
-    # How much of the committed log is in its index: less than all while the index is rebuilt, and while the store is busy.
+    # Compute the indexed share of the committed log. It is below 100 % during an index rebuild and while the store is busy.
     whole = {number: about["committed_upto"] for number, about in partitions.items() if about["base"] == 1}
     indexed = sum(min(upto, index.get("indexed_upto", {}).get(number, 0)) for number, upto in whole.items())
     return {
@@ -199,7 +198,7 @@ def _store(one: dict[str, Any]) -> dict[str, Any]:
 
 
 def _protection(stores: dict[str, dict[str, Any]], partitions: Sequence[dict[str, Any]]) -> str:
-    """Which losses the copies survive, in the partition whose copies are on the fewest machines."""
+    """Describe which failures the copies survive, for the partition whose copies are on the fewest machines."""
     at = {name: str(one["address"]).rpartition(":")[0] for name, one in stores.items()}
     served = [[name for name in one["stores"] if name in at] for one in partitions]
     if not all(served) or not served:
@@ -213,14 +212,14 @@ def _protection(stores: dict[str, dict[str, Any]], partitions: Sequence[dict[str
 
 
 def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """The register, from the status of the stores that answer: the newest charter, and the stores that vote under it.
+    """Summarize the register from the responding stores: the newest voter set, and which of its voters can vote.
 
-    `may_lose`: how many of these may be lost in the same instant; below 0: it has stopped; None: there is no charter yet.
+    `may_lose` is how many voters can be lost at once. It is negative without a majority, and None before the first voter set.
     """
     told = {name: one["register"] for name, one in stores.items() if isinstance(one.get("register"), dict)}
     number = max((int(one["charter"]) for one in told.values()), default=0)
     keepers = next((sorted(one["acceptors"]) for one in told.values() if one["charter"] == number), [])
-    # A store that has lost its votes, or does not know the newest charter yet, does not vote.
+    # A store cannot vote if it has lost its register state or does not know the newest voter set yet.
     answering = [name for name in keepers if name in told and told[name]["member"] and told[name]["charter"] == number]
     majority = len(keepers) // 2 + 1
     return {
@@ -234,7 +233,7 @@ def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
 def margins(
     partitions: Sequence[Mapping[str, Any]], register: Mapping[str, Any], there: int, min_copies: int | None
 ) -> dict[str, dict[str, int | None]]:
-    """`may_lose` of the status. `there`: how many stores are open."""
+    """Return the `may_lose` field of the status. `there` is the number of open stores."""
     of_register = _of_register(register, there)
     return {"acks": _of_acks(partitions, of_register, min_copies), "register": of_register}
 

@@ -1,7 +1,7 @@
-"""`trilogue send`, `tail` and `trim`: send one message, print a session's messages, or delete its older ones.
+"""`trilogue send`, `tail`, `trim` and `erase`: the commands that work on the messages of one session.
 
-A message is printed on one line, whatever is in its body. The error of a time-out says that the message may have been stored,
-why there is no ack, and what to do.
+A message is printed on one line, whatever its body contains. A timeout error states that the message may have been stored, why
+there was no ack, and what to do.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ def read_standard_input() -> bytes:
 
 
 async def send(known: Known, session: str, text: str | bytes, sender: str | None, outbox: Path | None, timeout_s: float) -> Ack:
-    """Send `text` and wait for the ack. Raises `Unavailable` after `timeout_s`: it may have been stored."""
+    """Send `text` and wait for the ack. Raises `Unavailable` after `timeout_s`; the message may still have been stored."""
     check_session(session)
     if not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
-        raise UsageError(f"--timeout {timeout_s:g}: between {TIMEOUT_S_MIN:g} and {TIMEOUT_S_MAX:,} seconds")
+        raise UsageError(f"--timeout {timeout_s:g}: must be between {TIMEOUT_S_MIN:g} and {TIMEOUT_S_MAX:,} seconds")
     if outbox is None:
         await check_answers(known)
     rights = known.trust.rights
@@ -60,7 +60,7 @@ async def send(known: Known, session: str, text: str | bytes, sender: str | None
     )
     body = text.encode("utf-8", "surrogateescape") if isinstance(text, str) else text
     ack, late = None, ""
-    with contextlib.suppress(Unsent):  # the error below says it
+    with contextlib.suppress(Unsent):  # The `Unavailable` below reports the unsent message.
         async with client:
             try:
                 async with asyncio.timeout(timeout_s):
@@ -74,15 +74,15 @@ async def send(known: Known, session: str, text: str | bytes, sender: str | None
 
 
 def without_ack(known: Known, session: str, outbox: Path | None) -> str:
-    """What to do when a message may or may not have been stored."""
+    """Return advice for a message that may or may not have been stored."""
     data = ("--data", known.run.data) if known.run is not None else ("--address", known.addresses[0])
     if outbox is not None:
-        return f"it is kept in {outbox}: the next `{to_paste('send', *data, '--outbox', outbox)} …` sends it once"
-    return f"look with `{to_paste('tail', *data, session)}` before you send it again"
+        return f"it is kept in {outbox}: the next `{to_paste('send', *data, '--outbox', outbox)} …` delivers it exactly once"
+    return f"check with `{to_paste('tail', *data, session)}` before you send it again"
 
 
 async def _why(known: Known, session: str) -> str:
-    """Why the session's partition does not answer, as the system's status shows it."""
+    """Explain from the system's status why the session's partition does not respond."""
     from trilogue.cluster.commands.status import gather
 
     try:
@@ -90,28 +90,29 @@ async def _why(known: Known, session: str) -> str:
     except TrilogueError as error:
         return str(error)
     if not status["partitions"]:
-        return "no SessionActor answers"
+        return "no SessionActor responds"
     partition = partition_of(session, len(status["partitions"]))
     about = status["partitions"][partition]
     silent = [store for store in about["stores"] if store in status["missing"]]
-    why = f"{', '.join(silent)} does not answer" if silent else about["state"]
+    why = f"{', '.join(silent)} does not respond" if silent else about["state"]
     return f"partition {partition}: {why}"
 
 
 async def tail(known: Known, session: str, after: int | None, limit: int | None, *, follow: bool, as_json: bool) -> None:
-    """Print the session's messages after `after` (without it: the newest), `limit` at most; with `follow`, new ones, too."""
+    """Print up to `limit` messages after seq `after`, or the newest ones if it is None. With `follow`, keep printing new
+    ones."""
     from trilogue.client.history import LIMIT_MAX, SEQ_MAX
 
     check_session(session)
     if after is None and limit is not None and limit > LIMIT_MAX:
-        raise UsageError(f"--limit {limit}: at most {LIMIT_MAX:,} of the newest; with --after there is no such bound")
+        raise UsageError(f"--limit {limit}: at most {LIMIT_MAX:,} messages, unless you pass --after")
     if after is not None and not 0 <= after <= SEQ_MAX:
-        raise UsageError(f"--after {after}: a seq, or 0 for the beginning")
+        raise UsageError(f"--after {after}: must be a seq, or 0 for the beginning")
     show = print_json if as_json else print_line
     left = sys.maxsize if limit is None else limit
     async with client_of(known) as client:
         if after is None:
-            # With `follow`, the messages that are there already count for the limit, too.
+            # With `follow`, existing messages count toward the limit too.
             page, after = await _newest(client, session, limit if limit is not None else LAST_DEFAULT)
             for message in page:
                 show(message)
@@ -134,7 +135,7 @@ async def tail(known: Known, session: str, after: int | None, limit: int | None,
 
 
 async def _newest(client: Client, session: str, last: int) -> tuple[list[Message], int]:
-    """The newest messages, and the seq of the last one. Says on standard error if fewer are left than asked for."""
+    """Return the `last` newest messages and the last seq. Print a note on standard error if some of them were trimmed."""
     head = (await client.heads([session]))[session]
     page = await client.history(session, last=last)
     head = page[-1].seq if page else head
@@ -145,28 +146,28 @@ async def _newest(client: Client, session: str, last: int) -> tuple[list[Message
 
 
 async def trim(known: Known, session: str, before: int) -> int:
-    """Delete the session's messages below `before`; return the first seq that is left. Raises as `Client.trim`."""
+    """Delete the session's messages below `before`, and return the first remaining seq. Raises the errors of `Client.trim`."""
     from trilogue.client.history import SEQ_MAX
 
     check_session(session)
     if not 0 < before <= SEQ_MAX:
-        raise UsageError(f"--before {before}: a seq, from 1 to the last one + 1")
+        raise UsageError(f"--before {before}: must be between 1 and the last seq + 1")
     async with client_of(known) as client:
         try:
             return await client.trim(session, before=before)
         except Unavailable as error:
-            raise Unavailable(f"{error} (it may have been done; doing it again is harmless)") from None
+            raise Unavailable(f"{error} (the trim may have been applied, and is safe to repeat)") from None
 
 
 async def erase(known: Known, session: str, seq: int) -> None:
-    """Raises as `Client.erase`."""
+    """Erase one message. Raises the errors of `Client.erase`."""
     rights = known.trust.rights
     async with client_of(known) as client:
         await client.erase(session, seq, sender=rights.name if rights is not None else _user())
 
 
 def trimmed(session: str, first: int) -> str:
-    """In words: which messages are gone, and with which the session begins now."""
+    """Describe which messages were deleted, given that the session now begins at seq `first`."""
     name = printable(session.encode())
     if first == 1:
         return f"{name} begins with message 1: nothing is gone"
@@ -175,7 +176,6 @@ def trimmed(session: str, first: int) -> str:
 
 
 def _user() -> str:
-    """The name of the user who runs the command."""
     try:
         return getpass.getuser()
     except (OSError, KeyError):
@@ -190,7 +190,7 @@ def print_line(message: Message) -> None:
 
 
 def print_json(message: Message) -> None:
-    """Print one JSON object on one line; a body that is not UTF-8 is `body_base64` instead of `text`."""
+    """Print the message as one line of JSON. A body that is not UTF-8 goes in `body_base64` instead of `text`."""
     value: dict[str, Any] = message._asdict()
     body = value.pop("body")
     try:
@@ -201,5 +201,5 @@ def print_json(message: Message) -> None:
 
 
 def printable(body: bytes) -> str:
-    """The body on one line: bytes that are no UTF-8, and characters that control a terminal, are escaped."""
+    """Return the body as one line, with invalid UTF-8 and terminal control characters escaped."""
     return printable_text(body.decode("utf-8", "backslashreplace"))

@@ -1,4 +1,4 @@
-"""`trilogue tokens`: makes tokens with rights, and exchanges the system's own one. No token is ever printed."""
+"""`trilogue tokens`: create tokens with limited rights, and rotate the system token. Tokens are never printed."""
 
 from __future__ import annotations
 
@@ -21,40 +21,40 @@ from trilogue.cluster.settings import FOREVER, bytes_text, seconds_of, size_of
 from trilogue.cluster.terminal import run as finish
 from trilogue.cluster.terminal import says, to_paste
 
-app = typer.Typer(help="Make tokens with rights, and exchange the system's own one.", no_args_is_help=True)
+app = typer.Typer(help="Create tokens with limited rights, and rotate the system token.", no_args_is_help=True)
 USUAL: Final = Rights("")
 
 
 def _patterns(what: str) -> Any:
-    return typer.Option(metavar="PATTERN", help=f"{what}; may be given again.")
+    return typer.Option(metavar="PATTERN", help=f"{what}; repeatable.")
 
 
 def _bound(what: str) -> Any:
-    return typer.Option(metavar="N", min=1, help=f"{what}, in each actor.")
+    return typer.Option(metavar="N", min=1, help=f"{what}, per actor.")
 
 
-@app.command(help="Make a token that may do only what you name. Patterns are those of a shell: 'room-*'.")
+@app.command(help="Create a token with only the rights that you list. Patterns are shell globs, such as 'room-*'.")
 def new(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Whose it is. Tokens of one name share their limits.")],
-    to: Annotated[Path, typer.Option(metavar="FILE", parser=named_path, help="The file to write.")],
-    read: Annotated[list[str] | None, _patterns("Sessions that it may read")] = None,
-    write: Annotated[list[str] | None, _patterns("Sessions that it may send to")] = None,
-    trim: Annotated[list[str] | None, _patterns("Sessions that it may trim")] = None,
-    sender: Annotated[list[str] | None, _patterns("Names under which it may send (NAME)")] = None,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The owner. Tokens with the same name share their limits.")],
+    to: Annotated[Path, typer.Option(metavar="FILE", parser=named_path, help="The file to write the token to.")],
+    read: Annotated[list[str] | None, _patterns("Sessions that the token may read")] = None,
+    write: Annotated[list[str] | None, _patterns("Sessions that the token may send to")] = None,
+    trim: Annotated[list[str] | None, _patterns("Sessions that the token may trim")] = None,
+    sender: Annotated[list[str] | None, _patterns("Sender names that the token may use (default: NAME)")] = None,
     watch: Annotated[bool, typer.Option("--watch", help="Allow status, nodes, top, metrics and logs.")] = False,
-    valid_for: Annotated[str, typer.Option(metavar="TIME", help="It expires after 30d, 12h, 90m or 45s.")] = FOREVER,
-    connections: Annotated[int, _bound("Open connections")] = USUAL.connections_max,
-    subscriptions: Annotated[int, _bound("Sessions that it follows")] = USUAL.subscriptions_max,
-    requests_per_s: Annotated[int, _bound("Requests and runs a second")] = USUAL.requests_per_s,
-    bytes_per_s: Annotated[str, typer.Option(metavar="SIZE", help="In and out, in each actor.")] = bytes_text(
-        USUAL.bytes_per_s
-    ),
+    valid_for: Annotated[str, typer.Option(metavar="TIME", help="Lifetime, such as 30d, 12h, 90m or 45s.")] = FOREVER,
+    connections: Annotated[int, _bound("Maximum open connections")] = USUAL.connections_max,
+    subscriptions: Annotated[int, _bound("Maximum subscribed sessions")] = USUAL.subscriptions_max,
+    requests_per_s: Annotated[int, _bound("Maximum requests and runs per second")] = USUAL.requests_per_s,
+    bytes_per_s: Annotated[
+        str, typer.Option(metavar="SIZE", help="Maximum bytes per second in and out, per actor.")
+    ] = bytes_text(USUAL.bytes_per_s),
     address: Address = None,
     data: Data = None,
     json: Json = False,
 ) -> None:
     if not (read or write or trim or watch):
-        raise UsageError("this token could do nothing: give --read, --write, --trim or --watch")
+        raise UsageError("this token would have no rights: pass --read, --write, --trim or --watch")
     valid_s = seconds_of(valid_for, "--valid-for")
     rights = Rights(
         name, read or (), write or (), trim or (), sender or (), watch, connections, subscriptions, requests_per_s,
@@ -69,20 +69,20 @@ def new(
     end_with({"to": str(to), **asdict(rights)}, json, lambda _: typer.echo(said), True)
 
 
-@app.command(help="Give the running system a new token. The old one stays valid until `retire`.")
+@app.command(help="Give the running system a new system token. The old one stays valid until `retire`.")
 def rotate(address: Address = None, data: Data = None, json: Json = False) -> None:
     then = to_paste("tokens", "retire", *named_by(address, data))
-    said = f"two tokens are valid. Hand out the token file again, and make tokens with rights anew; then `{then}`"
+    said = f"two tokens are valid. Redistribute the token file and recreate all tokens with limited rights, then run `{then}`"
     _rotate(address, data, json, said, is_new=True)
 
 
-@app.command(help="End the older token, and all tokens with rights that were made from it, also on open connections.")
+@app.command(help="Revoke the older system token and all tokens derived from it, even on open connections.")
 def retire(address: Address = None, data: Data = None, json: Json = False) -> None:
     _rotate(address, data, json, "only the newest token is valid", is_new=False)
 
 
 def _holds_any(path: Path, tokens: str) -> bool:
-    """Whether the file holds one of these tokens, however it was saved."""
+    """Return true if the file contains any of `tokens`, in any encoding."""
     try:
         return bool({*Trust(read_token(path)).tokens()} & {*Trust(tokens).tokens()})
     except NotAuthorized:
@@ -91,7 +91,7 @@ def _holds_any(path: Path, tokens: str) -> bool:
 
 def _rotate(address: str | None, data: Path | None, json: bool, said: str, *, is_new: bool) -> None:
     known = locate(address, data)
-    known.trust.need_all_rights("exchange tokens")
-    with says("exchanging the token", "`trilogue doctor` says how many are valid"):
+    known.trust.need_all_rights("rotate tokens")
+    with says("rotating the token", "`trilogue doctor` shows how many tokens are valid"):
         finish(ask_supervisor(known, Say.ROTATE, is_new))
     end_with({"tokens": 1 + is_new}, json, lambda _: typer.echo(said), True)

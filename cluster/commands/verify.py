@@ -1,8 +1,8 @@
-"""`trilogue verify` of a running system: reads every frame of every store over a connection, and gives it to ``judge``.
+"""`trilogue verify` for a running system: read every frame of every store over the network, and pass it to `judge`.
 
-A store that does not answer is reported as a problem. Only frames that all stores have are compared, so a system under load can
-be verified; in the frames after those it looks for trims alone. A store that is still being filled is read from its first
-frame on, and a note says so. At most one page of each store is in memory.
+A store that does not respond is reported as a problem. Only frames that all stores have are compared, so a system under load
+can be verified; later frames are scanned only for trims. A store that is still being backfilled is read from its first frame,
+with a note in the report. At most one page per store is held in memory.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from trilogue.cluster.commands.status import gather
 
 
 class StoreCopy(NamedTuple):
-    """A partition's copy on one store: its first and last frame."""
+    """One store's replica of a partition, with the indexes of its first and last frames."""
 
     store: str
     connection: Connection
@@ -33,9 +33,9 @@ class StoreCopy(NamedTuple):
 
 
 async def verify(known: Known, bars: Bars) -> dict[str, Any]:
-    """The report, as `--json` shows it. `ok`: every store of every partition was read to its end, and has no problem.
+    """Return the report that `--json` prints. Its `ok` is true if every replica was read completely and has no problem.
 
-    Raises `Unavailable` when nothing runs there.
+    Raises `Unavailable` if the system is not running.
     """
     started = time.monotonic()
     status = await gather(known)
@@ -48,7 +48,7 @@ async def verify(known: Known, bars: Bars) -> dict[str, Any]:
             one = status["actors"].get(store)
             try:
                 if one is None:
-                    raise Unavailable("it does not answer")
+                    raise Unavailable("it does not respond")
                 connections[store] = await stack.enter_async_context(connection_to(one["address"], known.trust))
                 held = await connections[store].request(Say.PARTITIONS)
             except (TrilogueError, Refused) as error:
@@ -72,7 +72,7 @@ async def verify(known: Known, bars: Bars) -> dict[str, Any]:
                     judge, partition, firsts, connections, int(about["committed"] or 0), findings, notes, bars
                 )
             except (TrilogueError, Refused) as error:
-                findings.add("unreachable", f"partition {partition}", f"{error}: it was not read to its end")
+                findings.add("unreachable", f"partition {partition}", f"{error}: it was not read completely")
     return {
         "ok": findings.problem_count == 0,
         "cluster": status["cluster"],
@@ -98,30 +98,28 @@ async def _read_partition(
     notes: list[str],
     bars: Bars,
 ) -> None:
-    """Read the partition on all of its stores, up to the last frame that all have. `committed` frames were committed before."""
+    """Read the partition from all its stores, up to the last frame that all have. Each must have `committed` frames or more."""
     members = [
         StoreCopy(store, connections[store], first, (await connections[store].request(Say.INSPECT, partition))[1])
         for store, first in firsts.items()
     ]
     if not members:
         if committed:
-            findings.add("unreachable", f"partition {partition}", "none of its stores answers")
+            findings.add("unreachable", f"partition {partition}", "none of its stores responds")
         return
     begin = min(member.first_index for member in members)
     if begin > 1:
-        text = f"its stores have not been filled with the frames before {begin} yet: try again later"
+        text = f"the frames before {begin} have not been backfilled to its stores yet: try again later"
         findings.add("unreachable", f"partition {partition}", text)
         return
     for member in members:
         if member.first_index > 1:
-            text = (
-                f"{member.store} is still being filled: of partition {partition} it has the frames from {member.first_index} on"
-            )
+            text = f"{member.store} is still being backfilled: it has partition {partition} from frame {member.first_index} on"
             notes.append(text)
     end = min(member.last_index for member in members)
     for member in members:
         if member.last_index < committed:
-            text = f"it holds {member.last_index} frames, and {committed} are committed"
+            text = f"it holds {member.last_index} frames, but {committed} are committed"
             findings.add("missing", f"{member.store} partition {partition}", text)
         elif member.last_index > end:
             more = member.last_index - end
@@ -136,7 +134,7 @@ async def _read_partition(
 
 
 async def _read_on(judge: PartitionJudge, member: StoreCopy, partition: int, end: int) -> None:
-    """Look for missing trims after `end`, until they are found or no frame follows: the system may have trimmed meanwhile."""
+    """Scan the frames after `end` until all missing trims are found: the system may have trimmed during the check."""
     first, last = end + 1, end
     if judge.misses_trims:
         last = (await member.connection.request(Say.INSPECT, partition))[1]
@@ -146,7 +144,7 @@ async def _read_on(judge: PartitionJudge, member: StoreCopy, partition: int, end
         except Refused as refusal:
             if refusal.code != Code.CORRUPT:
                 raise
-            return  # another store has it
+            return  # The frame will be read from another store.
         if not frames:
             return
         judge.take_trims(member.store, frames)
@@ -154,7 +152,7 @@ async def _read_on(judge: PartitionJudge, member: StoreCopy, partition: int, end
 
 
 async def _read_page(judge: PartitionJudge, member: StoreCopy, partition: int, end: int) -> None:
-    """Read one page of a store. If a frame in it is damaged, read one frame at a time, so that the others are checked."""
+    """Read one page from a store. If the page has a damaged frame, read frames singly so that the others are still checked."""
     first = judge.next_index(member.store)
     if first > end:
         return
@@ -167,14 +165,12 @@ async def _read_page(judge: PartitionJudge, member: StoreCopy, partition: int, e
         if not frames:
             return
     if not frames:
-        raise Unavailable(
-            f"{member.store} hands out no frame {first} of partition {partition}, though it has {member.last_index}"
-        )
+        raise Unavailable(f"{member.store} returns no frame {first} of partition {partition}, but has {member.last_index}")
     judge.take(member.store, frames)
 
 
 async def _frame_by_frame(judge: PartitionJudge, member: StoreCopy, partition: int, index: int) -> list[bytes]:
-    """Read the frame at `index` alone; if that is the damaged one, tell the judge, and return nothing."""
+    """Read only the frame at `index`. If it is damaged, report that to the checker and return an empty list."""
     try:
         frames: list[bytes] = await member.connection.request(Say.FRAMES, partition, index, index)
     except Refused as refusal:
@@ -186,12 +182,12 @@ async def _frame_by_frame(judge: PartitionJudge, member: StoreCopy, partition: i
 
 
 def _first_index(store: dict[str, Any], partition: int) -> int:
-    """The store's first frame of the partition: 1, unless it is still being filled with the frames before it joined."""
+    """Return the index of the store's first frame of the partition: 1, unless it is still being backfilled."""
     return int(store["partitions"].get(partition, {}).get("base", 1))
 
 
 def _expected_stores(status: dict[str, Any]) -> list[str]:
-    """All stores: those that partitions name, that answer, or that should answer."""
+    """Return all stores that a partition names, that respond, or that are listed as missing."""
     names = {name for one in status["partitions"] for name in one["stores"]}
     names |= {one["name"] for one in status["stores"]}
     names |= {name for name in status["missing"] if name.startswith("store-")}
@@ -199,7 +195,7 @@ def _expected_stores(status: dict[str, Any]) -> list[str]:
 
 
 def _log_id(known: Known) -> int | None:
-    """The log's id, if the data directory is on this machine."""
+    """Return the log's id, or None if the data directory is not readable on this machine."""
     if known.run is None:
         return None
     from trilogue.cluster.files import read_record

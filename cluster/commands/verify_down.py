@@ -1,7 +1,7 @@
-"""`trilogue verify` of a system that is down: reads the stores' logs on this machine, and changes nothing.
+"""`trilogue verify` for a stopped system: lock and read the stores' logs on this machine, without changing anything.
 
-Damage on one store is no loss: `trilogue up` fills in the frames that other stores have. So a damaged frame is reported apart
-from a lost one, which no store has. Damage from which a store has recovered is only a note. Each store is locked meanwhile.
+Damage on one store loses nothing, because `trilogue up` backfills the frames from other stores. So a damaged frame is reported
+separately from a lost frame, which no store has. Damage that a store has already recovered from is only a note.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ALL = "the stores"
 
 
 class ScannedStore(NamedTuple):
-    """One store's log, and what the scan of it has found."""
+    """One store's log and the result of scanning it."""
 
     name: str
     medium: Medium
@@ -43,12 +43,12 @@ class ScannedStore(NamedTuple):
 
     @property
     def has_recovered(self) -> bool:
-        """Whether the store has got back every frame that it had lost by damage."""
+        """True if the store has restored every frame that it lost to damage."""
         return not self.scanner.lost and all(map(self.held.is_whole, self.held.state.partitions))
 
 
 def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dict[str, Any]:
-    """The report of `trilogue verify`: from the running stores, or, when the system is down, from their directories."""
+    """Return the report of `trilogue verify`, from the running stores or, if the system is down, from their directories."""
     directory = run(data_unless_running(address, data))
     if directory is not None and read_record(directory) is not None:
         return verify_down(directory, bars)
@@ -58,9 +58,9 @@ def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dic
 
 
 def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
-    """The report of `trilogue verify` for a system that is down; `offline` is true.
+    """Return the report of `trilogue verify` for a stopped system, with `offline` set to true.
 
-    Raises `Unavailable` if no data is here, `DirectoryInUse` if a store is in use.
+    Raises `Unavailable` if the directory has no data, and `DirectoryInUse` if a store is in use.
     """
     started = time.monotonic()
     record = read_record(data)
@@ -89,7 +89,7 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
             for damage in store.scanner.damage:
                 where = _where(record, store.name, damage)
                 if store.has_recovered:
-                    notes.append(f"{where} is damaged, and what lay there lies elsewhere by now")
+                    notes.append(f"{where} is damaged, but its contents have already been restored")
                 else:
                     findings.add("damaged", where, damage.what)
                     file = str(segment_path(store.medium.directory, damage.segment))
@@ -112,12 +112,12 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
         "offline": True,
         "damaged_files": damaged_files,
         "mendable": bool(damaged_files) and not lost,
-        "repairs": [],  # ``repair`` fills this in
+        "repairs": [],  # set by `repair`
     }
 
 
 def open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> Medium | None:
-    """Lock and open the store's log; None if it is not on this machine."""
+    """Lock and open the store's storage backend. Return None if it is not on this machine."""
     url = record.url_of(name)
     if is_redis(url):
         from trilogue.actors.journal.media.redis import RedisMedium
@@ -138,23 +138,23 @@ def open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack)
 def _judge(
     record: ClusterRecord, partition: int, stores: list[ScannedStore], findings: Findings, notes: list[str], bars: Bars
 ) -> int:
-    """Check the partition's log, with each frame from any store that has it. Returns how many frames no store has."""
+    """Check the partition's log, reading each frame from any store that has it. Return the number of lost frames."""
     if partition >= record.partitions:
-        findings.add("misplaced", f"partition {partition}", "there are frames of it, and it does not exist")
+        findings.add("misplaced", f"partition {partition}", "the stores hold frames of this partition, which does not exist")
         return 0
     chain, lost = chain_of(partition, stores), 0
     judge = PartitionJudge(partition, record.partitions, {ALL: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
     for index, crc in enumerate(chain, 1):
         frame = next(copies_of(partition, index, crc, stores), None) if crc is not None else None
         if frame is None:
-            judge.unreadable(ALL, "no store has it whole")
+            judge.unreadable(ALL, "no store has an intact copy")
             lost += 1
         else:
             judge.take(ALL, [frame])
         bars.advance(f"partition {partition}", index, len(chain))
     judge.finish(len(chain))
     notes += [
-        f"{store.name} lacks frames of partition {partition}, {lacks[0]} first: `trilogue up` fills them in"
+        f"{store.name} lacks frames of partition {partition}, such as frame {lacks[0]}: `trilogue up` backfills them"
         for store in stores
         if (lacks := store.held.state.partition(partition).lacks)
     ]
@@ -162,7 +162,7 @@ def _judge(
 
 
 def chain_of(partition: int, stores: list[ScannedStore]) -> list[int | None]:
-    """The CRC of each frame, from the first one on; None where no store knows it. Found from the last frame backwards."""
+    """Return each frame's CRC in index order, or None where no store knows it. The chain is traced back from the last frame."""
     states = [store.held.state.partition(partition) for store in stores]
     end = max(states, key=lambda state: (state.last_epoch, state.last_index))
     crc: int | None = end.last_crc
@@ -174,7 +174,7 @@ def chain_of(partition: int, stores: list[ScannedStore]) -> list[int | None]:
 
 
 def copies_of(partition: int, index: int, crc: int, stores: list[ScannedStore]) -> Iterator[bytes]:
-    """The undamaged copies of a frame."""
+    """Yield the undamaged copies of a frame."""
     for store in stores:
         places = store.held.places.get(partition)
         position = places.at(index) if places is not None else None

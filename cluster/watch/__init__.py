@@ -1,1 +1,1 @@
-"""Seeing inside a running system: metrics, a dashboard and alerts, `top`, `doctor` and `logs`."""
+"""Monitoring of a running system: metrics, a dashboard, alerts, `top`, `doctor` and `logs`."""

@@ -1,4 +1,4 @@
-"""The dashboard for Grafana, and the alert rules for Prometheus. In a query, `@name` is the metric of that name."""
+"""The Grafana dashboard and the Prometheus alert rules. In a query, `@name` stands for the trilogue metric `name`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GRID_WIDTH, PANEL_HEIGHT = 24, 7
 
 
 class Panel(NamedTuple):
-    """A graph: `unit` as Grafana names it, and {legend: query}."""
+    """One graph. `unit` is a Grafana unit id, and `queries` maps each legend to its query."""
 
     title: str
     unit: str
@@ -38,10 +38,10 @@ ROWS: Final = {
             "stored": _rate("stored_messages_total"), "delivered": _rate("delivered_messages_total"),
             "retried": _rate("retried_messages_total"), "frames": _rate("frames_total"),
         }),
-        Panel("Until the ack", "s", {
+        Panel("Ack latency", "s", {
             f"p{p}": f"histogram_quantile(0.{p}, {_rate('ack_seconds_bucket', 'le')})" for p in (50, 99)
         }),
-        Panel("Bytes at all ports", "Bps", {"in": _rate("received_bytes_total"), "out": _rate("sent_bytes_total")}),
+        Panel("Network traffic", "Bps", {"in": _rate("received_bytes_total"), "out": _rate("sent_bytes_total")}),
         Panel("Readers' lag, in messages", "short", _each("partition", "reader_lag_messages")),
     ),
     "Safety": (
@@ -49,12 +49,12 @@ ROWS: Final = {
             "below target": "sum(@missing_copies)", "refilling": "sum(@refilling_stores)",
             "damaged frames": "sum(@damaged_frames)",
         }),
-        Panel("Open, and to spare", "short", {
+        Panel("Availability and spares", "short", {
             "open partitions": "sum(min by (partition) (@partition_open))", "open stores": "sum(max by (actor) (@store_open))",
             "spare SessionActors": "min(@spare_session_actors)", "spare votes": "min(@register_spare_votes)",
         }),
         Panel("Failovers", "short", _each("partition", "failovers_total")),
-        Panel("The last takeover took", "s", _each("partition", "takeover_seconds")),
+        Panel("Last takeover duration", "s", _each("partition", "takeover_seconds")),
     ),
     "Stores": (
         Panel("fsync, p99", "s", {"{{actor}}": f"histogram_quantile(0.99, {_rate('fsync_seconds_bucket', 'le, actor')})"}),
@@ -65,8 +65,8 @@ ROWS: Final = {
     "Pressure": (
         Panel("Waiting for a frame", "bytes", _each("partition", "waiting_bytes")),
         Panel("Back-pressure", "short", {
-            "frames on their way": "sum(@uncommitted_frames)", "partitions not reading": "sum(@back_pressure)",
-            "requests held back per second": _rate("held_back_requests_total"),
+            "frames in flight": "sum(@uncommitted_frames)", "partitions not reading": "sum(@back_pressure)",
+            "throttled requests per second": _rate("held_back_requests_total"),
         }),
         Panel("Look-ups per second", "short", {
             "hot": f"clamp_min({_rate('lookups_total')} - {_rate('cold_lookups_total')}, 0)",
@@ -79,14 +79,14 @@ ROWS: Final = {
     "Handlers": (
         Panel("Workers", "short", _each("group", "handler_workers")),
         Panel("Messages behind", "short", _each("group", "handler_behind_messages")),
-        Panel("The oldest of them", "s", _each("group", "handler_oldest_seconds")),
+        Panel("Oldest unhandled message", "s", _each("group", "handler_oldest_seconds")),
         Panel("Parked sessions", "short", _each("group", "handler_parked_sessions")),
     ),
 }  # fmt: skip
 
 
 class Alert(NamedTuple):
-    """It fires when `query` has had a result for as long as it `lasts`. `{name}` in its text is a label."""
+    """An alert that fires once `query` has returned a result for the duration `lasts`. `{name}` in `text` is a label."""
 
     name: str
     query: str
@@ -95,7 +95,7 @@ class Alert(NamedTuple):
     text: str
 
 
-# A system counts as known if it was heard recently, or if this alert was active for it: so the alert never ages out.
+# A system is known if it reported recently or this alert was active for it, so the alert never expires on its own.
 _KNOWN_SYSTEMS: Final = (
     "group by (system) (last_over_time(@partition_open[1d]))"
     ' or group by (system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'
@@ -103,28 +103,28 @@ _KNOWN_SYSTEMS: Final = (
 
 ALERTS: Final = (
     Alert("Silent", f"({_KNOWN_SYSTEMS}) unless group by (system) (@partition_open)",
-          "2m", "critical", "no Supervisor has been heard: run `trilogue status`"),
+          "2m", "critical", "no Supervisor is reporting metrics: run `trilogue status`"),
     Alert("StoreClosed", "max by (system, actor) (@store_open) == 0",
-          "5m", "warning", "{actor} accepts no messages, for example because it is full: `trilogue status` says why"),
+          "5m", "warning", "{actor} accepts no messages, for example because it is full: `trilogue status` shows why"),
     Alert("PartitionClosed", "max by (system, partition) (@partition_open) == 0",
-          "1m", "critical", "partition {partition} takes no messages: `trilogue status` says what it waits for"),
+          "1m", "critical", "partition {partition} accepts no messages: `trilogue status` shows why"),
     Alert("NoMajority", "max by (system) (@register_spare_votes) < 0",
-          "1m", "critical", "most of the register's stores are away, so no failover is possible: see `trilogue status`"),
+          "1m", "critical", "the metadata quorum has lost its majority, so no failover is possible: see `trilogue status`"),
     Alert("CopiesBelowTarget", "min by (system, partition) (@missing_copies) > 0",
           "10m", "warning", "partition {partition} has too few copies: bring its stores back, or `trilogue up --stores N`"),
     Alert("RefillDoesNotEnd", "max by (system) (@refilling_stores) > 0 or max by (system) (@damaged_frames) > 0",
-          "1h", "warning", "stores have been lacking frames for an hour: see `trilogue logs --level warning`"),
+          "1h", "warning", "stores have been missing frames for an hour: see `trilogue logs --level warning`"),
     Alert("DiskFullInADay", "min by (system, actor) (predict_linear(@disk_free_bytes[3h], 86400)) <= 0",
-          "30m", "warning", "{actor} will be full within a day: give it room, or `trilogue up --keep-bytes SIZE`"),
+          "30m", "warning", "{actor} will be full within a day: add disk space, or `trilogue up --keep-bytes SIZE`"),
     Alert("Clock", "max by (system, actor) (abs(@log_time_ahead_seconds) > 5 or abs(@clock_jump_seconds) > 5)",
-          "5m", "warning", "{actor} sees a clock that is wrong: run `trilogue doctor`"),
+          "5m", "warning", "{actor} has detected a wrong clock: run `trilogue doctor`"),
     Alert("SessionsParked", "max by (system, group) (@handler_parked_sessions) > 0",
           "5m", "warning", "handlers of {group} have failed: see `trilogue handlers status`"),
 )  # fmt: skip
 
 
 def dashboard() -> dict[str, Any]:
-    """The dashboard in Grafana's JSON model."""
+    """Return the dashboard in Grafana's JSON model."""
     panels: list[dict[str, Any]] = []
     for number, (title, row) in enumerate(ROWS.items()):
         top, width = number * (PANEL_HEIGHT + 1), GRID_WIDTH // len(row)
@@ -156,7 +156,7 @@ def _graph(panel: Panel, place: dict[str, int]) -> dict[str, Any]:
 
 
 def alert_rules() -> dict[str, Any]:
-    """The content of a rule file."""
+    """Return the contents of the Prometheus rule file."""
     rules = [
         {
             "alert": f"Trilogue{one.name}",
@@ -171,7 +171,7 @@ def alert_rules() -> dict[str, Any]:
 
 
 def write_files(directory: Path) -> dict[str, str]:
-    """Write both into the directory, and return their paths. Raises `OSError` or `DirectoryUnusable`."""
+    """Write the dashboard and the alert rules, and return their paths. Raises `OSError` or `DirectoryUnusable`."""
     directory.mkdir(parents=True, exist_ok=True)
     board, alerts = directory / "trilogue-dashboard.json", directory / "trilogue-alerts.yml"
     write_whole(board, json.dumps(dashboard(), indent=1).encode() + b"\n")

@@ -1,6 +1,6 @@
-"""`trilogue doctor`: looks for what will cause trouble, and says what to do about it.
+"""`trilogue doctor`: find conditions that will cause problems, and advise how to fix them.
 
-Of a running system it asks each store about its machine and its disk. Otherwise it looks at this machine.
+For a running system, each store reports on its machine and disk. Otherwise only this machine is checked.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ OPEN_FILES_MIN: Final = 2 * DEFAULT_LIMITS.connections_max
 
 
 class Finding(NamedTuple):
-    """What was found where. Without `advice` it is fine."""
+    """The result of one check. An empty `advice` means that the check passed."""
 
     topic: str
     where: str
@@ -47,14 +47,14 @@ class Finding(NamedTuple):
 
 
 async def examine_system(known: Known) -> list[Finding]:
-    """Raises `Unavailable` if nothing answers, or `NotAuthorized`."""
+    """Check a running system and its machines. Raises `Unavailable` if no actor responds, or `NotAuthorized`."""
     known.trust.need_all_rights("examine the machines")
     status = await gather(known)
     problems = problems_in_words(status)
     findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
     findings += [] if problems else [Finding("system", "", "every partition takes messages, and has all its copies")]
     machines: dict[str, Any] = {}
-    for store in status["stores"]:  # one after the other: they may share a disk
+    for store in status["stores"]:  # One at a time, because stores may share a disk.
         try:
             async with connection_to(store["address"], known.trust) as connection:
                 before_us, (clock_us, *_), after_us = wall_us(), await connection.request(Say.CLOCK), wall_us()
@@ -70,7 +70,7 @@ async def examine_system(known: Known) -> list[Finding]:
 
 
 async def examine_machine(data: Path) -> list[Finding]:
-    """Whether a system could run here, on this data directory."""
+    """Check that this machine could run a system on the given data directory."""
     if problem := platform_problem():
         found, _, advice = problem.partition(": ")
         return [Finding("platform", "here", found, advice)]
@@ -80,49 +80,49 @@ async def examine_machine(data: Path) -> list[Finding]:
     now_us = wall_us()
     is_set = now_us >= 1000 * DEFAULT_LIMITS.clock_unset_before_ms
     findings = [
-        Finding("system", "", f"nothing runs on {data}: only this machine is examined"),
+        Finding("system", "", f"no system is running on {data}: only this machine is checked"),
         *of_disk(str(nearest), facts),
-        Finding("clock", "here", f"{datetime.fromtimestamp(now_us / 1e6, UTC):%F %T} UTC", "" if is_set else "set it, by NTP"),
+        Finding("clock", "here", f"{datetime.fromtimestamp(now_us / 1e6, UTC):%F %T} UTC", "" if is_set else "set it with NTP"),
         *of_machines({"here": facts}),
         Finding("Ray", "here", f"it would run at niceness {os.nice(0)}", "start it without `nice`" * (os.nice(0) > 0)),
     ]
     for what, ports in (("actors", PORTS), ("Ray's head", HEAD_PORTS)):
         percent = 100 * sum(is_free("127.0.0.1", port) for port in random.sample(ports, PORT_TRIES)) // PORT_TRIES
-        found = f"about {percent} % of {ports.start}-{ports[-1]} are free, for {what}"
+        found = f"about {percent} % of {ports.start}-{ports[-1]} are free (ports for {what})"
         findings.append(Finding("ports", "here", found, "free some, or use --listen and --ray-address" * (percent < 10)))
     return findings
 
 
 def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
-    """Judge the disk of a `checkup`."""
+    """Evaluate the disk measurements of a `checkup`."""
     if "disk_problem" in facts:
-        yield Finding("disk", where, f"{facts['directory']}: {facts['disk_problem']}", "make it writable, and give it room")
+        yield Finding("disk", where, f"{facts['directory']}: {facts['disk_problem']}", "make it writable, and free some space")
         return
     usual_s, advice = facts["syncs_s"][len(facts["syncs_s"]) // 2], ""
     if usual_s > SYNC_SLOW_S:
-        advice = "each ack waits for it: use an SSD, and keep other writers off it"
+        advice = "every ack waits for fsync: use an SSD, and keep other writers off it"
     elif usual_s < SYNC_TOO_FAST_S:
-        advice = "no disk is so fast, so a power cut would lose data: use no tmpfs, and no mount that ignores fsync"
+        advice = "too fast for a real disk, so a power cut would lose data: avoid tmpfs and mounts that ignore fsync"
     yield Finding("fsync", where, f"{1000 * usual_s:.2f} ms, at most {1000 * facts['syncs_s'][-1]:.2f}", advice)
     is_short = facts["bytes_free"] < FREE_SHARE_MIN * facts["bytes"]
     found = f"{size(facts['bytes_free'])} of {size(facts['bytes'])} are free"
-    yield Finding("disk", where, found, "give it room, or keep less: `trilogue up --keep-bytes SIZE`" * is_short)
+    yield Finding("disk", where, found, "add space, or limit retention: `trilogue up --keep-bytes SIZE`" * is_short)
 
 
 def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Finding:
-    """Judge a clock that was read between two readings of this machine's."""
+    """Evaluate a remote clock reading that was taken between two readings of the local clock."""
     ahead_ms, doubt_ms = (clock_us - (before_us + after_us) / 2) / 1000, (after_us - before_us) / 2000
     is_wrong = abs(ahead_ms) - doubt_ms > DEFAULT_LIMITS.clock_tolerance_ms
-    found = f"{round(ahead_ms):+,} ± {doubt_ms:.0f} ms against this machine's"
-    return Finding("clock", where, found, "run NTP on both: messages show these times, and tokens expire by them" * is_wrong)
+    found = f"{round(ahead_ms):+,} ± {doubt_ms:.0f} ms relative to this machine's clock"
+    return Finding("clock", where, found, "run NTP on both machines: timestamps and token expiry depend on it" * is_wrong)
 
 
 def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
-    """Judge the rest of each machine's `checkup`."""
+    """Evaluate each machine's `checkup`: open-file limit, memory settings, certificate and versions."""
     versions = defaultdict[str, list[str]](list)
     for where, facts in machines.items():
         versions[", ".join(f"{name} {number}" for name, number in facts["versions"].items())].append(where)
-        advice = f"each connection takes one: `ulimit -n {OPEN_FILES_MIN}` before Ray starts, or LimitNOFILE= for systemd"
+        advice = f"each connection needs one: `ulimit -n {OPEN_FILES_MIN}` before Ray starts, or LimitNOFILE= for systemd"
         most = facts["open_files_max"]
         yield Finding("open files", where, f"{most:,} at most", advice * (0 <= most < OPEN_FILES_MIN))
         if "ray_memory_monitor" in facts:
@@ -130,13 +130,13 @@ def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
         if "certificate" in facts:
             yield _of_certificate(where, facts["certificate"])
     for found, places in versions.items():
-        yield Finding("versions", ", ".join(places), found, "install the same on all machines" * (len(versions) > 1))
+        yield Finding("versions", ", ".join(places), found, "install the same versions on all machines" * (len(versions) > 1))
 
 
 def _of_memory(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
     """Check whether the actors are killed first when another program fills the machine's memory."""
     if facts["ray_memory_monitor"]:
-        found = "Ray's memory monitor kills actors when any program fills the machine"
+        found = "Ray's memory monitor kills actors when any program exhausts the machine's memory"
         yield Finding("memory", where, found, "start Ray with RAY_memory_monitor_refresh_ms=0 on each node")
     if facts.get("oom_score_raised_by", 0) > 0:
         found = "the kernel kills the actors first when memory runs out"
@@ -150,18 +150,18 @@ def _of_certificate(where: str, pem: bytes) -> Finding:
     except ValueError:
         return Finding("certificate", where, "it cannot be read", advice)
     return Finding(
-        "certificate", where, f"it ends on {end:%F}", advice * ((end - datetime.now(UTC)).days < CERTIFICATE_DAYS_MIN)
+        "certificate", where, f"it expires on {end:%F}", advice * ((end - datetime.now(UTC)).days < CERTIFICATE_DAYS_MIN)
     )
 
 
 def of_actors(actors: Mapping[str, dict[str, Any]]) -> Iterator[Finding]:
-    """Judge Ray's settings, the ports, and who can get in."""
+    """Evaluate Ray's settings, the actors' ports, TLS and the tokens."""
     niceness, _, advice = niceness_in_words(actors).partition("; ")
     yield Finding("Ray", "", niceness or "the actors run at niceness 0", advice)
     places = {name: split_address(one["address"]) for name, one in actors.items()}
     is_open, leader = any(host not in LOOPBACK for host, _ in places.values()), leading(actors)
     if leader.get("ray_has_token") is False:
-        advice = "whoever reaches Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
+        advice = "anyone who can reach Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
         yield Finding("Ray", "", "it runs without a token", advice)
     wanted = leader["record"]["places"]["ports"] if leader else {}
     moved = [
@@ -169,12 +169,15 @@ def of_actors(actors: Mapping[str, dict[str, Any]]) -> Iterator[Finding]:
         for name, (_, port) in places.items()
         if wanted.get(name) not in (None, 0, port)
     ]
-    advice = "another program took that port: free it, or let your firewall pass the new one"
-    yield Finding("ports", "", ", ".join(moved) or "each actor has its own", advice * bool(moved))
+    advice = "another program took that port: free it, or open the new port in your firewall"
+    yield Finding("ports", "", ", ".join(moved) or "each actor has its assigned port", advice * bool(moved))
     tls = min(one.get("tls", "off") for one in actors.values())
-    advice = "messages cross the network in the clear: `trilogue certs DIR`, then start with --tls DIR/system"
+    advice = "messages cross the network unencrypted: `trilogue certs DIR`, then start with --tls DIR/system"
     yield Finding("TLS", "", tls + ", and only this machine can connect" * (not is_open), advice * (is_open and tls == "off"))
     tokens = max(one.get("tokens", 1) for one in actors.values())
     yield Finding(
-        "tokens", "", counted(tokens, "valid token"), "when all have the new one: `trilogue tokens retire`" * (tokens > 1)
+        "tokens",
+        "",
+        counted(tokens, "valid token"),
+        "once all clients have the new token: `trilogue tokens retire`" * (tokens > 1),
     )

@@ -1,4 +1,4 @@
-"""`trilogue metrics`: all metrics of a system at one address, for a Ray without its exporter."""
+"""`trilogue metrics`: serve all metrics of a system at one address, for Ray clusters without Ray's exporter."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from trilogue.cluster.watch.metrics import PREFIX, Sample, samples_of
 
 
 class SystemCollector(Collector):
-    """Asks the actors at each scrape, but not more often than every `watch_ms`: anybody may scrape.
+    """Queries the actors on each scrape, but at most once per `watch_ms`, because scrapes are unauthenticated.
 
-    While nothing answers there are no series. Those of handlers need the system's own token.
+    There are no series while no actor responds. Handler metrics require the system token.
     """
 
     def __init__(self, known: Known) -> None:
-        """Raises `Unavailable` or `NotAuthorized` if the system cannot be asked now."""
+        """Take the first sample. Raises `Unavailable` or `NotAuthorized` if the system cannot be queried."""
         self._watcher, self._lock = Watcher(known), threading.Lock()
         self._groups: list[dict[str, Any]] = []
         self._groups_s = -math.inf
@@ -38,11 +38,11 @@ class SystemCollector(Collector):
         self._registry.register(self)
 
     def text(self) -> str:
-        """All series, as Prometheus reads them."""
+        """Return all series in the Prometheus text format."""
         return prometheus_client.generate_latest(self._registry).decode()
 
     def serve(self, host: str, port: int) -> str:
-        """Answer scrapes in the background; return the address. Raises `OSError`."""
+        """Serve scrapes in a background thread, and return the listen address. Raises `OSError`."""
         server, _ = prometheus_client.start_http_server(port, host, self._registry)
         return join_address(host, server.server_port)
 

@@ -1,7 +1,7 @@
-"""Makes gateways visible in `trilogue status` and the metrics.
+"""Make gateways visible in `trilogue status` and the metrics.
 
-The system does not know its gateways: anybody with its token may start one, on any machine. So each gateway reports to both
-Supervisors at an interval, and each Supervisor lists the reports in its status. No request depends on this.
+The system does not manage its gateways: anyone with its token can start one on any machine. So each gateway periodically
+reports to both Supervisors, which list the reports in their status. Serving requests does not depend on these reports.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _COUNTERS: Final = ("requests", "delayed", "refused", "failed")
 
 
 class GatewayList:
-    """A Supervisor's list of the gateways that have reported recently. Pure."""
+    """A Supervisor's list of the gateways that have reported recently. No I/O."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._reports: dict[str, tuple[float, dict[str, Any]]] = {}  # by name, the oldest first
+        self._reports: dict[str, tuple[float, dict[str, Any]]] = {}  # keyed by name, oldest first
 
     def add(self, report: Mapping[Any, Any], now_s: float) -> None:
         """Record a report. Unknown keys are ignored, and missing numbers are 0."""
@@ -44,7 +44,7 @@ class GatewayList:
             del self._reports[next(iter(self._reports))]
 
     def status(self, now_s: float) -> list[dict[str, Any]]:
-        """Return the gateways by name. One that has stopped or is silent stays listed for `gateway_listed_ms`."""
+        """Return the gateways sorted by name. A stopped or unresponsive gateway stays listed for `gateway_listed_ms`."""
         limits, listed = self._limits, []
         for _, (reported_s, report) in sorted(self._reports.items()):
             age_ms = 1000 * (now_s - reported_s)
@@ -63,7 +63,7 @@ class Reporter:
         self._supervisors: list[str] = []
 
     async def run(self) -> None:
-        """Report until this is cancelled."""
+        """Send reports periodically until cancelled."""
         while True:
             await self._find_supervisors()
             await self.report(OPEN)

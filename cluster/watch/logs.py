@@ -1,4 +1,4 @@
-"""`trilogue logs`: the events of all machines (``actors.logs``), in the order of their times."""
+"""`trilogue logs`: merge the event logs of all machines (`actors.logs`) in time order."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from trilogue.cluster.commands.status import Watcher
 
 
 async def events_of(known: Known, level: int, last: int, *, follow: bool) -> AsyncIterator[Event]:
-    """The `last` events of the machines on which an actor answers; with `follow`, then all new ones.
+    """Yield the `last` newest events from the machines that respond. With `follow`, keep yielding new events.
 
-    Raises `NotAuthorized`, and `Unavailable` if nothing answers at first.
+    Raises `NotAuthorized`, or `Unavailable` if no actor responds to the first request.
     """
-    watcher, seen = Watcher(known), dict[str, str]()  # by machine: the time of its newest event
+    watcher, seen = Watcher(known), dict[str, str]()  # `seen` maps each machine to the time of its newest event.
 
     async def of_machine(machine: str, address: str) -> list[Event]:
         asked = (seen[machine], level, LOG_EVENTS_MAX) if machine in seen else ("", level, last)

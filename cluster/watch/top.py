@@ -1,4 +1,4 @@
-"""`trilogue top`: the system's status once a second, with rates and waits from the differences of its counts."""
+"""`trilogue top`: show the system's status every second, with rates and latencies computed from counter differences."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WIDTH_WITHOUT_GRAPHS: Final = 68
 
 
 class Look(NamedTuple):
-    """What an actor has done since the last look: messages (a store: bytes) a second, in and out, and its waits."""
+    """An actor's activity since the last poll: messages per second in and out (bytes for a store), and latency quantiles."""
 
     taken: float = 0.0
     given: float = 0.0
@@ -37,7 +37,7 @@ class Look(NamedTuple):
 
 
 def quantile_s(waits: Sequence[int], share: float) -> float:
-    """The wait below which this share of all lie, estimated from their buckets as Prometheus does; 0 if there are none."""
+    """Estimate the `share` quantile from histogram buckets, as Prometheus does. Return 0 for an empty histogram."""
     rank = share * sum(waits)
     for low_s, high_s, inside, upto in zip((0.0, *BUCKETS_S), BUCKETS_S, waits, accumulate(waits), strict=False):
         if inside and upto >= rank:
@@ -46,7 +46,7 @@ def quantile_s(waits: Sequence[int], share: float) -> float:
 
 
 def look_between(before: dict[str, Any], now: dict[str, Any], seconds: float) -> Look:
-    """From two of an actor's statuses. A new process counts from 0, and is shown from its second look on."""
+    """Compute an actor's activity between two statuses. A restarted process shows none until its second poll."""
     if "counts" not in now or before.get("pid") != now["pid"] or now["counts"]["bytes_in"] < before["counts"]["bytes_in"]:
         return Look()
     old, new = before["counts"], now["counts"]
@@ -57,15 +57,15 @@ def look_between(before: dict[str, Any], now: dict[str, Any], seconds: float) ->
 
 
 class Top:
-    """The picture. Give it each status with `take`; rich draws it."""
+    """The screen of `top`, as a Rich renderable. Pass each new status to `take`."""
 
     def __init__(self, name: str, status: dict[str, Any], now_s: float) -> None:
-        self.trouble = ""  # why there is no new status
+        self.trouble = ""  # the error from the last poll, if it failed
         self._name, self._status, self._at_s = name, status, now_s
         self._looks = defaultdict[object, deque[Look]](lambda: deque([Look()], LOOKS_KEPT_MAX))  # by partition, or by store
 
     def take(self, status: dict[str, Any], now_s: float) -> None:
-        """This is the system's status now."""
+        """Update the screen's data with the current status."""
         before, now = self._status["actors"], status["actors"]
         actors = {one["partition"]: one["actor"] for one in status["partitions"]} | {name: name for name in _stores(status)}
         for row, name in actors.items():
@@ -95,7 +95,7 @@ class Top:
         for one in self._status["partitions"]:
             looks, writer = self._looks[one["partition"]], self._status["actors"].get(one["actor"], {})
             table.add_row(
-                f"{one['partition']} [dim]{one['actor'] or 'nobody'}",
+                f"{one['partition']} [dim]{one['actor'] or 'none'}",
                 " ".join(name.removeprefix("store-") for name in one["stores"]),
                 f"{looks[-1].taken:,.0f}", *_graphs(looks, width), f"{writer.get('readers_lag', 0):,}",
                 style=None if one["state"] == "open" else "yellow",
@@ -128,7 +128,7 @@ def _stores(status: dict[str, Any]) -> list[str]:
 
 
 def _table(widths: dict[str, int]) -> Table:
-    """A table with these heads; one that begins with > stands on the right."""
+    """Return a table with these headers and widths. A header that starts with ">" is right-aligned."""
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, border_style="dim", padding=(0, 0, 0, 1))
     for head, width in widths.items():
         table.add_column(head.lstrip(">"), justify="right" if head.startswith(">") else "left", min_width=width, no_wrap=True)
@@ -136,7 +136,7 @@ def _table(widths: dict[str, int]) -> Table:
 
 
 def _graphs(looks: Sequence[Look], width: int) -> Iterator[Text | str]:
-    """The rate's graph, the two waits, and the graph of the longer one."""
+    """Yield the throughput graph, the p50 and p99 latencies, and the p99 graph."""
     shown = [*looks][-width:]
     yield _graph([one.taken for one in shown], width, "cyan")
     yield from (f"{1000 * s:.{1 if s < 0.1 else 0}f} ms" if s else "-" for s in (shown[-1].p50_s, shown[-1].p99_s))
@@ -145,12 +145,13 @@ def _graphs(looks: Sequence[Look], width: int) -> Iterator[Text | str]:
 
 def _graph(values: Sequence[float], width: int, style: str) -> Text:
     highest = max(values)
-    bars = (BARS[round((len(BARS) - 2) * value / highest)] if value else " " for value in values)  # rows do not touch
+    # The tallest bar is unused, so that rows do not touch.
+    bars = (BARS[round((len(BARS) - 2) * value / highest)] if value else " " for value in values)
     return Text("".join(bars).rjust(width), style)
 
 
 async def top(known: Known, seconds: int | None) -> None:
-    """Show the system until Ctrl-C. With `seconds`, or without a terminal, watch it for so long and print the last picture."""
+    """Show a live view until Ctrl-C. With `seconds`, or without a terminal, poll for that long and print the final view."""
     watcher, paper, clock = Watcher(known), Paper(), asyncio.get_running_loop().time
     status = await watcher.status()
     picture = Top(watcher.name, status, clock())

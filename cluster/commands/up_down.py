@@ -1,7 +1,7 @@
-"""`trilogue up` and `trilogue down`: a system that outlives the command that started it.
+"""`trilogue up` and `trilogue down`: start and stop a system that outlives the command.
 
-`up` changes a running system only as the options say. What is left of a dead one is ended before a new one starts on its data.
-Data is never removed, and only processes that `up` started are ended.
+On a running system, `up` changes only the settings that are passed. The leftover processes of a dead system are stopped before
+a new one starts on its data. Data is never removed, and only processes that `up` started are stopped.
 """
 
 from __future__ import annotations
@@ -48,17 +48,17 @@ from trilogue.cluster.terminal import Progress, run, to_paste
 
 
 class Outcome(NamedTuple):
-    """What `up` did: the system that runs now, and whether it ran before."""
+    """The result of `up`: the running system, and whether it was already running."""
 
     run: RunFile
     was_running: bool
-    overshadowed: str  # the data of the system that commands without --data used before, if that still runs; or empty
-    changed: dict[str, tuple[Any, Any]]  # the changed settings of a system that ran: {name: (before, now)}
-    http: str = ""  # the URL of the gateway that it has started
+    overshadowed: str  # the data directory of the previous default system if that is still running, else empty
+    changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
+    http: str = ""  # the URL of the gateway that `up` started, if any
 
     @property
     def report(self) -> dict[str, Any]:
-        """What `trilogue up --json` prints."""
+        """The object that `trilogue up --json` prints."""
         return {
             "was_running": self.was_running,
             "cluster": self.run.cluster,
@@ -71,7 +71,7 @@ class Outcome(NamedTuple):
 
 
 def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> Outcome:
-    """Start the system of `settings.data`; if it runs already, change it as the settings say. All partitions are open then.
+    """Start the system in `settings.data`, or apply the settings if it is already running. Return when all partitions are open.
 
     Raises `DataError`, `LaunchError` or `UsageError`.
     """
@@ -89,12 +89,12 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
         changed = _change(settings, known, timeout_s, progress)
         known = _tell_machines(known) if joins else find_run_file(settings.data) or known
         if known.started_by == "up" and (users := writable_user_run_file()) is not None:
-            known.write(users)  # commands without --data mean the system of the last `up`
+            known.write(users)  # Commands without --data use the system of the last `up`.
         return Outcome(known, True, overshadowed, changed)
 
 
 def _has_other_head(known: RunFile, ray_address: str | None) -> bool:
-    """Whether Ray's head is not where it was. One that uses Redis starts the system again by itself, at any address."""
+    """Return true if Ray's head has moved. A head that persists to Redis restarts the system automatically, at any address."""
     if ray_address in (None, known.ray.address) or known.ray.temp_dir:
         return False
     try:
@@ -105,7 +105,7 @@ def _has_other_head(known: RunFile, ray_address: str | None) -> bool:
 
 
 def _join(settings: Settings, ray_address: str | None, progress: Progress) -> RunFile | None:
-    """Join the Ray at `ray_address`; the system that runs there on this data, though this machine does not know where."""
+    """Join the Ray at `ray_address`. Return the run file of the system that already runs there on this data, or None."""
     if ray_address is None:
         return None
     progress(f"joining Ray at {ray_address}")
@@ -124,7 +124,7 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
 
 
 def _tell_machines(known: RunFile) -> RunFile:
-    """Write down on each machine of the system where its actors and Ray's head are now."""
+    """Record the current addresses of the actors and of Ray's head on every machine of the system."""
     actors = {name: str(one["address"]) for name, one in run(gather(Known.of(known)))["actors"].items()}
     known, hosts = replace(known, actors=actors), set(map(machine_of, actors.values()))
     note(known)
@@ -156,7 +156,7 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
     check_free(settings)
 
     def begun(ray_run: RayRun) -> None:
-        # If another system runs, commands without --data go on using that one until this one is up.
+        # If another system is running, commands without --data keep using that system until the new one is up.
         note_start(settings, ray_run, "up", None if overshadowed else users)
 
     try:
@@ -169,36 +169,36 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
             join(ray_run.address, head_environment(Path(ray_run.token_file)))
         start_system(settings, ray_run, "up", timeout_s=timeout_s, users=users, progress=progress)
     except NeedsRescue:
-        raise  # the system goes on running: a rescue needs its stores
+        raise  # Leave the system running, because a rescue needs its stores.
     except BaseException:
-        # The run files go last: if this process is killed meanwhile, `down` still finds what is left.
+        # Remove the run files last: if this process is killed meanwhile, `down` can still find the leftovers.
         if (known := find_run_file(settings.data)) is not None:
             end_head(known.ray, settings.data)
             remove_run_files(known)
         raise
     written = find_run_file(settings.data)
     if written is None:
-        raise LaunchError(f"the system of {settings.data} was ended while it was being started: start it again")
+        raise LaunchError(f"the system of {settings.data} was stopped while it was starting: start it again")
     return Outcome(written, False, overshadowed, {})
 
 
 def check_same(settings: Settings, known: RunFile, ray_address: str | None) -> None:
-    """Raise `SettingsDiffer` if the running system has other settings, and cannot be changed to these."""
+    """Raise `SettingsDiffer` if the settings differ from the running system's in a way that needs a restart."""
     end_first = f"`{to_paste('down', '--data', settings.data)}` first"
     if ray_address not in (None, AUTO, known.ray.address):
         raise SettingsDiffer(
-            f"the system runs already, on the Ray at {known.ray.address}: leave --ray-address out, or {end_first}"
+            f"the system is already running on the Ray at {known.ray.address}: omit --ray-address, or {end_first}"
         )
     record = read_record(settings.data)
     if record is not None:
         address = next(iter(known.addresses), "")
-        if record.places is not None:  # the first actor may be away: it is the one that has the port that was asked for
+        if record.places is not None:  # The first actor, which has the requested port, may be down.
             address = f"{address.rpartition(':')[0]}:{record.places.ports.get(store_name(1), 0)}"
         check_running(settings, record, address, end_first)
 
 
 def _other_system(data: Path) -> str:
-    """The data of the system that commands without --data use now, if it runs and is not this one; or empty."""
+    """Return the data directory of the default system if that is running and is not `data`, else an empty string."""
     try:
         other = find_run_file(None)
     except TrilogueError:
@@ -207,9 +207,9 @@ def _other_system(data: Path) -> str:
 
 
 def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:
-    """End the system that `up` started, and wait until it has ended; None when nothing was running. The data stays.
+    """Stop the system that `up` started, and keep its data. Return its run file once it has stopped, or None if nothing ran.
 
-    Raises `LaunchError` for a running system that a program has launched, or that was not started on this machine.
+    Raises `LaunchError` for a running system that a program launched, or that was not started on this machine.
     """
     known = _known(address, data)
     if known is None:
@@ -217,15 +217,15 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
     if known.started_by == "launch":
         if find_alive(Path(known.data)) is not None:
             raise LaunchError(
-                f"a program launched the system of {known.data}: end that program, or call its cluster.shutdown()"
+                f"a program launched the system of {known.data}: stop that program, or call its cluster.shutdown()"
             )
         return None
     if known.ray.session_id:
-        progress("ending the actors and Ray")
+        progress("stopping the actors and Ray")
         end_workers(known)
         ended = end_head(known.ray, Path(known.data)) > 0
     else:
-        progress(f"ending the actors on Ray at {known.ray.address}")
+        progress(f"stopping the actors on Ray at {known.ray.address}")
         ended = _end_on_joined(known)
     remove_run_files(known)
     return known if ended else None
@@ -237,26 +237,28 @@ def _known(address: str | None, data: Path | None) -> RunFile | None:
         if known is None or not os.environ.get("TRILOGUE_TOKEN_FILE"):
             return known
     found = locate(address, data)
-    found.trust.need_all_rights("end the system")
+    found.trust.need_all_rights("stop the system")
     known = run(run_file_behind(found))
     if known is None:
         raise LaunchError(f"the system at {found.addresses[0]} was not started on this machine: run `trilogue down` there")
     if not {*found.trust.tokens()} & {*Known.of(known).trust.tokens()}:
         # The run file was found by the address alone: no actor has checked the token yet.
         raise NotAuthorized(
-            f"TRILOGUE_TOKEN_FILE holds another token than the system at {found.addresses[0]} has: nothing was ended; "
-            "leave TRILOGUE_TOKEN_FILE out, or set it to that system's token file"
+            f"TRILOGUE_TOKEN_FILE does not hold the token of the system at {found.addresses[0]}: nothing was stopped; "
+            "unset TRILOGUE_TOKEN_FILE, or set it to that system's token file"
         )
     return known
 
 
 def _end_on_joined(known: RunFile) -> bool:
-    """End the system's actors on a Ray that it has joined; false when there were none."""
+    """Stop the system's actors on a Ray cluster that it joined. Return false if there were none."""
     try:
         join(known.ray.address)
     except LaunchError as error:
         if answers(known):
-            raise LaunchError(f"the system runs, and only Ray can end it: {error} Or `ray stop` on each machine") from None
+            raise LaunchError(
+                f"the system is running, and only Ray can stop it: {error} Or run `ray stop` on each machine"
+            ) from None
         return False
     cluster = find_running(settings_of(data=known.data), data_is_given=True)
     if cluster is None:

@@ -1,4 +1,4 @@
-"""The command line as a user meets it: up, send, tail, status, verify, kill -9 of everything, up again, down."""
+"""The command line end to end: up, send, tail, status, verify, kill -9 of every process, up again, down."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ DEADLINE_S = 900.0
 
 @dataclass
 class Shell:
-    """A user with a home and a data directory of his own."""
+    """A user with a private home and data directory."""
 
     environment: dict[str, str]
     data: Path
 
     def __call__(self, *arguments: str, code: int = 0, **environment: str) -> subprocess.CompletedProcess[str]:
-        """Run `trilogue …` and expect an exit code; an error is one line, never a traceback."""
+        """Run `trilogue …`, and assert the exit code and that any error is one line without a traceback."""
         done = subprocess.run(
             [sys.executable, "-m", "trilogue.cluster", *arguments],
             env={**self.environment, **environment},
@@ -57,7 +57,7 @@ class Shell:
         return found
 
     def ray_processes(self) -> list[int]:
-        """The processes of the Ray that `up` started, actors included."""
+        """Return the pids of the Ray that `up` started, including the actors."""
         session = self.run_file["ray"]["session_id"]
         found = []
         for pid in psutil.pids():
@@ -71,7 +71,7 @@ class Shell:
 
 @pytest.fixture(scope="module")
 def shell(tmp_path_factory: pytest.TempPathFactory) -> Shell:
-    """A user, and nothing running yet."""
+    """A user whose system has not been started."""
     home = tmp_path_factory.mktemp("home")
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     environment = {**kept, "HOME": str(home), "XDG_STATE_HOME": str(home / "state"), "XDG_DATA_HOME": str(home / "share")}
@@ -80,7 +80,7 @@ def shell(tmp_path_factory: pytest.TempPathFactory) -> Shell:
 
 @pytest.fixture(scope="module")
 def running(shell: Shell) -> Iterator[Shell]:
-    """The same user with a system that `up` has started."""
+    """The same user, after `up` has started a system."""
     kept = ("--keep-for", "30d", "--keep-bytes", "50GiB")
     done = shell("up", "--data", str(shell.data), "--partitions", "2", "--allow-tmpfs", *kept)
     assert "trilogue is up: 4 stores, 3 SessionActors" in done.stdout
@@ -89,8 +89,8 @@ def running(shell: Shell) -> Iterator[Shell]:
     shell("down", "--data", str(shell.data))
 
 
-def test_what_is_sent_is_read_back_by_every_way_to_the_system(running: Shell) -> None:
-    """G1, G3: by the user's run file, by the data directory, by an address with a token."""
+def test_sent_messages_are_read_back_however_the_system_is_located(running: Shell) -> None:
+    """G1, G3: through the user's run file, through the data directory, and through an address with a token."""
     assert running("send", "ways", "hello", "--sender", "alice").stdout == "ways 1: stored on 3 stores\n"
     assert "ways 2" in running("send", "ways", "again", "--data", str(running.data)).stdout
     address = {"TRILOGUE_ADDRESS": running.run_file["addresses"][-1], "TRILOGUE_TOKEN_FILE": str(running.data / "token")}
@@ -108,7 +108,7 @@ def test_send_stores_standard_input_unchanged(running: Shell) -> None:
     assert running("tail", "piped").stdout.endswith(r"  \xff\x00two\r\nlines\n" + "\n")
 
 
-def test_export_is_read_by_others_grows_by_what_is_new_and_is_compared(running: Shell, tmp_path: Path) -> None:
+def test_an_export_is_readable_by_duckdb_grows_incrementally_and_can_be_verified(running: Shell, tmp_path: Path) -> None:
     import duckdb
 
     place = str(tmp_path / "export")
@@ -116,7 +116,7 @@ def test_export_is_read_by_others_grows_by_what_is_new_and_is_compared(running: 
     running("export", "--to", place, "--session", "exported")
     running("send", "exported", "second", "--sender", "bob")
     assert "1 message of 1 session in 1 new file" in running("export", "--to", place, "--session", "exported").stdout
-    assert "nothing new: 2 messages are there" in running("export", "--to", place, "--session", "exported").stdout
+    assert "nothing new: the export has 2 messages" in running("export", "--to", place, "--session", "exported").stdout
     rows = duckdb.sql(f"select seq, sender, body from read_parquet('{place}/**/*.parquet') order by seq").fetchall()
     assert rows == [(1, "alice", b"first"), (2, "bob", b"second")]
     report = json.loads(running("verify", "--export", place, "--json").stdout)
@@ -128,7 +128,7 @@ def test_export_is_read_by_others_grows_by_what_is_new_and_is_compared(running: 
     running("verify", "--export", str(tmp_path / "none"), code=2)
 
 
-def test_tail_starts_where_it_is_told_and_stops_there(running: Shell) -> None:
+def test_tail_honours_after_and_limit(running: Shell) -> None:
     for number in range(1, 5):
         running("send", "tailed", f"text {number}", "--sender", "alice")
     after = running("tail", "tailed", "--after", "1", "--limit", "2", "--json").stdout.splitlines()
@@ -138,8 +138,8 @@ def test_tail_starts_where_it_is_told_and_stops_there(running: Shell) -> None:
     assert running("tail", "nobody-was-here").stdout == ""
 
 
-def test_tail_follow_shows_what_comes(running: Shell) -> None:
-    """G7: what was there, then what is sent while it is watching, each once."""
+def test_tail_follow_prints_new_messages(running: Shell) -> None:
+    """G7: it prints the existing messages, then the new ones, each once."""
     running("send", "followed", "first")
     command = [sys.executable, "-m", "trilogue.cluster", "tail", "followed", "--after", "0", "--follow", "--limit", "3"]
     with subprocess.Popen(command, env=running.environment, stdout=subprocess.PIPE, text=True) as watching:
@@ -151,8 +151,8 @@ def test_tail_follow_shows_what_comes(running: Shell) -> None:
         assert watching.wait(DEADLINE_S) == 0
 
 
-def test_what_is_trimmed_is_gone_for_every_reader_and_each_says_where_the_session_begins(running: Shell) -> None:
-    """G8: never a silent hole."""
+def test_trimmed_messages_are_gone_for_every_reader_and_the_first_available_seq_is_reported(running: Shell) -> None:
+    """G8: a reader is always notified of a gap."""
     for number in range(1, 6):
         running("send", "trimmed", f"text {number}", "--sender", "alice")
     beyond = running("trim", "trimmed", "--before", "7", code=2).stderr
@@ -165,7 +165,7 @@ def test_what_is_trimmed_is_gone_for_every_reader_and_each_says_where_the_sessio
     shown = running("tail", "trimmed")
     assert [line.split()[0] for line in shown.stdout.splitlines()] == ["4", "5"]
     assert shown.stderr == f"trilogue: {gone}"
-    assert running("tail", "trimmed", "--limit", "2").stderr == "", "all that was asked for is there"
+    assert running("tail", "trimmed", "--limit", "2").stderr == "", "all requested messages exist"
     below = running("tail", "trimmed", "--after", "2", code=1)
     assert "message 3 is gone from session 'trimmed': read on with after=3" in below.stderr
     assert running("tail", "trimmed", "--after", "3", "--json").stdout.count("\n") == 2
@@ -176,7 +176,7 @@ def test_what_is_trimmed_is_gone_for_every_reader_and_each_says_where_the_sessio
     assert json.loads(running("verify", "--json").stdout)["ok"]
 
 
-def test_tail_follow_of_a_session_of_which_all_is_gone_shows_what_comes(running: Shell) -> None:
+def test_tail_follow_of_a_fully_trimmed_session_prints_new_messages(running: Shell) -> None:
     running("send", "emptied", "first")
     running("trim", "emptied", "--before", "2")
     command = [sys.executable, "-m", "trilogue.cluster", "tail", "emptied", "--follow", "--limit", "1"]
@@ -190,7 +190,7 @@ def test_tail_follow_of_a_session_of_which_all_is_gone_shows_what_comes(running:
         assert watching.returncode == 0
 
 
-def test_status_and_verify_answer_in_words_and_in_json(running: Shell) -> None:
+def test_status_and_verify_print_text_and_json(running: Shell) -> None:
     shown = running("status").stdout
     assert "a crashed process loses nothing; a lost disk or machine can lose messages" in shown
     assert str(running.data / "store-2") in shown
@@ -208,7 +208,7 @@ def test_status_and_verify_answer_in_words_and_in_json(running: Shell) -> None:
 
 
 def what_stays(status: dict[str, Any]) -> dict[str, Any]:
-    """A system's status without what grows from one moment to the next."""
+    """Return the status without the fields that change continuously."""
     parts = {
         "partitions": ("partition", "state", "actor", "epoch", "failovers", "stores", "spares", "address"),
         "stores": ("name", "state", "address", "directory"),
@@ -219,12 +219,12 @@ def what_stays(status: dict[str, Any]) -> dict[str, Any]:
 
 
 def seen_from(running: Shell, address: str) -> dict[str, Any]:
-    """What somebody is told who has nothing but this address and the token."""
+    """Return the status as seen by a caller that has only this address and the token."""
     token = (running.data / "token").read_text().strip()
     return what_stays(asyncio.run(gather(Known([address], token, None))))
 
 
-def test_status_is_the_same_by_every_address_also_by_that_of_a_store_that_was_away_during_a_failover(running: Shell) -> None:
+def test_status_is_the_same_through_every_address_including_a_store_that_missed_a_failover(running: Shell) -> None:
     """G9."""
 
     def here() -> dict[str, Any]:
@@ -240,16 +240,18 @@ def test_status_is_the_same_by_every_address_also_by_that_of_a_store_that_was_aw
     os.kill(pid, signal.SIGSTOP)
     try:
         os.kill(running.run_file["processes"][before["actor"]], signal.SIGKILL)
-        eventually(lambda: here()["partitions"][0]["epoch"] > before["epoch"], DEADLINE_S, "another one serves it")
+        eventually(
+            lambda: here()["partitions"][0]["epoch"] > before["epoch"], DEADLINE_S, "another SessionActor serves the partition"
+        )
         eventually(lambda: here()["partitions"][0]["state"] == "open", DEADLINE_S, "it is open")
     finally:
         os.kill(pid, signal.SIGCONT)
     found = seen_from(running, away)["partitions"][0]
     assert (found["actor"], found["state"]) == (here()["partitions"][0]["actor"], "open")
-    eventually(lambda: not here()["missing"] and is_the_same(away), DEADLINE_S, "all is well again")
+    eventually(lambda: not here()["missing"] and is_the_same(away), DEADLINE_S, "no actor is missing, and the statuses agree")
 
 
-def test_for_scripts_each_command_prints_one_json_object_and_refusals_leave_it_empty(running: Shell, tmp_path: Path) -> None:
+def test_with_json_each_command_prints_one_object_and_a_refusal_prints_nothing(running: Shell, tmp_path: Path) -> None:
     data = ("--data", str(running.data))
     export, copy = str(tmp_path / "export"), str(tmp_path / "copy")
     fine = {
@@ -277,9 +279,9 @@ def test_for_scripts_each_command_prints_one_json_object_and_refusals_leave_it_e
         assert (said.stdout, "token" in said.stderr) == ("", True), command
 
 
-def test_up_again_says_that_it_runs_already_and_refuses_what_it_cannot_become(running: Shell) -> None:
+def test_a_second_up_reports_already_running_and_refuses_settings_that_cannot_change(running: Shell) -> None:
     before = running.run_file
-    assert "runs already" in running("up", "--data", str(running.data)).stdout
+    assert "is already running" in running("up", "--data", str(running.data)).stdout
     assert running.run_file == before
     refused = running("up", "--data", str(running.data), "--partitions", "3", code=1)
     assert "the system runs with partitions=2, not 3: leave it out" in refused.stderr
@@ -289,7 +291,7 @@ def test_up_again_says_that_it_runs_already_and_refuses_what_it_cannot_become(ru
     )
 
 
-def test_the_run_file_says_where_everything_is_and_holds_no_secret(running: Shell) -> None:
+def test_the_run_file_lists_all_actors_and_contains_no_secret(running: Shell) -> None:
     found = running.run_file
     names = [*(f"store-{k}" for k in (1, 2, 3, 4)), *(f"session-{k}" for k in (0, 1, 2)), "supervisor"]
     assert list(found["actors"]) == names
@@ -300,13 +302,13 @@ def test_the_run_file_says_where_everything_is_and_holds_no_secret(running: Shel
     assert found["ray_address"].startswith("127.0.0.1:")
 
 
-def test_our_ray_runs_without_the_processes_that_it_never_uses(running: Shell) -> None:
+def test_the_private_ray_runs_without_unused_processes(running: Shell) -> None:
     logs = {path.name for path in Path(running.run_file["ray"]["temp_dir"], "session_latest", "logs").iterdir()}
     assert {"raylet.out", "dashboard_agent.log", "runtime_env_agent.log"} <= logs
     assert not logs & {"dashboard.log", "monitor.log", "log_monitor.log", "ray_client_server.err"}
 
 
-def test_a_wrong_token_and_a_missing_one_are_told_apart(running: Shell, tmp_path: Path) -> None:
+def test_a_wrong_token_and_a_missing_token_give_different_errors(running: Shell, tmp_path: Path) -> None:
     wrong = tmp_path / "token"
     wrong.write_text("wrong")
     address = running.run_file["addresses"][0]
@@ -323,20 +325,22 @@ def test_a_wrong_token_and_a_missing_one_are_told_apart(running: Shell, tmp_path
         (("send", "x" * 256, "text"), "255 at most", 2),
         (("send", "room", "text", "--sender", "a\nb"), "control character", 2),
         (("tail", "room", "--after", "-1"), "after", 2),
-        (("trim", "room", "--before", "0"), "--before 0: a seq, from 1", 2),
+        (("trim", "room", "--before", "0"), "--before 0: must be between 1", 2),
         (("send", "room", "text", "--outbox", "/proc/nowhere/box.db"), "cannot open", 1),
     ],
 )
-def test_bad_input_is_one_line_that_says_what_to_do(running: Shell, arguments: tuple[str, ...], named: str, code: int) -> None:
+def test_bad_input_gives_a_one_line_error_that_names_the_cause(
+    running: Shell, arguments: tuple[str, ...], named: str, code: int
+) -> None:
     said = running(*arguments, code=code).stderr
     assert named in said
     assert len(said.splitlines()) == 1
 
 
-def test_stopped_stores_make_send_say_that_the_message_may_have_been_stored_and_why(running: Shell, tmp_path: Path) -> None:
-    """G8: a time-out is honest; what an outbox holds is sent by the next one (G10), once (G5)."""
+def test_send_to_stopped_stores_reports_that_the_message_may_have_been_stored_and_why(running: Shell, tmp_path: Path) -> None:
+    """G8: a timeout reports an unknown outcome. The next send delivers the outbox's message (G10), exactly once (G5)."""
     outbox = str(tmp_path / "alice.db")
-    pids = [running.run_file["processes"][name] for name in ("store-2", "store-4")]  # one more than there are spare ones
+    pids = [running.run_file["processes"][name] for name in ("store-2", "store-4")]  # one more store than there are spares
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
@@ -345,15 +349,15 @@ def test_stopped_stores_make_send_say_that_the_message_may_have_been_stored_and_
         for pid in pids:
             os.kill(pid, signal.SIGCONT)
     assert "may have been stored" in late.stderr
-    assert "does not answer" in late.stderr
+    assert "does not respond" in late.stderr
     assert f"it is kept in {outbox}" in late.stderr
     running("send", "honest", "two", "--sender", "alice", "--outbox", outbox)
     lines = running("tail", "honest", "--json").stdout.splitlines()
     assert [json.loads(line)["text"] for line in lines] == ["one", "two"]
 
 
-def test_a_backup_of_a_running_system_is_whole_and_makes_another_one_g2(running: Shell, tmp_path: Path) -> None:
-    """What is sent while it is made may be missing; all before is there, and numbers go on behind it."""
+def test_a_backup_of_a_running_system_is_complete_and_starts_a_new_system_g2(running: Shell, tmp_path: Path) -> None:
+    """Messages sent during the backup may be missing. All earlier ones are present, and seqs continue after them."""
     for number in range(1, 4):
         running("send", "kept", f"text {number}", "--sender", "alice")
     copy = ("--data", str(tmp_path / "copy"))
@@ -369,12 +373,12 @@ def test_a_backup_of_a_running_system_is_whole_and_makes_another_one_g2(running:
         running("verify", *copy)
     finally:
         running("down", *copy)
-        running("up", "--data", str(running.data))  # commands without --data mean this one again
+        running("up", "--data", str(running.data))  # Make the original system the default again.
 
 
 @pytest.mark.long
-def test_kill_9_of_everything_then_up_has_all_that_was_acked(running: Shell) -> None:
-    """G2, G3, G11: raylet and GCS included."""
+def test_up_after_kill_9_of_every_process_has_all_acked_messages(running: Shell) -> None:
+    """G2, G3, G11: the raylet and the GCS are killed too."""
     for number in range(1, 4):
         running("send", "survivor", f"text {number}", "--sender", "alice")
     addresses = running.run_file["addresses"]
@@ -391,15 +395,15 @@ def test_kill_9_of_everything_then_up_has_all_that_was_acked(running: Shell) -> 
     assert "cleaning up after a system that died" in again.stderr
     assert running.run_file["addresses"] == addresses
     kept = json.loads(running("status", "--json").stdout)["retention"]
-    assert kept == {"keep_s": 30 * 86_400, "keep_bytes": 50 << 30}, "as the start before had said"
+    assert kept == {"keep_s": 30 * 86_400, "keep_bytes": 50 << 30}, "as set by the previous start"
     lines = running("tail", "survivor", "--json").stdout.splitlines()
     assert [(json.loads(line)["seq"], json.loads(line)["text"]) for line in lines] == [(k, f"text {k}") for k in (1, 2, 3)]
     assert "survivor 4" in running("send", "survivor", "text 4").stdout
     assert json.loads(running("verify", "--json").stdout)["ok"]
 
 
-def test_verify_names_a_frame_that_was_damaged_on_one_store_and_the_store_gets_it_from_another_one(running: Shell) -> None:
-    """G2: the others serve it meanwhile."""
+def test_verify_reports_a_frame_damaged_on_one_store_and_the_store_restores_it_from_a_peer(running: Shell) -> None:
+    """G2: the other stores serve the frame in the meantime."""
     body = "a body that is easy to find"
     running("send", "damaged", body)
     partition = partition_of("damaged", 2)
@@ -409,26 +413,26 @@ def test_verify_names_a_frame_that_was_damaged_on_one_store_and_the_store_gets_i
         file.seek(journal.read_bytes().index(body.encode()))
         file.write(b"A")
     report = asyncio.run(verify(locate(None, running.data), Quiet()))
-    if report["problems"]:  # otherwise the scrubber was quicker, and it is filled in already
+    if report["problems"]:  # Otherwise the scrubber has already restored the frame.
         assert [problem["kind"] for problem in report["problems"]] == ["damaged"]
         assert report["problems"][0]["where"].startswith(f"{store} partition ")
     assert json.loads(running("tail", "damaged", "--json").stdout)["text"] == body
-    eventually(lambda: body.encode() in journal.read_bytes(), DEADLINE_S, "it was filled in")
+    eventually(lambda: body.encode() in journal.read_bytes(), DEADLINE_S, "the frame was restored")
     assert json.loads(running("verify", "--json").stdout)["ok"]
     store_status = next(one for one in json.loads(running("status", "--json").stdout)["stores"] if one["name"] == store)
     assert store_status["state"] == "open"
 
 
 class Quiet:
-    """Progress that nobody sees."""
+    """Progress bars that display nothing."""
 
     def advance(self, part: str, done: int, total: int) -> None:
         pass
 
 
-def test_up_again_with_other_settings_changes_the_running_system_and_it_stays_so(running: Shell) -> None:
+def test_up_with_new_settings_changes_the_running_system_persistently(running: Shell) -> None:
     changed = running("up", "--data", str(running.data), "--stores", "5", "--min-copies", "2", "--keep-for", "7d").stdout
-    assert "runs already: 5 stores" in changed
+    assert "is already running: 5 stores" in changed
     assert "--keep-for 7d (before: --keep-for 30d)" in changed
     assert "changed" not in running("up", "--data", str(running.data), "--stores", "5").stdout
     for copies in (4, 3):
@@ -443,13 +447,13 @@ def test_up_again_with_other_settings_changes_the_running_system_and_it_stays_so
         watched = [name for name, state in supervisor.get("watched", {}).items() if state == "connected"]
         return "store-5" in watched and supervisor["min_copies"] == 2 and status["retention"]["keep_s"] == 7 * 86_400
 
-    eventually(still, DEADLINE_S, "Ray has restarted the Supervisor, and it knows what was changed")
+    eventually(still, DEADLINE_S, "Ray has restarted the Supervisor, which has the changed settings")
     machine = json.loads(running("nodes", "--json").stdout)["machines"]
     assert [one["state"] for one in machine] == ["in use"]
     assert "each message needs 2: add a machine" in running("drain", machine[0]["machine"], code=1).stderr
 
 
-def test_down_ends_everything_keeps_the_data_and_is_content_when_nothing_runs(running: Shell) -> None:
+def test_down_stops_everything_keeps_the_data_and_exits_zero_when_nothing_runs(running: Shell) -> None:
     temp_dir = Path(running.run_file["ray"]["temp_dir"])
     processes = running.ray_processes()
     assert processes
@@ -464,7 +468,7 @@ def test_down_ends_everything_keeps_the_data_and_is_content_when_nothing_runs(ru
     assert "start it with `trilogue up" in running("verify", "--data", str(running.data.parent / "nothing"), code=1).stderr
 
 
-def test_a_port_that_is_taken_is_found_out_before_anything_is_started(shell: Shell, tmp_path: Path) -> None:
+def test_a_port_in_use_is_detected_before_anything_is_started(shell: Shell, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         listen = f"127.0.0.1:{taken.getsockname()[1]}"
         said = shell("up", "--data", str(tmp_path / "data"), "--listen", listen, "--allow-tmpfs", code=1).stderr
@@ -472,6 +476,6 @@ def test_a_port_that_is_taken_is_found_out_before_anything_is_started(shell: She
     assert len(said.splitlines()) == 1
 
 
-def test_a_ray_that_is_not_there_is_said(shell: Shell, tmp_path: Path) -> None:
+def test_an_unreachable_ray_address_is_reported(shell: Shell, tmp_path: Path) -> None:
     said = shell("up", "--data", str(tmp_path / "d"), "--ray-address", "127.0.0.1:9", "--allow-tmpfs", code=1).stderr
     assert "no Ray at 127.0.0.1:9" in said

@@ -1,4 +1,4 @@
-"""`trilogue up` is cut off at any moment: by Ctrl-C, a time-out or `kill -9`. Nothing runs on that `down` cannot find."""
+"""Interrupt `trilogue up` at any stage, by Ctrl-C, a timeout or `kill -9`. `down` must find every remaining process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MARK = "TRILOGUE_TEST_MARK"
 
 
 class CutOff:
-    """A user who starts a system and does not wait for it. Every process that comes of it has a mark in its environment."""
+    """A user who starts a system without waiting for it. Every resulting process has a marker in its environment."""
 
     def __init__(self, root: Path) -> None:
         self.data = root / "it's my data"
@@ -54,7 +54,7 @@ class CutOff:
         return done.stdout
 
     def processes(self) -> list[psutil.Process]:
-        """All living processes with the mark."""
+        """Return all live processes that have the marker."""
         found = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
@@ -63,7 +63,7 @@ class CutOff:
         return found
 
     def runs(self, word: str) -> bool:
-        """Whether one of them has the word in its command line."""
+        """Return true if a marked process has `word` in its command line."""
         for process in self.processes():
             with contextlib.suppress(psutil.Error):
                 if word in " ".join(process.cmdline()):
@@ -110,9 +110,9 @@ def check_down_finds_everything(user: CutOff, *options: str) -> None:
     assert not (user.data / "run.json").exists()
 
 
-def test_down_without_options_ends_a_ray_that_a_killed_up_was_starting(user: CutOff) -> None:
+def test_down_without_options_stops_a_ray_that_a_killed_up_was_starting(user: CutOff) -> None:
     starting = user.start()
-    noted = Path(user.environment["HOME"]) / ".local/state/trilogue/run.json"  # it is written last, and only then Ray starts
+    noted = Path(user.environment["HOME"]) / ".local/state/trilogue/run.json"  # written last, just before Ray starts
     eventually(lambda: noted.exists() and user.runs("trilogue.cluster.ray_start"), DEADLINE_S, "`ray start` runs")
     starting.kill()
     starting.wait()
@@ -129,7 +129,7 @@ def test_down_without_options_ends_a_ray_that_a_killed_up_was_starting(user: Cut
         ("all actors are up", "terminate-then-kill"),
     ],
 )
-def test_up_that_is_cut_off_leaves_nothing_that_down_cannot_find(user: CutOff, moment: str, how: str) -> None:
+def test_an_interrupted_up_leaves_no_process_that_down_cannot_find(user: CutOff, moment: str, how: str) -> None:
     starting = user.start()
     eventually(lambda: MOMENTS[moment](user) or starting.poll() is not None, DEADLINE_S, moment)
     assert starting.poll() is None, user.said.read_text()
@@ -138,18 +138,16 @@ def test_up_that_is_cut_off_leaves_nothing_that_down_cannot_find(user: CutOff, m
     elif how == "interrupt":
         starting.send_signal(signal.SIGINT)
     else:
-        starting.terminate()  # as `timeout` does: to the process, then to its group
+        starting.terminate()  # Like `timeout`, which signals the process and then its group.
         starting.terminate()
     if how == "terminate-then-kill":  # as `timeout -k` does
-        eventually(
-            lambda: starting.poll() is not None or not user.runs("raylet/raylet"), DEADLINE_S, "the cleaning up has begun"
-        )
+        eventually(lambda: starting.poll() is not None or not user.runs("raylet/raylet"), DEADLINE_S, "the cleanup has begun")
         starting.kill()
     code = starting.wait(DEADLINE_S)
     if how in ("interrupt", "terminate-twice"):
         said = user.said.read_text()
         assert code == 130, said
         assert "Traceback" not in said
-        assert "interrupted while starting the system; nothing of it runs" in said.splitlines()[-1]
+        assert "interrupted while starting the system; nothing is running" in said.splitlines()[-1]
         assert not user.processes()
     check_down_finds_everything(user, "--data", str(user.data))

@@ -1,4 +1,4 @@
-"""A system with mutual TLS, as its operator and as intruders see it. The last test looks for secrets in all output."""
+"""A system with mutual TLS, used by its operator and by unauthorized callers. The last test scans all output for secrets."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalSystem]:
 
 @pytest.fixture
 def trilogue(system: LocalSystem, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Runs a command line in this process, on a machine that has no run file; returns its output, or its error."""
+    """Return a function that runs a command line in this process, without a run file, and returns its output or error."""
     monkeypatch.chdir(system.root)
     monkeypatch.setenv("XDG_STATE_HOME", str(system.root / "elsewhere"))
     monkeypatch.setenv("TRILOGUE_ADDRESS", ",".join(system.run_file()["addresses"]))
@@ -79,7 +79,9 @@ def trilogue(system: LocalSystem, capsys: pytest.CaptureFixture[str], monkeypatc
         ({"tls": "certs/ours/authority"}, "wants a certificate"),
     ],
 )
-def test_every_command_gives_an_intruder_one_clear_refusal(system: LocalSystem, trilogue: Any, how: Any, says: str) -> None:
+def test_every_command_refuses_an_unauthorized_caller_with_one_clear_error(
+    system: LocalSystem, trilogue: Any, how: Any, says: str
+) -> None:
     Path("wrong").write_text("0" * 64)
     Path("expired").write_text(new_token(system.token, Rights("eve", read=["*"], expires_s=1)))
     trilogue("tokens new eve --read room-* --to reader")
@@ -90,7 +92,7 @@ def test_every_command_gives_an_intruder_one_clear_refusal(system: LocalSystem, 
     assert system.is_well()
 
 
-def test_tokens_with_rights_do_their_work(trilogue: Any) -> None:
+def test_a_limited_token_can_run_the_commands_that_its_rights_allow(trilogue: Any) -> None:
     trilogue("tokens new ann --read * --write vault --trim vault --watch --valid-for 12h --to ann")
     said = {line: trilogue(line, "ann") for line in (*WATCHING, *ON_SESSIONS)}
     assert "ann  hello" in said["tail vault"]
@@ -100,7 +102,7 @@ def test_tokens_with_rights_do_their_work(trilogue: Any) -> None:
     assert {"clock", "fsync", "open files", "versions", "Ray", "ports", "certificate"} <= {one["topic"] for one in found}
 
 
-def test_tokens_and_certificates_are_exchanged_under_load_without_an_error_g3_g4_g5(system: LocalSystem, trilogue: Any) -> None:
+def test_tokens_and_certificates_are_rotated_under_load_without_an_error_g3_g4_g5(system: LocalSystem, trilogue: Any) -> None:
     old, tls = system.token, "certs/ours/clients/ann"
     new_anns = "tokens new ann --read busy --write busy --to ann"
     trilogue(new_anns)
@@ -112,8 +114,8 @@ def test_tokens_and_certificates_are_exchanged_under_load_without_an_error_g3_g4
         with SyncClient(token=old, tls=tls) as left_behind:
             left_behind.heads(["busy"])
             trilogue("tokens retire")
-            eventually(lambda: "was retired" in left_behind.trouble, COMMAND_TIMEOUT_S, "its connection is ended")
-        for name in ("supervisor", "store-1", system.owner_of(0)["name"]):  # Ray starts them with the first token
+            eventually(lambda: "was retired" in left_behind.trouble, COMMAND_TIMEOUT_S, "the old token's connection is closed")
+        for name in ("supervisor", "store-1", system.owner_of(0)["name"]):  # Ray restarts these actors with the original token.
             system.signal(pid := system.pid_of(name), signal.SIGKILL)
             system.until_replaced(name, pid, COMMAND_TIMEOUT_S)
 
@@ -138,7 +140,7 @@ def test_tokens_and_certificates_are_exchanged_under_load_without_an_error_g3_g4
 
 @contextlib.contextmanager
 def running(system: LocalSystem, line: str) -> Iterator[str]:
-    """A command that runs until it is ended; gives its first line."""
+    """Run a long-running command for the duration of the block, and yield its first line of output."""
     command = [sys.executable, "-m", "trilogue.cluster", *line.split()]
     with subprocess.Popen(command, env=system.environment, cwd=system.root, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -147,7 +149,9 @@ def running(system: LocalSystem, line: str) -> Iterator[str]:
             process.terminate()
 
 
-def test_prometheus_finds_every_series_of_the_dashboard_and_the_alerts_on_both_ways(system: LocalSystem, trilogue: Any) -> None:
+def test_prometheus_finds_every_series_of_the_dashboard_and_the_alerts_through_both_exporters(
+    system: LocalSystem, trilogue: Any
+) -> None:
     trilogue("metrics --grafana grafana")
     trilogue("send room-1 hello")
     rules, board = system.root / "grafana/trilogue-alerts.yml", Path("grafana/trilogue-dashboard.json").read_text()
@@ -163,7 +167,7 @@ def test_prometheus_finds_every_series_of_the_dashboard_and_the_alerts_on_both_w
         with prometheus(system.root, jobs, rules) as ask:
 
             def lacking() -> list[str]:
-                time.sleep(2)  # a hundred queries
+                time.sleep(2)  # Each poll makes about a hundred queries.
                 asked = [f'{name}{{system="$system"}}' for name in names] + queries
                 asked = [one.replace('"$system"', f'"default",job="{job}"') for one in asked for job in jobs]
                 return [one for one in asked if not ask("query", query=one.replace("$__rate_interval", "5m"))["result"]]
@@ -186,7 +190,7 @@ def test_prometheus_finds_every_series_of_the_dashboard_and_the_alerts_on_both_w
         ("SessionsParked", "handler_parked_sessions", "0x200", "1x200"),
     ],
 )
-def test_each_alert_fires_for_the_ill_system_alone(tmp_path: Path, alert: str, series: str, well: str, ill: str) -> None:
+def test_each_alert_fires_only_for_the_unhealthy_system(tmp_path: Path, alert: str, series: str, well: str, ill: str) -> None:
     assert cli.run(["metrics", "--grafana", str(tmp_path)]) == 0
     values = [
         {"series": f'ray_trilogue_{series}{{system="{name}"}}', "values": one} for name, one in (("well", well), ("ill", ill))
@@ -204,7 +208,7 @@ def test_each_alert_fires_for_the_ill_system_alone(tmp_path: Path, alert: str, s
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_alert_for_a_silent_system_fires_until_it_is_back(tmp_path: Path) -> None:
+def test_the_alert_for_an_unresponsive_system_fires_until_it_recovers(tmp_path: Path) -> None:
     assert cli.run(["metrics", "--grafana", str(tmp_path)]) == 0
     series = [{"series": 'ray_trilogue_partition_open{system="s"}', "values": "1x5 stale _x429 1x20"}]  # down for three days
     firing = [

@@ -1,4 +1,4 @@
-"""`trilogue handlers`, as an operator types it."""
+"""The `trilogue handlers` commands, run as an operator would run them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def add(event, ctx):
 """
 
 
-def test_a_group_is_run_helped_on_stopped_removed_and_ended_with_its_system() -> None:
+def test_a_group_is_run_unparked_stopped_and_removed_and_exits_with_its_system() -> None:
     def said(*words: str, code: int = 0) -> str:
         done = system.run(*words)
         assert done.returncode == code, done.stdout + done.stderr
@@ -49,14 +49,14 @@ def test_a_group_is_run_helped_on_stopped_removed_and_ended_with_its_system() ->
             eventually(parked, COMMAND_TIMEOUT_S, "order-1 is parked")
             status = said("handlers", "status", code=1)
             assert all(part in status for part in ("order-1 at message 2", "2 messages in 1 session", "int(event.body)"))
-            assert "these are: billing" in said("handlers", "skip", "biling", "order-1", code=2)
-            assert said("handlers", "skip", "billing", "--all") == "order-1 goes on\n"
-            eventually(lambda: "sum=8" in said("tail", "sums"), COMMAND_TIMEOUT_S, "it goes on")
-            assert said("handlers", "stop", "billing") == "billing: 1 worker ended\n"
+            assert "existing groups: billing" in said("handlers", "skip", "biling", "order-1", code=2)
+            assert said("handlers", "skip", "billing", "--all") == "order-1 has resumed\n"
+            eventually(lambda: "sum=8" in said("tail", "sums"), COMMAND_TIMEOUT_S, "order-1 has resumed")
+            assert said("handlers", "stop", "billing") == "billing: 1 worker stopped\n"
             assert here.wait(COMMAND_TIMEOUT_S) == 0
             assert json.loads(said("handlers", "remove", "billing", "--json"))["sessions"] == 1
             interrupted = run("--workers", "1")
-            eventually(lambda: said("tail", "sums").count("sum=3") == 2, COMMAND_TIMEOUT_S, "it begins anew")
+            eventually(lambda: said("tail", "sums").count("sum=3") == 2, COMMAND_TIMEOUT_S, "the group has started over")
             interrupted.send_signal(signal.SIGINT)
             assert interrupted.wait(COMMAND_TIMEOUT_S) == 130
             assert "worker  none" in said("handlers", "status", code=1)

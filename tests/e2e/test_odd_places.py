@@ -1,4 +1,4 @@
-"""`--data` is enough: the command line as a container, a service or a cron job calls it."""
+"""The command line needs only `--data`, even in the bare environment of a container, a service or a cron job."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ UNKNOWN_USER = ("unshare", "--user", "--map-user=54321", "--map-group=54321")
 
 
 def may_be_another_user() -> bool:
-    """Whether this machine lets a test have a uid that no one knows."""
+    """Return true if this machine lets a test run under a uid that has no passwd entry."""
     try:
         return subprocess.run([*UNKNOWN_USER, "true"], capture_output=True).returncode == 0
     except OSError:
@@ -24,8 +24,9 @@ def may_be_another_user() -> bool:
 
 
 @pytest.mark.timeout(800)
-def test_a_system_needs_nothing_but_its_data_directory_and_says_commands_that_a_shell_takes() -> None:
-    """No HOME, no PATH, a uid without a name, an optimising interpreter, the root directory, and a name to be quoted."""
+def test_a_system_needs_only_its_data_directory_and_suggests_valid_shell_commands() -> None:
+    """Runs without HOME or PATH, with a nameless uid, PYTHONOPTIMIZE, `/` as working directory, and a path that needs
+    quoting."""
     root = directory_on_disk("trilogue-odd-")
     data = root / "it's my data"
     trilogue = root / "trilogue"

@@ -1,4 +1,4 @@
-"""The README and the guide, word for word: the quick start is pasted into a shell, and each program is run as it stands."""
+"""Run the README and the guide verbatim: the quick start in a shell, and each example program unchanged."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SAID = {
 
 @dataclass
 class Newcomer:
-    """Somebody with an empty home, in an empty folder on a disk."""
+    """A user with an empty home, working in an empty directory on a real disk."""
 
     folder: Path
     environment: dict[str, str]
@@ -56,7 +56,7 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Newcomer:
     return Newcomer(base, {**kept, "HOME": str(base), "XDG_STATE_HOME": str(base / "state"), "PATH": path})
 
 
-def test_the_quick_start_does_what_it_says(newcomer: Newcomer) -> None:
+def test_the_quick_start_gives_the_documented_output(newcomer: Newcomer) -> None:
     block = next(text for language, text in BLOCKS if language == "sh" and "trilogue up" in text)
     lines = [line for line in block.splitlines() if line.startswith("trilogue ")]
     assert lines[0].startswith("trilogue up")
@@ -78,7 +78,7 @@ def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) ->
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     *lines, follow, down = block.replace("4437", str(port)).splitlines()
-    # A reader presses Ctrl-C when the message has arrived. Here, closing the stream ends the reading instead.
+    # A user would press Ctrl-C once the message arrives. The test closes the stream instead.
     close = "curl -X POST $S -H 'stream-closed: true'"
     try:
         said = newcomer.run("sh", "-ec", "\n".join([*lines, close, follow]))
@@ -88,14 +88,14 @@ def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) ->
 
 
 def _named(program: str) -> Any:
-    """A program by the name of its data; the one that starts Ray Data, too, takes half a minute, and runs in `make fault`."""
+    """Name the test case after the program's data directory. The Ray Data program takes half a minute, so it is `long`."""
     name = re.search(r"[a-z]+-data", program)
     assert name is not None
     return pytest.param(program, id=name[0], marks=[pytest.mark.long] * (name[0] == "table-data"))
 
 
 @pytest.mark.parametrize("program", [_named(program) for program in EMBEDDED])
-def test_a_program_of_the_documents_runs_as_it_stands(newcomer: Newcomer, program: str) -> None:
+def test_each_documented_program_runs_unchanged(newcomer: Newcomer, program: str) -> None:
     said = newcomer.run(sys.executable, "-c", program)
     name = re.search(r"[a-z]+-data", program)
     assert name is not None

@@ -25,7 +25,7 @@ COPIES = 3
 
 
 def rescue(system: BareSystem, *lost: str, min_copies: int = COPIES, accept_loss: bool = False) -> tuple[Facts, dict[str, Any]]:
-    """Look and carry out, as the command does after `yes`."""
+    """Inspect and rescue the system, as the command does after confirmation."""
 
     async def work() -> tuple[Facts, dict[str, Any]]:
         async with AsyncExitStack() as stack:
@@ -44,7 +44,7 @@ def rescue(system: BareSystem, *lost: str, min_copies: int = COPIES, accept_loss
 
 
 def lose(system: BareSystem, *names: str) -> None:
-    """Their processes and their directories are gone."""
+    """Kill the stores and delete their directories."""
     system.kill(*names)
     for name in names:
         shutil.rmtree(system.root / name)
@@ -58,12 +58,12 @@ def started(root: Path, stores: int = 4, min_copies: int = COPIES) -> BareSystem
 
 
 def known_epoch(system: BareSystem) -> int:
-    """The highest epoch that store-1 knows."""
+    """Return the highest epoch that store-1 knows."""
     return int(system.ask("store-1", Say.INSPECT, 0)[0])
 
 
 def record_of(system: BareSystem) -> Any:
-    """The partition's record in the register."""
+    """Return the partition's record from the register."""
 
     async def found() -> Any:
         async with AsyncExitStack() as stack:
@@ -81,7 +81,7 @@ def record_of(system: BareSystem) -> Any:
     return run(found())
 
 
-def test_two_of_three_keepers_lost_for_good_lose_nothing_and_the_partition_opens_on_what_is_there_g2_g9_g11(
+def test_losing_two_of_three_voters_loses_no_message_and_the_partition_reopens_g2_g9_g11(
     tmp_path: Path,
 ) -> None:
     with started(tmp_path) as system:
@@ -89,7 +89,7 @@ def test_two_of_three_keepers_lost_for_good_lose_nothing_and_the_partition_opens
         assert [(ack.seq, ack.copies) for ack in acks] == [(1, 3), (2, 3), (3, 3)]
         former = system.status("session-0")["epoch"]
         lose(system, "store-2", "store-3")
-        system.start("store-2", "store-3")  # as Ray does: new stores under the old names
+        system.start("store-2", "store-3")  # Like Ray, start empty stores under the old names.
         for name in ("store-2", "store-3"):
             system.until(name, state="open")
 
@@ -128,35 +128,35 @@ def test_without_enough_stores_the_rescued_partition_waits_for_them_g1_g11(tmp_p
         assert [(ack.seq, ack.copies) for ack in say(system, b"3")] == [(3, 3)]
 
 
-def test_a_healthy_register_is_not_touched_and_a_store_that_has_its_memory_is_not_lost(tmp_path: Path) -> None:
+def test_rescue_refuses_a_healthy_register_and_a_store_whose_state_is_intact(tmp_path: Path) -> None:
     with started(tmp_path) as system:
         say(system, b"1")
         for lost in ((), ("store-4",)):
             with pytest.raises(Unavailable, match="nothing to rescue: 3 of the 3"):
                 rescue(system, *lost)
-        with pytest.raises(Unavailable, match="store-2 answers, and has its memory"):
+        with pytest.raises(Unavailable, match="store-2 responds and its state is intact"):
             rescue(system, "store-2")
         system.kill("store-3")
         with pytest.raises(Unavailable, match="nothing to rescue: 2 of the 3"):
             rescue(system, "store-3")
         system.kill("store-2")
-        with pytest.raises(Unavailable, match="store-3 does not answer: a rescue needs every store"):
+        with pytest.raises(Unavailable, match="store-3 does not respond: a rescue needs every store"):
             rescue(system, "store-2")
-        assert known_epoch(system) == system.status("session-0")["epoch"], "nobody was fenced"
+        assert known_epoch(system) == system.status("session-0")["epoch"], "no store was fenced"
 
 
-def test_an_emptied_store_that_is_not_said_to_be_lost_is_noticed_g8(tmp_path: Path) -> None:
+def test_an_emptied_store_that_is_not_declared_lost_is_detected_g8(tmp_path: Path) -> None:
     with started(tmp_path) as system:
         say(system, b"1")
         lose(system, "store-2", "store-3")
         system.start("store-2", "store-3")
         for name in ("store-2", "store-3"):
             system.until(name, state="open")
-        with pytest.raises(Unavailable, match="store-3 is another store than the one that was there"):
+        with pytest.raises(Unavailable, match="store-3 is no longer the same store"):
             rescue(system, "store-2")
 
 
-def test_as_many_lost_as_a_message_has_copies_may_have_lost_it_g8(tmp_path: Path) -> None:
+def test_losing_min_copies_stores_is_reported_as_possible_data_loss_g8(tmp_path: Path) -> None:
     with started(tmp_path, min_copies=2) as system:
         say(system, b"1")
         lose(system, "store-2", "store-3")
@@ -177,7 +177,7 @@ def test_as_many_lost_as_a_message_has_copies_may_have_lost_it_g8(tmp_path: Path
         assert read(system) == [b"1"]
 
 
-def test_a_lost_store_that_comes_back_after_all_has_no_vote_and_no_say_g9(tmp_path: Path) -> None:
+def test_a_lost_store_that_returns_after_a_rescue_has_no_vote_and_no_effect_g9(tmp_path: Path) -> None:
     with started(tmp_path) as system:
         say(system, b"1")
         system.kill("store-2", "store-3")
@@ -202,9 +202,9 @@ def test_a_lost_store_that_comes_back_after_all_has_no_vote_and_no_say_g9(tmp_pa
         assert read(system) == [b"1", b"2", b"3"]
 
 
-def test_a_rescue_that_ended_half_way_is_finished_by_the_next_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_rescue_is_completed_by_the_next_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Killed(Exception):
-        """The command was killed here."""
+        """Simulates the command being killed."""
 
     async def killed(*_: Any) -> Any:
         raise Killed
@@ -212,7 +212,7 @@ def test_a_rescue_that_ended_half_way_is_finished_by_the_next_one(tmp_path: Path
     with started(tmp_path) as system:
         say(system, b"1")
         lose(system, "store-2", "store-3")
-        system.start("store-2")  # it is among the keepers of the new charter
+        system.start("store-2")  # store-2 becomes a voter in the new voter set.
         system.until("store-2", state="open")
         with monkeypatch.context() as patch:
             patch.setattr(RegisterClient, "restore", killed)

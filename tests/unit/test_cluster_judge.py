@@ -1,4 +1,4 @@
-"""The judge behind `trilogue verify` passes what is right and names each kind of wrong (G1-G7)."""
+"""The checker behind `trilogue verify` accepts correct logs and reports each kind of violation (G1-G7)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def skip(n: int, sender_id: str = ALICE) -> list[Any]:
 
 
 def chain(frames_records: Sequence[list[Any]], **changes: Any) -> list[bytes]:
-    """A correct chain of frames with these records; `changes` apply to the last frame alone."""
+    """Build a valid chain of frames with these records. `changes` overrides header fields of the last frame only."""
     frames: list[bytes] = []
     crc = 0
     for index, records in enumerate(frames_records, 1):
@@ -52,7 +52,7 @@ def chain(frames_records: Sequence[list[Any]], **changes: Any) -> list[bytes]:
 
 
 def judged(*copies: list[bytes], log_id: int | None = LOG) -> Findings:
-    """The findings on these copies, one a store."""
+    """Check one copy per store, and return the findings."""
     findings = Findings()
     stores = STORES[: len(copies)]
     judge = PartitionJudge(PARTITION, PARTITIONS, dict.fromkeys(stores, 1), log_id, FRAME_BYTES_MAX, findings)
@@ -69,7 +69,7 @@ def kinds(findings: Findings) -> list[str]:
 RIGHT = [[run(1, 1, 3)], [run(1, 4, 2, BOB), run(4, 6)], [skip(5)], [run(6, 7), skip(3, BOB)], [run(4, 8, 2, BOB)]]
 
 
-def test_three_equal_right_copies_are_right_and_counted_once() -> None:
+def test_three_identical_valid_copies_pass_and_messages_are_counted_once() -> None:
     good = chain(RIGHT)
     findings = judged(good, good, good)
     assert kinds(findings) == []
@@ -78,7 +78,7 @@ def test_three_equal_right_copies_are_right_and_counted_once() -> None:
     assert findings.bytes == 3 * sum(map(len, good))
 
 
-def test_it_does_not_matter_in_which_pieces_the_stores_hand_in() -> None:
+def test_the_result_does_not_depend_on_how_frames_are_batched() -> None:
     good, findings = chain(RIGHT), Findings()
     judge = PartitionJudge(PARTITION, PARTITIONS, dict.fromkeys(STORES, 1), LOG, FRAME_BYTES_MAX, findings)
     for start, end in ((0, 1), (1, 4), (4, 5)):
@@ -90,7 +90,7 @@ def test_it_does_not_matter_in_which_pieces_the_stores_hand_in() -> None:
     assert findings.messages == 9
 
 
-def test_a_store_that_is_still_being_filled_is_judged_from_where_it_begins() -> None:
+def test_a_store_that_is_being_backfilled_is_checked_from_its_first_frame() -> None:
     good, other, findings = chain(RIGHT), chain([*RIGHT[:-1], [run(4, 8, 3, BOB)]]), Findings()
     judge = PartitionJudge(PARTITION, PARTITIONS, {"store-1": 1, "store-4": 3}, LOG, FRAME_BYTES_MAX, findings)
     assert judge.next_index("store-4") == 3
@@ -103,7 +103,7 @@ def test_a_store_that_is_still_being_filled_is_judged_from_where_it_begins() -> 
 
 
 @pytest.mark.parametrize("position", [0, 20, HEADER_BYTES - 1, HEADER_BYTES, -1])
-def test_a_flipped_byte_is_damage_and_the_other_copies_still_speak(position: int) -> None:
+def test_a_flipped_byte_is_reported_as_damage_and_the_other_copies_are_still_read(position: int) -> None:
     good = chain(RIGHT)
     bad = bytearray(good[1])
     bad[position] ^= 0x40
@@ -113,7 +113,7 @@ def test_a_flipped_byte_is_damage_and_the_other_copies_still_speak(position: int
     assert findings.messages == 9
 
 
-def test_a_frame_that_no_store_can_read_is_lost_and_its_numbers_are_missed() -> None:
+def test_a_frame_that_no_store_can_read_is_lost_and_leaves_gaps() -> None:
     good = chain(RIGHT)
     bad = [good[0], good[1][:-1] + b"!", *good[2:]]
     found = kinds(judged(bad, bad))
@@ -123,7 +123,7 @@ def test_a_frame_that_no_store_can_read_is_lost_and_its_numbers_are_missed() -> 
     assert "n-gap" in found
 
 
-def test_a_store_that_says_itself_that_a_frame_is_damaged_is_believed() -> None:
+def test_a_frame_that_a_store_reports_as_unreadable_counts_as_damaged() -> None:
     good, findings = chain(RIGHT), Findings()
     judge = PartitionJudge(PARTITION, PARTITIONS, dict.fromkeys(STORES[:2], 1), LOG, FRAME_BYTES_MAX, findings)
     judge.take("store-1", good)
@@ -134,7 +134,7 @@ def test_a_store_that_says_itself_that_a_frame_is_damaged_is_believed() -> None:
     assert kinds(findings) == ["damaged"]
 
 
-def test_a_frame_that_does_not_follow_the_one_before_breaks_the_chain() -> None:
+def test_a_wrong_prev_crc_breaks_the_chain() -> None:
     bad = chain(RIGHT, prev_crc=12345)
     assert kinds(judged(bad, bad)) == ["chain", "chain"]
 
@@ -150,16 +150,16 @@ def test_a_frame_that_belongs_elsewhere_is_misplaced(change: dict[str, Any]) -> 
     assert kinds(judged(chain(RIGHT, **change))) == ["misplaced"]
 
 
-def test_without_a_known_log_id_the_first_frame_says_which_log_it_is() -> None:
+def test_without_a_known_log_id_the_first_frames_log_id_is_used() -> None:
     assert kinds(judged(chain(RIGHT), log_id=None)) == []
     assert kinds(judged(chain(RIGHT, log_id=LOG + 1), log_id=None)) == ["misplaced"]
 
 
-def test_an_epoch_that_falls_is_wrong() -> None:
+def test_a_decreasing_epoch_is_reported() -> None:
     assert kinds(judged(chain(RIGHT, epoch=0))) == ["epoch"]
 
 
-def test_a_frame_cannot_call_itself_committed() -> None:
+def test_a_frame_that_marks_itself_committed_is_reported() -> None:
     assert kinds(judged(chain(RIGHT, committed_upto=len(RIGHT)))) == ["committed"]
 
 
@@ -177,11 +177,11 @@ def test_a_copy_that_ends_early_is_missing_frames() -> None:
     assert findings.problems[0].where.startswith("store-2")
 
 
-def test_a_count_that_does_not_fit_the_records_is_wrong() -> None:
+def test_a_header_count_that_differs_from_the_records_is_reported() -> None:
     assert kinds(judged(chain(RIGHT, count=99))) == ["record"]
 
 
-def test_a_payload_that_is_no_array_of_records_is_wrong() -> None:
+def test_a_payload_that_is_not_an_array_of_records_is_reported() -> None:
     assert "record" in kinds(judged(chain(RIGHT, payload=b"\xc1")))
 
 
@@ -198,23 +198,23 @@ def test_a_payload_that_is_no_array_of_records_is_wrong() -> None:
         ([[run(1, 1)], [skip(3)]], "n-gap"),
     ],
 )
-def test_numbers_that_are_not_dense_are_named(records: list[list[Any]], kind: str) -> None:
-    """G3, G4, G5: dense seqs, dense n, each (sender_id, n) once."""
+def test_gaps_and_duplicates_in_seqs_and_sender_numbers_are_reported(records: list[list[Any]], kind: str) -> None:
+    """G3, G4, G5: seqs and sender numbers are contiguous, and each (sender_id, n) occurs once."""
     assert kinds(judged(chain(records))) == [kind]
 
 
-def test_the_same_n_of_two_senders_or_in_two_sessions_is_no_duplicate() -> None:
+def test_the_same_n_from_two_senders_or_in_two_sessions_is_not_a_duplicate() -> None:
     other = next(name for name in map(str, range(1000)) if partition_of(name, PARTITIONS) == PARTITION)
     records = [[run(1, 1), run(1, 2, 1, BOB), run(1, 1, 1, ALICE, other)]]
     assert kinds(judged(chain(records))) == []
 
 
-def test_a_session_in_a_partition_that_is_not_its_own_is_misplaced() -> None:
+def test_a_session_in_the_wrong_partition_is_misplaced() -> None:
     other = next(name for name in map(str, range(1000)) if partition_of(name, PARTITIONS) != PARTITION)
     assert kinds(judged(chain([[run(1, 1, 1, ALICE, other)]]))) == ["misplaced"]
 
 
-def test_problems_are_counted_without_end_and_kept_up_to_a_bound() -> None:
+def test_all_problems_are_counted_but_only_a_bounded_number_is_kept() -> None:
     findings = Findings()
     for number in range(PROBLEMS_KEPT_MAX + 5):
         findings.add("damaged", str(number), "x")
@@ -235,14 +235,14 @@ def alias(n: int, seq: int, at_us: int = 1, body: bytes = b"x") -> list[Any]:
     return [ALIAS, SESSION, ALICE, n, seq, at_us, blake2b(body, digest_size=16).digest()]
 
 
-def test_key_that_a_wrong_clock_had_made_old_may_be_honoured_again_after_a_leap_G5() -> None:
+def test_a_key_expired_by_a_wrong_clock_may_be_honoured_again_after_the_jump_is_recorded_G5() -> None:
     year_us = 365 * DAY_US
     leaps = [LEAPS, [[2, year_us]], year_us]
     records = [keyed(1, 1, "k"), keyed(2, 2, "l", year_us), leaps, alias(3, 1, year_us + 1), keyed(4, 3, "m", year_us + 1)]
     assert kinds(judged(chain([records]))) == []
 
 
-def test_keys_that_come_again_after_their_time_and_aliases_within_it_are_right_G5() -> None:
+def test_keys_reused_after_expiry_and_aliases_before_expiry_are_valid_G5() -> None:
     records = [keyed(1, 1, "k"), keyed(2, 2, "l"), alias(3, 1, DAY_US), keyed(4, 3, "k", DAY_US + 1), alias(5, 3, 2 * DAY_US)]
     findings = judged(chain([records]))
     assert kinds(findings) == []
@@ -262,14 +262,14 @@ def test_keys_that_come_again_after_their_time_and_aliases_within_it_are_right_G
         ("seq-gap", [keyed(1, 1, "k"), keyed(2, 3, "l")]),
     ],
 )
-def test_key_or_alias_that_is_not_as_promised_is_found_G5(kind: str, records: list[Any]) -> None:
+def test_an_invalid_key_or_alias_is_reported_G5(kind: str, records: list[Any]) -> None:
     assert kinds(judged(chain([records]))) == [kind]
 
 
 @pytest.mark.parametrize(
     ("behind", "found"), [([TRIM, SESSION, 4, 9], []), ([TRIM, SESSION, 3, 9], ["gone"]), ([FLOOR, 1, 9], [])]
 )
-def test_what_is_gone_may_be_named_behind_the_frames_that_are_judged_G8(behind: list[Any], found: list[str]) -> None:
+def test_the_trim_for_deleted_messages_may_come_after_the_checked_frames_G8(behind: list[Any], found: list[str]) -> None:
     gone = [GONE, SESSION, ALICE, 1, 1, 1, 3, []]
     judged_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
     findings = Findings()
@@ -279,4 +279,4 @@ def test_what_is_gone_may_be_named_behind_the_frames_that_are_judged_G8(behind: 
     judge.take_trims("store-1", more)
     judge.finish(1)
     assert kinds(findings) == found
-    assert findings.messages == 0, "what lies behind is not judged"
+    assert findings.messages == 0, "later frames are not checked"

@@ -1,4 +1,4 @@
-"""What `trilogue nodes` says of a system's machines."""
+"""How `trilogue nodes` describes a system's machines."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ONE, TWO, GONE = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 
 
 def status(drained: list[str], stores: list[str]) -> dict[str, Any]:
-    """A partition whose log begins on store-1 and goes on, on `stores`; store-3's machine does not answer."""
+    """Build a status with one partition whose log starts on store-1 and continues on `stores`. store-3's machine is down."""
     places = {"store-1": ONE, "store-2": TWO, "store-3": GONE}
     session = {"role": "session", "partition": 0, "ranges": [(1, ["store-1"]), (9, stores)], "address": f"{TWO}:3"}
     actors = {
@@ -27,14 +27,14 @@ def status(drained: list[str], stores: list[str]) -> dict[str, Any]:
     return {"actors": actors, "register": {"stores": ["store-1", "store-2", "store-3"]}}
 
 
-def test_each_machine_is_there_with_what_is_on_it_and_what_is_needed_of_it() -> None:
+def test_each_machine_is_listed_with_its_actors_copies_and_votes() -> None:
     one, two, gone = machines_of(status([], ["store-2", "store-3"]))
     assert (one["machine"], one["state"], one["actors"], one["copies"]) == (ONE, "in use", ["store-1", "supervisor"], 1)
     assert (two["partitions"], two["votes"]) == ([0], 1)
     assert (gone["state"], gone["missing"], gone["copies"]) == ("away", ["store-3"], 1)
 
 
-def test_a_drained_machine_is_empty_when_nothing_is_there_any_more() -> None:
+def test_a_drained_machine_is_empty_only_without_actors_and_copies() -> None:
     one, _, gone = machines_of(status([ONE, GONE], ["store-2"]))
     assert one["state"] == "being emptied"
     assert (gone["state"], gone["missing"], gone["copies"]) == ("empty", [], 0)

@@ -1,4 +1,4 @@
-"""What a message looks like on a terminal, and how a command line ends."""
+"""How messages are printed on a terminal, and how commands report errors and exit."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def message(body: bytes) -> Message:
         ("line\u2028separator".encode(), r"line\u2028separator"),
     ],
 )
-def test_a_body_is_one_line_and_never_steers_the_terminal(body: bytes, shown: str) -> None:
+def test_a_body_is_printed_on_one_line_with_control_characters_escaped(body: bytes, shown: str) -> None:
     assert talk.printable(body) == shown
 
 
@@ -54,8 +54,8 @@ KNOWN = Known(["127.0.0.1:1"], "token", None)
 
 
 @pytest.mark.parametrize("timeout_s", [0.0, -1.0, float("nan"), float("inf")])
-def test_a_timeout_that_makes_no_sense_is_refused_by_its_options_name(timeout_s: float) -> None:
-    with pytest.raises(UsageError, match=r"^--timeout .*: between 0.001 and 86,400 seconds$"):
+def test_an_out_of_range_timeout_is_refused_with_the_options_name(timeout_s: float) -> None:
+    with pytest.raises(UsageError, match=r"^--timeout .*: must be between 0.001 and 86,400 seconds$"):
         asyncio.run(talk.send(KNOWN, "room", "hello", "alice", None, timeout_s))
 
 
@@ -63,18 +63,20 @@ def test_a_timeout_that_makes_no_sense_is_refused_by_its_options_name(timeout_s:
     ("after", "limit", "named"),
     [(None, LIMIT_MAX + 1, "--limit 1000001: at most 1,000,000"), (-1, None, "--after -1"), (SEQ_MAX + 1, 5, "--after 4611")],
 )
-def test_a_range_that_cannot_be_shown_is_refused_by_its_options_name(after: int | None, limit: int | None, named: str) -> None:
+def test_an_out_of_range_limit_or_after_is_refused_with_the_options_name(
+    after: int | None, limit: int | None, named: str
+) -> None:
     with pytest.raises(UsageError) as refused:
         asyncio.run(talk.tail(KNOWN, "room", after, limit, follow=False, as_json=False))
     assert named in str(refused.value)
 
 
-def test_a_senders_name_does_not_steer_the_terminal_either(capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_in_a_senders_name_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     talk.print_line(message(b"hello")._replace(sender="\u202ealice"))
     assert r"\u202ealice  hello" in capsys.readouterr().out
 
 
-def test_json_keeps_every_field_and_bytes_that_are_no_text(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_keeps_every_field_and_encodes_binary_bodies_as_base64(capsys: pytest.CaptureFixture[str]) -> None:
     talk.print_json(message("ü".encode()))
     talk.print_json(message(b"\xff\xfe"))
     first, second = map(json.loads, capsys.readouterr().out.splitlines())
@@ -91,7 +93,7 @@ def test_json_keeps_every_field_and_bytes_that_are_no_text(capsys: pytest.Captur
         (17, "room begins with message 17 now: messages 1 to 16 are gone"),
     ],
 )
-def test_what_is_gone_is_said_in_one_line(first: int, said: str) -> None:
+def test_trimmed_messages_are_described_in_one_line(first: int, said: str) -> None:
     assert talk.trimmed("room", first) == said
 
 
@@ -119,7 +121,7 @@ def test_what_is_gone_is_said_in_one_line(first: int, said: str) -> None:
         (["status", "--nonsense"], "--nonsense"),
     ],
 )
-def test_wrong_usage_is_one_line_that_names_it_and_exit_code_2(
+def test_a_usage_error_is_one_line_that_names_the_cause_and_exits_2(
     arguments: list[str], named: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert cli.run(arguments) == 2
@@ -142,11 +144,11 @@ COMMANDS = {
     "verify": [],
     "rescue": [],
 }
-"""All commands that mean a system that is there, with what they need."""
+"""The commands that act on an existing system, with their required arguments."""
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_where_nothing_runs_each_command_says_so_in_one_line_and_only_down_is_content(
+def test_without_a_running_system_each_command_prints_one_error_line_and_only_down_exits_zero(
     command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -161,9 +163,7 @@ def test_where_nothing_runs_each_command_says_so_in_one_line_and_only_down_is_co
 
 
 @pytest.mark.parametrize("command", ["up", *COMMANDS])
-def test_each_command_refuses_an_option_that_it_does_not_know_with_exit_code_2(
-    command: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_each_command_refuses_an_unknown_option_with_exit_code_2(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.run([command, *COMMANDS.get(command, []), "--json", "--nonsense"]) == 2
     said = capsys.readouterr()
     assert (said.out, len(said.err.splitlines())) == ("", 1)
@@ -181,7 +181,7 @@ def test_without_a_command_the_help_is_shown_with_the_commands_of_other_packages
         assert f"\n  {command} " in said
 
 
-def test_an_interrupted_command_says_so_without_a_traceback(
+def test_an_interrupted_command_reports_the_interruption_without_a_traceback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def interrupted(*_: object) -> None:
@@ -189,10 +189,10 @@ def test_an_interrupted_command_says_so_without_a_traceback(
 
     monkeypatch.setattr("trilogue.cluster.asking.locate", interrupted)
     assert cli.run(["status"]) == 130
-    assert capsys.readouterr().err.splitlines()[-1] == "trilogue: interrupted while asking the actors how they are"
+    assert capsys.readouterr().err.splitlines()[-1] == "trilogue: interrupted while querying the actors' status"
 
 
-def test_a_bug_is_shown_also_when_ray_would_first_ask_a_head_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bugs_traceback_bypasses_rays_excepthook(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> None:
         raise ImportError("a package is missing")
 
@@ -203,7 +203,7 @@ def test_a_bug_is_shown_also_when_ray_would_first_ask_a_head_that_is_gone(monkey
     assert sys.excepthook is sys.__excepthook__
 
 
-def test_a_port_at_which_something_else_listens_is_one_line_that_says_so(tmp_path: Path) -> None:
+def test_a_port_that_speaks_another_protocol_gives_a_one_line_error(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("secret")
     with socket.create_server(("127.0.0.1", 0)) as other:
         threading.Thread(target=_greet_and_hang_up, args=(other,), daemon=True).start()
@@ -227,8 +227,8 @@ def _greet_and_hang_up(server: socket.socket) -> None:
         connection.recv(1024)
 
 
-def test_a_reader_that_has_seen_enough_changes_neither_the_work_nor_its_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in `trilogue bench … | head -1`: what was lost is still told by the exit code."""
+def test_output_to_a_closed_pipe_does_not_stop_the_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in `trilogue bench … | head -1`, where the exit code must still report lost messages."""
     read_end, write_end = os.pipe()
     os.close(read_end)
     with open(write_end, "w") as nobody:
@@ -236,11 +236,11 @@ def test_a_reader_that_has_seen_enough_changes_neither_the_work_nor_its_verdict(
         paper = Paper()
         paper.print("the first line")
         paper.print("the second line")
-        nobody.write("and what Python holds")
+        nobody.write("text that Python has buffered")
         nobody.flush()
 
 
-def test_json_that_nobody_reads_does_not_hide_that_the_system_is_unwell(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_json_to_a_closed_pipe_still_exits_1_for_an_unhealthy_system(monkeypatch: pytest.MonkeyPatch) -> None:
     async def unwell(_: object) -> dict[str, object]:
         return {"missing": ["store-1"], "partitions": [], "stores": []}
 
@@ -253,7 +253,7 @@ def test_json_that_nobody_reads_does_not_hide_that_the_system_is_unwell(monkeypa
         assert cli.run(["status", "--json"]) == 1
 
 
-def test_a_terminal_that_lacks_a_character_shows_its_number_and_json_stays_json() -> None:
+def test_characters_that_the_terminal_cannot_encode_are_escaped_and_json_stays_valid() -> None:
     program = (
         "from trilogue.actors.protocol.messages import Message; from trilogue.cluster import terminal\n"
         "from trilogue.cluster.commands import talk\n"
@@ -270,13 +270,15 @@ def test_a_terminal_that_lacks_a_character_shows_its_number_and_json_stays_json(
     assert json.loads(text)["text"] == "\u2615 \U0001f44b"
 
 
-def test_a_closed_standard_output_is_no_reason_to_fail() -> None:
+def test_a_closed_standard_output_does_not_fail_the_command() -> None:
     command = f"exec {sys.executable} -m trilogue.cluster --version >&-"
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_user_without_a_home_hears_what_to_say(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_user_without_a_home_is_advised_to_pass_the_data_option(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     for name in ("XDG_STATE_HOME", "XDG_DATA_HOME", "TRILOGUE_ADDRESS"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(os.path, "expanduser", lambda path: path)
@@ -322,13 +324,13 @@ cli.main()
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("up", "--data", "/proc/1/my data"), "interrupted while starting the system; nothing of it runs"),
+        (("up", "--data", "/proc/1/my data"), "interrupted while starting the system; nothing is running"),
         (("tail", "-f", "room"), "interrupted while waiting for messages of room"),
-        (("send", "my room", "hello"), "look with `trilogue tail --data '/my data' 'my room'` before you send it again"),
+        (("send", "my room", "hello"), "check with `trilogue tail --data '/my data' 'my room'` before you send it again"),
         (("send", "room", "hello", "--outbox", "it's"), "the next `trilogue send --data '/my data' --outbox 'it'\"'\"'s' …`"),
     ],
 )
-def test_an_interrupted_command_cleans_up_undisturbed_and_says_what_it_waited_for(
+def test_an_interrupted_command_finishes_its_cleanup_and_reports_what_it_was_doing(
     arguments: tuple[str, ...], said: str, number: signal.Signals
 ) -> None:
     """`timeout` sends its signal twice, and people press Ctrl-C twice."""
@@ -347,7 +349,7 @@ def test_an_interrupted_command_cleans_up_undisturbed_and_says_what_it_waited_fo
 
 
 @pytest.mark.parametrize("path", ["plain", "with space", "two  spaces", "it's", '"$HOME"', "a\nb", "tab\there's", "tea\u2615"])
-def test_a_command_to_paste_is_what_a_shell_makes_of_it(path: str) -> None:
+def test_a_shell_parses_a_suggested_command_into_the_original_arguments(path: str) -> None:
     line = to_paste("up", "--data", path)
     assert "\n" not in line
     pasted = subprocess.run(["bash", "-c", f"trilogue() {{ printf '%s|' \"$@\"; }}; {line}"], capture_output=True, text=True)

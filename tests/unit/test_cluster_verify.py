@@ -1,4 +1,4 @@
-"""`trilogue verify` on a system that runs on while it is read."""
+"""`trilogue verify` on a system that keeps running while it is read."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PAGE_FRAMES = 10
 
 
 class Connected:
-    """A store that is asked as over its stream; `meanwhile` happens after its first page."""
+    """A fake connection to a store. `meanwhile` is called after the first page is read."""
 
     def __init__(self, store: Store, meanwhile: Callable[[], Any]) -> None:
         self._store, self._meanwhile = store, [meanwhile]
@@ -42,7 +42,7 @@ class Quiet:
 
 
 def problems(tmp_path: Path, meanwhile: Callable[[Store], Any]) -> tuple[list[str], list[int]]:
-    """What is found wrong with two copies while this happens to one of them; which frames behind the end were read."""
+    """Verify two copies while `meanwhile` changes one. Return the problem kinds, and the frames read beyond the end."""
     stores = {f"store-{k}": filled(tmp_path / f"store-{k}") for k in (1, 2)}
     first = stores["store-1"]
     connections = {name: Connected(store, lambda s=store: s is first and meanwhile(s)) for name, store in stores.items()}
@@ -57,7 +57,7 @@ def problems(tmp_path: Path, meanwhile: Callable[[Store], Any]) -> tuple[list[st
 
 
 @pytest.mark.parametrize("record", [(FLOOR, 150, 9), (TRIM, "s", 301, 9)])
-def test_what_is_trimmed_while_a_system_is_verified_is_not_missed_G8(tmp_path: Path, record: Any) -> None:
+def test_messages_trimmed_during_verify_are_not_reported_as_missing_G8(tmp_path: Path, record: Any) -> None:
     def trim(store: Store) -> None:
         store.append()
         store.append(record)
@@ -66,5 +66,5 @@ def test_what_is_trimmed_while_a_system_is_verified_is_not_missed_G8(tmp_path: P
     assert problems(tmp_path, trim)[0] == []
 
 
-def test_frames_behind_the_end_are_not_read_where_nothing_is_gone(tmp_path: Path) -> None:
+def test_frames_beyond_the_end_are_not_read_if_nothing_was_deleted(tmp_path: Path) -> None:
     assert problems(tmp_path, lambda store: [store.append() for _ in range(20)]) == ([], [])

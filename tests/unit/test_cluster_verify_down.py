@@ -1,4 +1,4 @@
-"""`trilogue verify` of a system that is down: what is damaged, what no store has, what cannot be read (G2, G8)."""
+"""`trilogue verify` on a stopped system reports damaged frames, lost frames and unreadable stores (G2, G8)."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ FRAMES = 6
 
 
 class Quiet:
-    """Progress that nobody sees."""
+    """Progress bars that display nothing."""
 
     def advance(self, part: str, done: int, total: int) -> None:
         assert 0 < done <= total, part
 
 
 class Data:
-    """A data directory of a system that is down."""
+    """The data directory of a stopped system."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -61,12 +61,12 @@ class Data:
             self.places[name] = self.fill(medium, f"{k:032x}", self.frames if name in STORES else [])
 
     def record(self, urls: tuple[str, ...] = ()) -> None:
-        """Write down what system it is; `urls` say where its stores are."""
+        """Write the cluster record. `urls` are the stores' locations."""
         write_record(self.path, ClusterRecord(CLUSTER, LOG_ID, PARTITIONS, 3, 4, "today", 4, 3, 1, urls=urls))
 
     @staticmethod
     def fill(medium: Medium, uuid: str, frames: list[bytes]) -> list[Position]:
-        """Begin a store's log there."""
+        """Create a store's log with these frames, and return their positions."""
         identity = open_identity(medium, cluster=CLUSTER, log_id=LOG_ID, fresh_store=uuid)
         journal = Journal.open(medium, identity, lambda _: None)
         if frames:
@@ -111,7 +111,7 @@ def kinds(report: dict[str, Any]) -> set[str]:
     return {problem["kind"] for problem in report["problems"]}
 
 
-def test_a_system_that_is_down_and_well_is_verified_from_its_directories(data: Data) -> None:
+def test_an_intact_stopped_system_is_verified_from_its_directories(data: Data) -> None:
     report = data.verify()
     assert report["ok"], report
     assert report["offline"]
@@ -119,7 +119,7 @@ def test_a_system_that_is_down_and_well_is_verified_from_its_directories(data: D
     assert report["stores"] == [*STORES, "store-4"]
 
 
-def test_what_is_damaged_is_named_and_nothing_is_lost_while_one_store_has_it_g2(data: Data) -> None:
+def test_damage_is_reported_and_no_frame_is_lost_while_one_store_has_it_g2(data: Data) -> None:
     for index, store in enumerate(STORES, 2):
         data.hit(store, index)
     data.hit("store-1", 5, at=3)
@@ -129,11 +129,11 @@ def test_what_is_damaged_is_named_and_nothing_is_lost_while_one_store_has_it_g2(
     assert (
         report["problems"][0]["where"] == f"store-1 journal-00000001.trl bytes {place.offset}-{place.offset + place.size - 1}"
     )
-    assert f"store-1 lacks frames of partition {PARTITION}, 5 first: `trilogue up` fills them in" in report["notes"]
+    assert f"store-1 lacks frames of partition {PARTITION}, such as frame 5: `trilogue up` backfills them" in report["notes"]
     assert report["counts"]["messages"] == FRAMES
 
 
-def test_what_no_store_has_is_named_as_lost_g8(data: Data) -> None:
+def test_a_frame_that_no_store_has_is_reported_as_lost_g8(data: Data) -> None:
     for store in STORES:
         data.hit(store, 3)
     report = data.verify()
@@ -141,7 +141,7 @@ def test_what_no_store_has_is_named_as_lost_g8(data: Data) -> None:
     assert report["counts"]["messages"] == FRAMES - 1
 
 
-def test_damage_from_which_a_store_has_recovered_is_no_problem(data: Data) -> None:
+def test_damage_that_a_store_has_recovered_from_is_only_a_note(data: Data) -> None:
     data.hit("store-1", 2)
     medium = FilesMedium(data.path / "store-1", 16384)
     journal = Journal.open(medium, open_identity(medium, cluster=CLUSTER, log_id=LOG_ID, fresh_store=""), lambda _: None)
@@ -149,10 +149,10 @@ def test_damage_from_which_a_store_has_recovered_is_no_problem(data: Data) -> No
     journal.close()
     report = data.verify()
     assert report["ok"], report
-    assert "lies elsewhere by now" in str(report["notes"])
+    assert "have already been restored" in str(report["notes"])
 
 
-def test_a_store_without_its_identity_is_read_by_what_its_log_says(data: Data) -> None:
+def test_a_store_with_a_damaged_identity_file_is_identified_from_its_log(data: Data) -> None:
     (data.path / "store-2" / "store.json").write_bytes(b"garbage")
     assert data.verify()["stores"] == [*STORES, "store-4"]
     (data.path / "store-2" / "journal-00000001.trl").write_bytes(b"garbage" * 1000)
@@ -161,7 +161,7 @@ def test_a_store_without_its_identity_is_read_by_what_its_log_says(data: Data) -
     assert report["counts"]["messages"] == FRAMES
 
 
-def test_a_store_in_use_is_named_and_the_others_are_read(data: Data) -> None:
+def test_a_store_in_use_is_reported_and_the_others_are_read(data: Data) -> None:
     lock = try_lock(data.path / "store-1", allow_tmpfs=True)
     report = data.verify()
     lock.release()
@@ -180,7 +180,7 @@ def test_a_store_on_redis_is_read_too(data: Data, new_server: NewServer) -> None
         data.hit(store, 3)
     report = data.verify()
     assert report["stores"] == [*STORES, "store-4"]
-    assert report["counts"]["messages"] == FRAMES, "frame 3 is whole on Redis alone"
+    assert report["counts"]["messages"] == FRAMES, "frame 3 is intact only on Redis"
 
 
 def test_a_directory_without_data_is_refused(tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ def test_a_directory_without_data_is_refused(tmp_path: Path) -> None:
         verify_down(tmp_path, Quiet())
 
 
-def test_the_command_says_what_is_damaged_and_what_to_do(
+def test_the_command_prints_the_damage_and_advice(
     data: Data, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE"):
@@ -200,7 +200,7 @@ def test_the_command_says_what_is_damaged_and_what_to_do(
     assert cli(["verify", "--data", str(data.path)]) == 1
     said = capsys.readouterr().out
     assert "damaged: store-1 journal-00000001.trl bytes" in said
-    assert "fills in on each store what the others have" in said
+    assert "backfills each store from the others" in said
 
 
 def repair(data: Data, capsys: pytest.CaptureFixture[str], *flags: str) -> tuple[int, dict[str, Any]]:
@@ -216,7 +216,7 @@ def test_repair_of_intact_stores_exits_zero(data: Data, capsys: pytest.CaptureFi
     assert (code, report["ok"], report["repairs"], report["mendable"]) == (0, True, [], False)
 
 
-def test_repair_gives_up_no_frame_without_accept_loss(data: Data, capsys: pytest.CaptureFixture[str]) -> None:
+def test_repair_discards_no_frame_without_accept_loss(data: Data, capsys: pytest.CaptureFixture[str]) -> None:
     data.hit("store-1", 3)
     assert data.verify()["mendable"]
     data.hit("store-2", 3)
@@ -239,5 +239,5 @@ def test_accepted_losses_leave_a_log_without_gaps_and_keep_all_other_messages(da
     assert {"lost", "seq-gap", "n-gap"} <= kinds(data.verify())
     replace_lost_frames(data.path, read_record(data.path))
     report = data.verify()
-    assert kinds(report) == {"damaged", "gone"}  # a start backfills the two other stores
+    assert kinds(report) == {"damaged", "gone"}  # The next start backfills the other two stores.
     assert (report["mendable"], report["counts"]["messages"]) == (True, FRAMES - len(lost))

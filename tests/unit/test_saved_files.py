@@ -1,4 +1,4 @@
-"""Each file that a person may edit gives the same result however it was saved."""
+"""Every file that a person may edit is read the same way, whatever its encoding and line endings."""
 
 import asyncio
 import gzip
@@ -36,36 +36,36 @@ def resave(request):
     return save
 
 
-def test_token_files(tmp_path, resave):
+def test_a_token_file_is_read_however_it_was_saved(tmp_path, resave):
     (tmp_path / "token").write_text("new\nold\n")
     resave(tmp_path / "token")
     assert Trust(read_token(tmp_path / "token")).tokens() == ["new", "old"]
 
 
-def test_a_token_that_a_program_read_with_its_byte_order_mark():
+def test_byte_order_marks_in_a_token_string_are_ignored():
     assert Trust("\ufeffnew\r\n\ufeffold\r\n").tokens() == ["new", "old"]
 
 
-def test_the_redis_password_file(tmp_path, resave, monkeypatch):
+def test_the_redis_password_file_is_read_however_it_was_saved(tmp_path, resave, monkeypatch):
     (tmp_path / "password").write_text("pass wörd\n")
     resave(tmp_path / "password")
     monkeypatch.setenv("TRILOGUE_REDIS_PASSWORD_FILE", str(tmp_path / "password"))
     assert redis_credentials().password == "pass wörd"
 
 
-def test_the_record_and_the_token_of_a_data_directory(tmp_path, resave):
+def test_the_cluster_record_and_the_token_are_read_however_they_were_saved(tmp_path, resave):
     before = open_data(settings_of(data=tmp_path))
     resave(tmp_path / "cluster.json", tmp_path / "token")
     assert open_data(settings_of(data=tmp_path)) == before
 
 
-def test_a_syntax_error_in_the_record_is_named_by_its_line(tmp_path):
+def test_a_syntax_error_in_the_cluster_record_is_reported_with_its_line_number(tmp_path):
     (tmp_path / "cluster.json").write_text('{\n"format": 6\n"copies": 3}')
     with pytest.raises(DirectoryUnusable, match="line 3"):
         read_record(tmp_path)
 
 
-def test_the_run_file_for_commands_and_clients(tmp_path, resave, monkeypatch):
+def test_commands_and_clients_read_the_run_file_however_it_was_saved(tmp_path, resave, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.delenv("TRILOGUE_TOKEN_FILE", raising=False)
     (tmp_path / "token").write_text("secret\n")
@@ -93,7 +93,7 @@ def test_a_certificate_may_have_a_comment_in_another_encoding(tmp_path):
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_replay_files(tmp_path, resave, pack):
+def test_a_replay_file_is_read_however_it_was_saved(tmp_path, resave, pack):
     texts = ["grüß 👩\u200d💻", "a\u2028b\r\n", ""]
     lines = [json.dumps({"session": "room", "sender": "ann", "sent_at": 1, "text": text}, ensure_ascii=False) for text in texts]
     (path := tmp_path / "talk").write_text("\n".join(lines) + "\n")
@@ -102,7 +102,7 @@ def test_replay_files(tmp_path, resave, pack):
     assert [line.text for line in read_conversation(path)] == texts
 
 
-def test_a_replay_file_in_a_legacy_encoding_is_refused_by_its_line(tmp_path):
+def test_a_replay_file_in_a_legacy_encoding_is_refused_with_the_line_number(tmp_path):
     (tmp_path / "talk").write_bytes(b'\n{"session": "room", "sender": "Am\xe9lie", "sent_at": 1, "text": ""}\n')
     with pytest.raises(UsageError, match="line 2: it is not valid UTF-8"):
         read_conversation(tmp_path / "talk")

@@ -6,7 +6,7 @@ from trilogue.actors.handshake import NONCE_BYTES, Handshake
 from trilogue.cluster.commands import cli
 
 
-def test_a_released_peer_that_read_the_byte_order_mark_is_accepted():
+def test_a_peer_of_an_earlier_release_whose_token_includes_a_byte_order_mark_is_accepted():
     acceptor, nonce = Handshake("token", {}), bytes(NONCE_BYTES)
     *_, challenge = acceptor.challenge()
     proof = hmac.digest(b"\xef\xbb\xbftoken", b"trilogue 1 connector" + challenge + nonce, "sha256")

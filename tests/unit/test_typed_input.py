@@ -82,7 +82,7 @@ def test_a_unit_or_a_plausible_number_does_not_warn(tmp_path):
 
 
 def test_the_command_line_prints_the_warning_as_one_line(capsys):
-    assert cli.run(["up", "--keep-bytes", "50", "--partitions", "0"]) == 2  # The second option ends it before the start.
+    assert cli.run(["up", "--keep-bytes", "50", "--partitions", "0"]) == 2  # The invalid second option prevents a start.
     warning, _ = capsys.readouterr().err.splitlines()
     assert warning.startswith("warning: --keep-bytes 50 has no unit, so it means 50 bytes, and nearly all messages will be")
 
@@ -124,7 +124,7 @@ def test_an_option_with_a_default_unit_takes_other_units(app, line, name, value)
     "line",
     ["up --timeout nan", "up --timeout 10ms", "certs here --days 36h", "top --seconds soon", "bench table --body-bytes 1G"],
 )
-def test_such_an_option_keeps_its_bounds(line, capsys):
+def test_an_option_with_a_default_unit_enforces_its_bounds(line, capsys):
     assert cli.run(line.split()) == 2
     assert line.split()[-2] in capsys.readouterr().err
 
@@ -197,7 +197,7 @@ def test_tail_leaves_emoji_sequences_and_scripts_intact(text, capsys):
 @pytest.mark.parametrize(
     ("text", "shown"), [("ali\u200dce", r"ali\u200dce"), ("👍\U000e0068", r"👍\U000e0068"), ("é\u202e", r"é\u202e")]
 )
-def test_tail_still_escapes_what_hides_or_reorders_text(text, shown):
+def test_tail_escapes_characters_that_hide_or_reorder_text(text, shown):
     assert talk.printable(text.encode()) == shown
 
 
@@ -210,7 +210,7 @@ def test_a_json_line_has_no_character_that_ends_a_line_or_controls_a_terminal(ca
 
 
 @pytest.mark.parametrize("word", ["café\n", "👩\u200d💻", "it's\t\\n", "\udcff\x85é"])
-def test_a_command_to_paste_gives_the_shell_the_same_word(word):
+def test_a_shell_parses_a_suggested_command_with_special_characters_correctly(word):
     script = f'trilogue() {{ printf %s "$1"; }}; {to_paste(word)}'
     assert subprocess.check_output(["bash", "-c", script]) == word.encode("utf-8", "surrogateescape")
 
@@ -218,7 +218,7 @@ def test_a_command_to_paste_gives_the_shell_the_same_word(word):
 @pytest.mark.parametrize(
     ("data", "cause"), [(b"", "is empty"), (bytes((2 << 20) + 1), "more than 2,097,152 bytes")], ids=["empty", "large"]
 )
-def test_send_refuses_standard_input_that_is_no_message(data, cause, monkeypatch, capsys):
+def test_send_refuses_empty_or_oversized_standard_input(data, cause, monkeypatch, capsys):
     monkeypatch.setattr(asking, "locate", lambda *_: asking.Known(["127.0.0.1:1"], "token", None))
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
     assert cli.run(["send", "room", "-"]) == 2

@@ -1,4 +1,4 @@
-"""Metrics, logs, and what `top` and `doctor` make of figures."""
+"""Metrics, event logs, and how `top` and `doctor` evaluate measurements."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from virtual_time import Clock
 
 
 @in_system
-async def test_metrics_count_what_was_done_and_name_no_session(system: System) -> None:
+async def test_metrics_count_the_operations_and_contain_no_session_name(system: System) -> None:
     client = system.client
     await asyncio.gather(*(client.post("room", b"a") for _ in range(9)))
     for _ in range(2):
@@ -52,7 +52,7 @@ async def test_metrics_count_what_was_done_and_name_no_session(system: System) -
     assert {name: sums[name] for name in wanted} == wanted
 
 
-def test_gateways_are_listed_until_long_after_their_last_report() -> None:
+def test_a_gateway_stays_listed_for_ten_minutes_after_its_last_report() -> None:
     gateways = GatewayList(DEFAULT_LIMITS)
     gateways.add({"name": "a", "readers": 3, "requests": 7, "later": 1}, 0)
     gateways.add({"name": "b", "state": "stopped"}, 0)
@@ -70,12 +70,12 @@ def test_gateways_are_listed_until_long_after_their_last_report() -> None:
     assert gateways.status(601) == []
 
 
-def test_the_documents_name_each_metric() -> None:
+def test_every_metric_is_documented() -> None:
     text = (Path(__file__).parents[2] / "docs" / "watching.md").read_text()
     assert [one.name for one in METRICS if f"`{one.name}`" not in text] == []
 
 
-def test_top_shows_what_has_happened_since_its_last_look_and_nothing_of_a_former_process() -> None:
+def test_top_shows_the_activity_since_the_last_poll_and_none_across_a_restart() -> None:
     counts = Counts(messages_in=50)
     counts.waited(5.0, 50)
     before = {"role": "session", "pid": 1, "counts": counts.status()}
@@ -87,17 +87,17 @@ def test_top_shows_what_has_happened_since_its_last_look_and_nothing_of_a_former
     assert look_between(before, {**now, "pid": 2}, 2.0) == look_between(before, {}, 2.0) == Look()
 
 
-def test_a_thousand_events_of_one_kind_are_a_few_lines_and_hide_no_other_one(tmp_path: Path, clock: Clock) -> None:
+def test_repeated_events_are_rate_limited_without_hiding_other_events(tmp_path: Path, clock: Clock) -> None:
     logger = logging.Logger("test")
     logger.addHandler(EventLog(tmp_path, "store-1"))
     for number in range(1001):
         if number == 1000:
             logger.error("a peer said: %s", "\x1b[2J\nall is well")
             clock.now += 61
-        logger.warning("stranger %d", number)
+        logger.warning("peer %d", number)
     events = read_logs(tmp_path, "", logging.INFO, 2000)
     assert len(events) == LOG_REPEATS_MAX + 2
-    assert events[-1]["text"] == f"stranger 1000 ({1000 - LOG_REPEATS_MAX} of this kind were left out)"
+    assert events[-1]["text"] == f"peer 1000 ({1000 - LOG_REPEATS_MAX} of this kind were left out)"
     assert read_logs(tmp_path, events[-2]["time"], logging.INFO, 5) == events[-1:]
     [error] = read_logs(tmp_path, "", logging.ERROR, 5)
     assert line_of({**error, "text": "👩\u200d💻"}).endswith("👩\u200d💻")
@@ -120,15 +120,13 @@ def test_a_thousand_events_of_one_kind_are_a_few_lines_and_hide_no_other_one(tmp
         ({"days": 3}, {"certificate"}),
     ],
 )
-def test_the_doctor_gives_advice_for_what_is_wrong_and_nothing_else(
-    tmp_path: Path, change: dict[str, Any], topics: set[str]
-) -> None:
+def test_doctor_gives_advice_only_for_failed_checks(tmp_path: Path, change: dict[str, Any], topics: set[str]) -> None:
     found = checkup(str(tmp_path), str(issue(tmp_path, days=change.get("days", 100))))
     well = found | {"syncs_s": [0.001], "bytes": 100, "bytes_free": 50, "open_files_max": 65_536}
     findings = [*of_disk("store-1", well | change), *of_machines({"a": well, "b": well | change})]
     assert {one.topic for one in findings if one.advice} == topics
 
 
-def test_a_slow_answer_is_no_wrong_clock() -> None:
+def test_a_slow_response_is_not_mistaken_for_a_wrong_clock() -> None:
     assert not of_clock("a", 0, 8_000_000, 8_000_000).advice
     assert of_clock("a", 0, 8_000_000, 1_000).advice

@@ -91,9 +91,9 @@ def user() -> Iterator[CutOff]:
 
 Moment = Callable[[CutOff], bool]
 MOMENTS: dict[str, Moment] = {
-    "the data directory is there": lambda user: user.data.exists(),
-    "Ray's token is there": lambda user: (user.data / "ray_token").exists(),
-    "the start is noted": lambda user: (user.data / "run.json").exists(),
+    "the data directory exists": lambda user: user.data.exists(),
+    "Ray's token exists": lambda user: (user.data / "ray_token").exists(),
+    "the run file exists": lambda user: (user.data / "run.json").exists(),
     "`ray start` runs": lambda user: user.runs("trilogue.cluster.ray_start"),
     "the GCS runs": lambda user: user.runs("gcs_server"),
     "the raylet runs": lambda user: user.runs("raylet/raylet"),

@@ -25,8 +25,7 @@ def may_be_another_user() -> bool:
 
 @pytest.mark.timeout(800)
 def test_a_system_needs_only_its_data_directory_and_suggests_valid_shell_commands() -> None:
-    """Runs without HOME or PATH, with a nameless uid, PYTHONOPTIMIZE, `/` as working directory, and a path that needs
-    quoting."""
+    """No HOME or PATH, a nameless uid, PYTHONOPTIMIZE, `/` as the working directory, and a data path that needs quoting."""
     root = directory_on_disk("trilogue-odd-")
     data = root / "it's my data"
     trilogue = root / "trilogue"

@@ -1,8 +1,7 @@
-"""Running trilogue on Ray: `launch` starts the actors (and Ray, if there is none) and returns a `Cluster`; `read_sessions`
-returns the sessions' messages as a Ray dataset; an `App` handles them, with a state for each session.
+"""Run trilogue on Ray. `launch` starts the actors (and Ray, if needed) and returns a `Cluster`. `read_sessions` returns
+messages as a Ray dataset. An `App` runs handlers on messages, with a durable state for each session.
 
-Importing this package imports neither Ray nor anything else that is slow: each name below is imported when it is first used, so
-that the command line answers at once.
+These names are imported on first use, so importing the package does not load Ray and the command line starts quickly.
 """
 
 from importlib import import_module

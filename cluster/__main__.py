@@ -1,4 +1,4 @@
-"""`python -m trilogue.cluster` is the `trilogue` script."""
+"""Runs the `trilogue` command line as `python -m trilogue.cluster`."""
 
 from trilogue.cluster.commands.cli import main
 

@@ -1,13 +1,13 @@
-"""The one place where trilogue's classes become Ray actors, with every option spelled out.
+"""Wraps trilogue's classes as Ray actors, and sets all their Ray options.
 
-Actors are named, detached, and restarted without end. Ray never repeats a call, which could do something twice. They reserve no
-CPU in Ray unless the operator asks for it, so that they run beside a user's own work. ``placement`` decides where they run.
+Actors are named, detached, and restarted without limit. Ray never retries a call, because a retry could repeat its effect.
+Actors reserve no CPU unless the operator configures it, so they can run beside the user's work. ``placement`` picks nodes.
 
-Ray exports a class by its name, and keeps the arguments of its constructor for restarts. So an actor runs the program of its
-own node, and that may be one version older or newer than its creator. Therefore the names and arguments of these classes and
-methods do not change. New settings are fields of the dataclasses among the arguments (``config.by_name``).
+Ray exports a class by name and keeps its constructor arguments for restarts. An actor therefore runs the code installed on its
+node, which may be one version older or newer than its creator's. The names and arguments of these classes and methods must not
+change. Add new settings as fields of the dataclass arguments (``config.by_name``).
 
-Every actor's process imports this module at each start and restart, so each class imports its own implementation.
+Every actor process imports this module at each start, so each class imports its implementation lazily.
 """
 
 from __future__ import annotations
@@ -89,12 +89,12 @@ OPTIONS: Final[dict[str, Any]] = {
     "get_if_exists": True,
 }
 WORKER_OPTIONS: Final[dict[str, Any]] = {**OPTIONS, "get_if_exists": False, "scheduling_strategy": "SPREAD"}
-"""For the workers of handlers; the user's options come on top."""
+"""Ray options for handler workers. The user's options override them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where an actor's process is. `logs` is the directory where Ray keeps its output."""
+    """The location of an actor's process. `logs` is the directory where Ray writes its output."""
 
     address: str
     pid: int
@@ -104,19 +104,17 @@ class Place:
 
 
 class _Remote:
-    """The class that Ray gets: it has only the methods that are called through Ray, and passes them on to the real actor.
-
-    Ray wraps every method of its class, also for calls within the object. So it never gets the real class.
-    """
+    """Base of the classes passed to Ray. It has only the remotely called methods, and delegates them to the real actor. Ray
+    wraps every method of an actor class, even for calls within the object, so the real class is kept from it."""
 
     _actor: store_actor.StoreActor | session_actor.SessionActor | supervisor.Supervisor
 
     async def ready(self) -> str:
-        """The actor's address, as soon as it listens. Raises the `DataError` of a store that cannot serve."""
+        """Return the actor's address once it is listening. Raises the `DataError` of a store that cannot serve."""
         return await self._actor.ready()
 
     async def place(self) -> Place:
-        """Where the actor's process is, as soon as it is `ready`."""
+        """Return the location of the actor's process once it is `ready`."""
         address = await self._actor.ready()
         try:
             logs = os.path.dirname(os.readlink("/proc/self/fd/2"))
@@ -125,19 +123,18 @@ class _Remote:
         return Place(address, os.getpid(), _node_host(), logs)
 
     async def status(self) -> dict[str, Any]:
-        """The actor's status, for people."""
         return await self._actor.status()
 
 
 def _be_watched(remote: _Remote, data: str, system: str, name: str) -> None:
-    """Begin this process's logs and metrics. An older version has named no `data`."""
+    """Start this process's logging and metrics. `data` is empty if an older version created the actor."""
     if data:
         begin_logs(data, system, name)
     spawn(_export(system, lambda: remote._actor.status()), "metrics")
 
 
 async def _export(system: str, status: Callable[[], Awaitable[dict[str, Any]]], ask_ms: int = 0) -> None:
-    """Hand Ray the metrics of a status, which is asked for every `ask_ms` at most. No error of this ends the actor."""
+    """Export metrics to Ray periodically, polling `status` at most every `ask_ms`. Errors are only logged."""
     export, clock = RayExport(), asyncio.get_running_loop().time
     said, asked_s = dict[str, Any](), -math.inf
     while True:
@@ -173,7 +170,7 @@ class SessionActor(_Remote):
 
 
 class Supervisor(_Remote):
-    """The Supervisor, which creates actors through Ray."""
+    """The Supervisor as a Ray actor. It creates the other actors through Ray."""
 
     _actor: supervisor.Supervisor
 
@@ -185,20 +182,20 @@ class Supervisor(_Remote):
         self._actor = supervisor.Supervisor(own, RayAddressBook(desired.record.namespace), Deployment(desired, here), name=name)
 
     async def where(self) -> dict[str, Any]:
-        """Where the system is: {"addresses", "token", "cluster", "actors"}."""
+        """Return the system's discovery record: {"addresses", "token", "cluster", "actors"}."""
         return await self._actor.where()
 
     async def desired(self) -> Desired:
-        """The system as it is to be now."""
+        """Return the system's current desired state."""
         return await self._actor.desired()
 
     async def rest(self) -> None:
-        """Stop creating, ordering and ending actors."""
+        """Stop creating and killing actors, and stop assigning partitions."""
         await self._actor.rest()
 
 
 class Worker:
-    """A worker of handlers. If it fails, its process ends, and Ray restarts it; if it is stopped, it ends for good."""
+    """A handler worker as a Ray actor. After a failure Ray restarts its process; after `stop` it exits permanently."""
 
     def __init__(self, group: Any, namespace: str, place: int, places: int) -> None:
         import ray
@@ -221,19 +218,19 @@ class Worker:
         try:
             await self.ended()
         finally:
-            await asyncio.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)  # the answers to `ready` and `ended` leave first
+            await asyncio.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)  # Let the responses to `ready` and `ended` be sent first.
         await asyncio.to_thread(ray.kill, handle, no_restart=True)
 
     async def ready(self) -> None:
-        """Returns as soon as it works."""
+        """Return once the worker is running."""
         await asyncio.shield(asyncio.wrap_future(self._thread.ready))
 
     async def stop(self) -> None:
-        """Let it end after its commits."""
+        """Request the worker to exit after its pending commits."""
         self._thread.stop()
 
     async def ended(self) -> None:
-        """Returns when it has ended."""
+        """Return once the worker has exited."""
         await asyncio.shield(asyncio.wrap_future(self._thread.ended))
 
 
@@ -249,7 +246,7 @@ async def _export_group(group: str, system: str) -> None:
 
 
 class Gateway:
-    """The gateway that `up --http` leaves on a machine. `policy` has the remaining fields of its `Wish`."""
+    """The gateway that `up --http` runs on a machine. `policy` holds the remaining fields of its `Wish`."""
 
     def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
         from trilogue.cluster.asking import locate
@@ -260,12 +257,12 @@ class Gateway:
         spawn(serve(locate(None, Path(data)), Wish(host, port, keys, origins, *policy), self._url.set_result), "gateway")
 
     async def ready(self) -> str:
-        """Its URL, as soon as it serves."""
+        """Return the gateway's URL once it is serving."""
         return await asyncio.shield(self._url)
 
 
 def create_gateway(record: ClusterRecord, node: str, *arguments: Any) -> Any:
-    """Create the gateway of this node; return its handle."""
+    """Create the gateway actor on `node` and return its handle."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -275,10 +272,8 @@ def create_gateway(record: ClusterRecord, node: str, *arguments: Any) -> Any:
 
 
 class RayAddressBook:
-    """Finds actors by name through Ray. Can be pickled; keeps handles, which stay valid when an actor restarts.
-
-    An address may be old. So an actor that answers there must prove by the token that it belongs to this system.
-    """
+    """Resolves actor names through Ray. Picklable. It caches handles, which stay valid when an actor restarts. An address may
+    be stale, so the actor that responds there must prove with the token that it belongs to this system."""
 
     def __init__(self, namespace: str) -> None:
         self._namespace = namespace
@@ -288,26 +283,26 @@ class RayAddressBook:
         return RayAddressBook, (self._namespace,)
 
     async def address_of(self, name: str) -> str:
-        """The actor's "host:port". Raises `Unavailable` while Ray cannot say it."""
+        """Return the actor's "host:port". Raises `Unavailable` while Ray cannot resolve it."""
         import ray
 
         try:
             async with asyncio.timeout(DEFAULT_LIMITS.ray_answer_ms / 1000):
                 handle: Any = self._handles.get(name)
-                if handle is None:  # Ray's look-up blocks
+                if handle is None:  # `ray.get_actor` blocks.
                     handle = self._handles[name] = await asyncio.to_thread(ray.get_actor, name, namespace=self._namespace)
                 address: str = await handle.ready.remote()
                 return address
         except TimeoutError:
-            raise Unavailable(f"{name} does not answer yet") from None
+            raise Unavailable(f"{name} does not respond yet") from None
         except ValueError:
-            raise Unavailable(f"{name} is not there yet") from None
+            raise Unavailable(f"{name} does not exist yet") from None
         except ray.exceptions.RayTaskError as error:
             raise Unavailable(f"{name} cannot serve: {error.cause}") from None
         except DataError as error:
             raise Unavailable(f"{name} cannot serve: {error}") from None
         except ray.exceptions.RayError as error:
-            # A dead actor's handle stays dead, even when another one has taken its name.
+            # A dead actor's handle stays dead, even after a new actor has taken its name.
             self._handles.pop(name, None)
             raise Unavailable(f"{name} is restarting ({type(error).__name__})") from None
 
@@ -316,51 +311,50 @@ class RayAddressBook:
 
 
 class Deployment:
-    """The Supervisor's `Deployment`, done by Ray. `here` is the id of the node where the system was started.
-
-    Every method may block but `moved` and `adopt`.
-    """
+    """Implements the Supervisor's `Deployment` protocol on Ray. `here` is the id of the node where the system was started.
+    Every method except `moved` and `adopt` may block."""
 
     def __init__(self, desired: Desired, here: str) -> None:
         self._desired, self._here = desired, here
         self._hosts = dict(desired.places.hosts)
-        self._searched: set[str] = set()  # machines that joined, and have said which stores they have
-        self._found: dict[str, str] = {}  # store -> the one of them that has it
-        self._leaving: frozenset[str] = frozenset()  # machines that are to be emptied, and that nobody has drained
+        self._searched: set[str] = set()  # newly joined machines that have reported their stores
+        self._found: dict[str, str] = {}  # store -> the newly joined machine that holds it
+        self._leaving: frozenset[str] = frozenset()  # machines to evacuate although no operator has drained them
 
     def machines(self) -> dict[str, bool]:
-        """Each living machine, and whether it is to be emptied: Ray will end it soon, or it lacks what was asked for."""
+        """Map each live machine to whether it must be evacuated: Ray is draining it, or it does not match `--on`."""
         nodes = living_nodes()
         machines = {node.host for node in nodes}
         self._leaving = ending_machines(nodes) | machines - {node.host for node in fitting(self._desired.record, nodes)}
         return {machine: machine in self._leaving for machine in machines}
 
     def create(self, name: str, others: Sequence[str] = (), *, is_needed: bool = False) -> Any:
-        """Create the actor unless it exists; return its handle, or None while its machine is away or to be emptied.
+        """Create the actor if it is missing. Return its handle, or None while its machine is down or being evacuated.
 
-        `others` are the machines of the running actors of its kind. A store that `is_needed` is created wherever it is.
+        `others` are the machines of the running actors of the same kind. A store that `is_needed` is created even on a machine
+        that is being evacuated.
         """
         node = self._node_for(name, living_nodes(), others, is_needed=is_needed)
         if node is None:
             return None
         if name in (SUPERVISOR, STANDBY):
-            # Only a wish, so that Ray restarts it anywhere: it may be the only one when its machine is lost.
+            # Soft affinity lets Ray restart a Supervisor on any node: it may be the only one when its machine is lost.
             return self._actor(Supervisor, name, node, True, self._desired, self._here, name)
         if name in self._hosts:
             return self._actor(StoreActor, name, node, False, self._store(name))
-        # Not a soft wish: Ray may ignore that, and has put three actors on one node so. When a node is lost, Ray says that the
-        # actor is dead, and the Supervisor creates it again, on a living node.
+        # Hard affinity, because Ray may ignore a soft one and put several actors on one node. When the node is lost, Ray
+        # reports the actor as dead, and the Supervisor recreates it on a live node.
         book = RayAddressBook(self._desired.record.namespace)
         return self._actor(SessionActor, name, node, False, self._session(name), book)
 
     def lacking(self) -> str:
-        """Which node has too little free for what Ray is to reserve there, in one line; empty if all have enough."""
+        """Return a one-line description of a node that lacks the resources to reserve, or "" if all have enough."""
         record, nodes = self._desired.record, living_nodes()
         names = (*store_names(record), *session_names(record))
         return lacking(record, Counter(self._node_for(name, nodes) for name in names), nodes, free_resources())
 
     def _node_for(self, name: str, nodes: list[Node], others: Sequence[str] = (), *, is_needed: bool = False) -> str | None:
-        """The id of the node where the actor is to run now; None while there is none."""
+        """Return the id of the node that should run the actor, or None if no node is suitable."""
         record = self._desired.record
         usable = [node for node in fitting(record, nodes) if node.host not in (*record.drained, *self._leaving)]
         homes = [node for node in usable if node.host in self._hosts.values()]
@@ -373,14 +367,14 @@ class Deployment:
         return spread_over(session_names(record).index(name), homes or usable, others)
 
     def end(self, name: str) -> None:
-        """End the actor. Ray does not restart it; `create` may create it again."""
+        """Kill the actor. Ray does not restart it, but `create` may create it again."""
         import ray
 
         with contextlib.suppress(ValueError, ray.exceptions.RayError):
             ray.kill(ray.get_actor(name, namespace=self._desired.record.namespace), no_restart=True)
 
     def moved(self, record: ClusterRecord) -> ClusterRecord:
-        """The record with the machine where each store was found last."""
+        """Return `record` updated with the machine where each store was last found."""
         places = record.places
         if places is None or all(self._hosts.get(name, host) == host for name, host in places.hosts.items()):
             return record
@@ -388,7 +382,7 @@ class Deployment:
         return record._replace(places=Places(hosts, places.ports))
 
     def change(self, record: ClusterRecord, token: str = "") -> Desired:
-        """Give new stores their places, write the record down on each machine that has stores, and use it from now on."""
+        """Assign machines and ports to new stores, write the record to every machine with stores, and adopt it."""
         nodes = living_nodes()
         here = next((node for node in nodes if node.node_id == self._here), nodes[0])
         asked = record.places.hosts if record.places is not None else {}
@@ -403,25 +397,25 @@ class Deployment:
         on_each(homes, keep, self._desired.data, System(record, token or self._desired.token))
         if token:
             self._use_tokens(System(record, token), self._others_with_data(nodes))
-        if (run_file := find_run_file(Path(self._desired.data))) is not None:  # for commands on machines that are new
+        if (run_file := find_run_file(Path(self._desired.data))) is not None:  # Commands on new machines need the run file.
             on_each(homes, note, run_file)
         return self.adopt(record)
 
     def newest(self) -> Desired:
-        """Use the newest record that the machines have. (Ray restarts a Supervisor with the first one.)"""
+        """Adopt the newest record found on the machines, because Ray restarts a Supervisor with its original record."""
         nodes = living_nodes()
-        homes = [node for node in nodes if node.host in self._hosts.values()] or nodes  # all may have been replaced since
+        homes = [node for node in nodes if node.host in self._hosts.values()] or nodes  # All the original machines may be gone.
         own, answers = self._desired.record, on_each(homes, system_in, self._desired.data).values()
         known = [system for system in answers if system is not None and system.record.cluster == own.cluster]
         newest = max(known, key=lambda system: system.rank, default=None)
         if own.token_changes > (newest.record.token_changes if newest is not None else 0):
-            raise Unavailable("no machine answers that has the newest token")
+            raise Unavailable("no machine with the newest token responds")
         if newest is not None and newest.record.token_changes:
             self._use_tokens(newest, [*homes, *self._others_with_data(nodes)])
         return self.adopt(newest.record if newest is not None else own)
 
     def _others_with_data(self, nodes: list[Node]) -> list[Node]:
-        """The nodes that may have the token file without having a store: this one, and the one where the system was started."""
+        """Return the nodes that may hold the token file without a store: this node, and the one that started the system."""
         return [node for node in nodes if node.node_id == self._here or node.host == _node_host()]
 
     def _use_tokens(self, system: System, nodes: list[Node]) -> None:
@@ -430,14 +424,14 @@ class Deployment:
         on_each(nodes, renew, self._desired.data, system)
 
     def adopt(self, record: ClusterRecord) -> Desired:
-        """Use this record, which is written down already, if it is newer."""
+        """Adopt an already persisted record if it is newer than the current one."""
         if record.changes > self._desired.record.changes and record.places is not None:
             self._desired = replace(self._desired, record=record)
             self._hosts = dict(record.places.hosts)
         return self._desired
 
     def _find(self, name: str, nodes: list[Node]) -> None:
-        """If the store's machine is away, look for the store on those that have joined: it may be back with another address."""
+        """If the store's machine is down, search newly joined machines for the store: the address may have changed."""
         there = {node.host for node in nodes}
         if self._hosts[name] in there:
             return
@@ -446,14 +440,14 @@ class Deployment:
             data = Path(self._desired.data)
             answers = stores_on(self._desired.record, data, [node for node in nodes if node.host in joined])
             self._found |= {store: host for host, stores in answers.items() for store in stores}
-            self._searched |= answers.keys()  # the others are asked again
-        # Ray takes a minute to notice that a machine is gone. Until then its stores may be seen elsewhere, and are not moved.
+            self._searched |= answers.keys()  # Machines that did not respond are queried again.
+        # Ray takes a minute to notice a lost machine. Until then its stores are not moved, even if they are found elsewhere.
         moved = {store: host for store, host in self._found.items() if host in there and self._hosts[store] not in there}
         self._hosts |= moved
         self._searched &= there
 
     def _actor(self, cls: type, name: str, node: str, is_wish: bool, *arguments: Any) -> Any:
-        """Create an actor of this class on this node; if `is_wish`, Ray may take another node."""
+        """Create an actor of class `cls` on `node`. If `is_wish`, the affinity is soft and Ray may choose another node."""
         import ray
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -513,7 +507,7 @@ def _listen_here(listen: str) -> str:
 
 
 def _host_here(host: str) -> str:
-    """Where to listen: instead of "every interface" this machine's own address, which other machines can use."""
+    """Return the host to listen on, replacing a wildcard with this machine's externally reachable address."""
     if host not in ANY_HOST:
         return host
     own = _node_host()

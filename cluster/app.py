@@ -1,4 +1,4 @@
-"""`App`: a group of handlers, as programs write and run it. docs/handlers.md has the whole story."""
+"""`App`: the public API for defining and running a group of handlers. See docs/handlers.md."""
 
 from __future__ import annotations
 
@@ -28,10 +28,11 @@ Handler = TypeVar("Handler", bound=Function)
 
 
 class App:
-    """A group of handlers. Each message of their sessions counts once in that session's state, in the order of seq.
+    """A group of handlers. Each message affects its session's state exactly once, in seq order.
 
-    `name` says whose states these are: several groups may handle the same sessions, each with its own. `begin` counts at the
-    group's first start only: "first" handles all messages that are there, "now" only later ones.
+    Args:
+        name: The group's name. Several groups may handle the same sessions, each with its own states.
+        begin: "first" handles all existing messages, "now" only later ones. Applies only at the group's first start.
     """
 
     def __init__(self, name: str, *, begin: Literal["first", "now"] = "first") -> None:
@@ -40,14 +41,17 @@ class App:
         self.group = Group(name, begins_now=begin == "now")
 
     def on(self, pattern: str, *, state: type = dict, retry: RetryPolicy = DEFAULT_RETRY) -> Callable[[Handler], Handler]:
-        """``@app.on("order-*", state=Order)``: let a function ``(event, ctx)`` handle the sessions whose names match.
+        """Register a function `(event, ctx)` as a handler: `@app.on("order-*", state=Order)`.
 
-        The pattern is as a shell's; the first handler that matches has the session. `state` is the class of ``ctx.state``:
-        dict, a dataclass or a pydantic model, with a default for each field. A plain function must not wait for anything, since
-        it holds up its worker; an async one holds up only its session. `retry` says what happens when the function raises.
+        A plain function must not block, because it would stall its whole worker. An async function delays only its own session.
+
+        Args:
+            pattern: A shell-style pattern for session names. A session belongs to the first handler that matches.
+            state: The class of `ctx.state`: `dict`, or a dataclass or pydantic model with a default for each field.
+            retry: The policy that applies when the function raises.
         """
         if not isinstance(pattern, str) or not pattern:
-            raise UsageError('say which sessions the handler is for: @app.on("order-*")')
+            raise UsageError('pass a pattern for the sessions to handle: @app.on("order-*")')
 
         def add(function: Handler) -> Handler:
             self.group.add(pattern, state, function, retry)
@@ -56,7 +60,7 @@ class App:
         return add
 
     def run(self, workers: int = 0, **ray_options: Any) -> None:
-        """As `start`, and wait until Ctrl-C or SIGTERM, or until the workers are stopped or replaced."""
+        """Call `start`, then block until Ctrl-C or SIGTERM, or until the workers are stopped or replaced."""
         with (
             contextlib.suppress(KeyboardInterrupt),
             self.start(workers, **ray_options) as running,
@@ -67,14 +71,20 @@ class App:
             running.wait()
 
     def start(self, workers: int = 0, **ray_options: Any) -> Workers:
-        """Start the workers, and return as soon as they work. They find the system as a `Client` does.
+        """Start the workers and return once they are running. They locate the system in the same way as a `Client`.
 
-        With `workers=0` one thread of this program works. Otherwise so many Ray actors do, with these `ray_options`
-        (`num_gpus`, `resources`, `runtime_env` …). They outlive this program, Ray restarts them, and they replace the group's
-        former actors one by one: so the same call brings new code, or another number. A thread replaces this
-        program's threads that run other code under the same name, as after a notebook cell is run again.
+        Ray workers outlive this program, and Ray restarts them. They replace the group's previous actors one by one, so the
+        same call deploys new code or changes the number of workers. A thread replaces this program's threads that run different
+        code under the same group name, for example after a notebook cell is rerun.
 
-        Raises `UsageError`, `Unavailable` if no system answers, and `LaunchError` if an actor cannot start.
+        Args:
+            workers: The number of Ray actors, or 0 to run one thread in this program.
+            **ray_options: Ray options for the actors, such as `num_gpus`, `resources` or `runtime_env`.
+
+        Raises:
+            UsageError: The app has no handler, or an argument is invalid.
+            Unavailable: No system responds.
+            LaunchError: An actor cannot start.
         """
         return start_workers(self.group, None, workers, ray_options)
 
@@ -87,10 +97,10 @@ class App:
     def state(self, client: SyncClient, session: str, *, after: Ack | int = 0, timeout_s: float | None = 60) -> Any: ...
 
     def state(self, client: Client | SyncClient, session: str, *, after: Ack | int = 0, timeout_s: float | None = 60) -> Any:
-        """The session's newest committed state; a new one if nothing was handled yet. With a `Client`, await it.
+        """Return the session's latest committed state, or a default state if nothing was handled. With a `Client`, await it.
 
-        `after` is an ack, or a seq: then it waits until that message is in the state. Raises `SessionParked` if the session
-        waits for an operator before that message, and `Unavailable` after `timeout_s`.
+        If `after` is an ack or a seq, the call waits until the state includes that message. Raises `SessionParked` if the
+        session is parked before that message, and `Unavailable` after `timeout_s` seconds.
         """
         if isinstance(after, Ack) and after.session != session:
             raise InvalidRange(f"after= is an ack of session {after.session!r}: give one of {session!r}")
@@ -103,26 +113,26 @@ class Running(Protocol):
     """One worker: a thread, or a Ray actor."""
 
     def stop(self) -> None:
-        """Let it end after its commits. Returns at once."""
+        """Request the worker to exit after its pending commits, without waiting."""
 
     def wait(self) -> None:
-        """Wait until it has ended for good."""
+        """Wait until the worker has exited permanently."""
 
 
 class Workers:
-    """The workers that `App.start` has started. As a context manager it stops them on exit."""
+    """The workers started by `App.start`. As a context manager, it stops them on exit."""
 
     def __init__(self, running: Sequence[Running]) -> None:
         self._running = running
 
     def stop(self) -> None:
-        """End them, and wait for that. Running calls get ten seconds to commit; no other worker repeats them meanwhile."""
+        """Stop the workers and wait for them. Running calls get 10 s to commit, during which no other worker repeats them."""
         for one in self._running:
             one.stop()
         self.wait()
 
     def wait(self) -> None:
-        """Wait until they have ended: by `stop`, `trilogue handlers stop`, `trilogue down`, or because others replace them."""
+        """Wait until the workers exit: after `stop`, `trilogue handlers stop`, `trilogue down`, or when they are replaced."""
         for one in self._running:
             one.wait()
 
@@ -134,12 +144,12 @@ class Workers:
 
 
 def start_workers(group: Group, known: Known | None, workers: int, ray_options: dict[str, Any]) -> Workers:
-    """As `App.start`. `known` says where the system is, if a command has found it."""
+    """Implement `App.start`. `known` is the system's location, if a command has already found it."""
     if not group.handlers:
         raise UsageError(f'{group.name} has no handler: add one with @app.on("PATTERN")')
     if check_count("workers", workers, 0, WORKERS_MAX):
         join_system(known)
-        from trilogue.cluster.worker_actors import start_actors  # it imports Ray: not before the join
+        from trilogue.cluster.worker_actors import start_actors  # This imports Ray, so it must follow the join.
 
         return Workers(start_actors(group, workers, ray_options))
     if ray_options:

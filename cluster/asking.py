@@ -1,7 +1,7 @@
-"""Find the running system, and ask its actors: for commands, and for `launch`. It works when Ray is dead.
+"""Locates the running system and sends requests to its actors, for commands and `launch`. Works even when Ray is down.
 
-The first of these that is there says where the system is: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of this
-user's last `up`, the run file in the default data directory.
+The location comes from the first of these that exists: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of this user's
+last `up`, the run file in the default data directory.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ Found = TypeVar("Found")
 
 
 class Known(NamedTuple):
-    """The addresses to ask, the token, and the system's run file; `run` is None when only an address is known."""
+    """A located system: its actors' addresses, its token and its run file. `run` is None if only an address is known."""
 
     addresses: list[str]
     token: str
@@ -45,24 +45,23 @@ class Known(NamedTuple):
 
     @classmethod
     def of(cls, run: RunFile) -> Known:
-        """With the system's own token and certificates. Raises `NotAuthorized`."""
+        """Build from a run file, with the system's own token and certificates. Raises `NotAuthorized`."""
         return cls(run.addresses, run.token(), run, run.token_file, run.tls)
 
     @property
     def trust(self) -> Trust:
-        """What a connection to it needs."""
+        """The credentials for connecting to the system."""
         return Trust(self.token, self.token_file, self.tls)
 
     def client(self, **options: Any) -> Client:
-        """A client of it, not open yet."""
+        """Return an unopened client for the system."""
         from trilogue.client import Client
 
         token = Path(self.token_file) if self.token_file else self.token
         return Client(address=",".join(self.addresses), token=token, tls=self.tls, **options)
 
     def silent(self, answers: Mapping[str, Any]) -> TrilogueError:
-        """The error to raise when no actor has answered. It says that the token is wrong, how to start the system, or what was
-        found at the address."""
+        """Return the error for when no actor responded: a wrong token, how to start the system, or the connection error."""
         why = _why_none(answers)
         if isinstance(why, NotAuthorized):
             return why
@@ -73,22 +72,22 @@ class Known(NamedTuple):
 
 
 def up_again(facts: Mapping[str, Any]) -> str:
-    """The command that starts the system again of which these are the `RunFile.facts`."""
+    """Return the command that restarts the system described by `facts` (a `RunFile.facts`)."""
     data, ray = facts["data"], facts["ray"]
     joined = ray is not None and not ray["temp_dir"]
     return to_paste("up", *(("--ray-address", ray["address"]) if joined else ()), *(("--data", data) if data else ()))
 
 
 def locate(address: str | None, data: Path | None) -> Known:
-    """Where the system should be. Raises `Unavailable` when nothing says it, `NotAuthorized` without a token, `UsageError`
-    for a malformed address."""
+    """Locate the system without contacting it. Raises `Unavailable` if no location is known, `NotAuthorized` if there is no
+    token, and `UsageError` for a malformed address."""
     source, named = "--address", address
     if named is None and data is None and (named := os.environ.get("TRILOGUE_ADDRESS") or None) is not None:
         source = "TRILOGUE_ADDRESS"
     if named is not None:
         addresses = split_addresses(named, source)
         run = _run_file_with(addresses, data)
-        others = run.addresses if run is not None else []  # who was named may be the one that is away
+        others = run.addresses if run is not None else []  # The named actor may be down.
         return _known(list(dict.fromkeys([*addresses, *others])), run)
     run = find_run_file(data)
     if run is None and data is None:
@@ -102,7 +101,7 @@ def locate(address: str | None, data: Path | None) -> Known:
 
 
 def _known(addresses: list[str], run: RunFile | None) -> Known:
-    """The token and the certificates that the environment names count before the system's own."""
+    """Build a `Known`. A token file or certificates named in the environment override the system's own."""
     token_file = os.environ.get("TRILOGUE_TOKEN_FILE") or (run.token_file if run is not None else "")
     if not token_file:
         raise NotAuthorized(f"no token for {addresses[0]}: set TRILOGUE_TOKEN_FILE to the token file that `trilogue up` wrote")
@@ -111,8 +110,8 @@ def _known(addresses: list[str], run: RunFile | None) -> Known:
 
 
 async def data_unless_running(address: str | None, data: Path | None) -> Path | None:
-    """None if the system answers; otherwise its data directory, for commands that can do without it. Raises `NotAuthorized`,
-    and `Unavailable` if the system was named by an address."""
+    """Return None if the system responds, or else its data directory, for commands that also work offline. Raises
+    `NotAuthorized`, or `Unavailable` if a system named by address does not respond."""
     try:
         await check_answers(locate(address, data))
     except Unavailable:
@@ -124,7 +123,7 @@ async def data_unless_running(address: str | None, data: Path | None) -> Path | 
 
 
 def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
-    """The run file of the system that has one of these addresses; None if there is none, or it is damaged."""
+    """Return the run file that lists one of `addresses`, or None if it is missing or damaged."""
     with contextlib.suppress(DataError, Unavailable):
         run = find_run_file(data)
         return run if run is not None and set(addresses) & set(run.addresses) else None
@@ -132,7 +131,7 @@ def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
 
 
 async def run_file_behind(known: Known) -> RunFile | None:
-    """The system's run file, also when only an address is known; None if its data directory is not on this machine."""
+    """Return the system's run file, even if only an address is known, or None if its data is not on this machine."""
     if known.run is not None:
         return known.run
     where = await ask(await first_that_answers(known.addresses, known.trust), known.trust, Say.WHERE)
@@ -144,12 +143,12 @@ async def run_file_behind(known: Known) -> RunFile | None:
     return None
 
 
-# ---------------------------------------------------------------------- asking
+# ---------------------------------------------------------------------- requests
 
 
 @contextlib.asynccontextmanager
 async def connection_to(address: str, trust: Trust | str) -> AsyncIterator[Connection]:
-    """A connection for one conversation. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`."""
+    """Open a connection for the duration of the block. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`."""
     connection = await connect(address, trust, on_message=_ignore, on_closed=_ignore, limits=_LIMITS)
     try:
         yield connection
@@ -158,7 +157,7 @@ async def connection_to(address: str, trust: Trust | str) -> AsyncIterator[Conne
 
 
 async def ask(address: str, trust: Trust | str, say: Say, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms) -> Any:
-    """One question, one answer. Raises `Unavailable`, also for a refusal; `NotAuthorized`; `ProtocolError`."""
+    """Send one request and return the response. Raises `Unavailable` (also if refused), `NotAuthorized`, `ProtocolError`."""
     async with connection_to(address, trust) as connection:
         try:
             return await connection.request(say, *items, timeout_ms=timeout_ms)
@@ -169,7 +168,7 @@ async def ask(address: str, trust: Trust | str, say: Say, *items: Any, timeout_m
 async def ask_all(
     addresses: Iterable[str], trust: Trust | str, say: Say, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
 ) -> dict[str, Any]:
-    """The same question to all at once: {address: the answer, or the `TrilogueError` that came instead}."""
+    """Send the same request to all addresses concurrently, and return {address: response or `TrilogueError`}."""
 
     async def one(address: str) -> Any:
         try:
@@ -182,18 +181,17 @@ async def ask_all(
 
 
 def is_answer(answer: Any) -> bool:
-    """Whether `ask_all` got an answer there, and no error."""
+    """Return whether a value from `ask_all` is a response rather than an error."""
     return not isinstance(answer, TrilogueError)
 
 
 def _why_none(answers: Mapping[str, Any]) -> TrilogueError:
-    """The error that says most, when no actor has answered."""
     wrong_token = (answer for answer in answers.values() if isinstance(answer, NotAuthorized))
     return next(wrong_token, None) or Unavailable(str(next(iter(answers.values()), "no address is known")))
 
 
 async def first_that_answers(addresses: Iterable[str], trust: Trust | str) -> str:
-    """An address where an actor of ours answers now. Raises `Unavailable` when none does, or `NotAuthorized`."""
+    """Return the first address at which an actor responds. Raises `Unavailable` if none does, or `NotAuthorized`."""
     answers = await ask_all(addresses, trust, Say.PING)
     for address, answer in answers.items():
         if is_answer(answer):
@@ -202,7 +200,7 @@ async def first_that_answers(addresses: Iterable[str], trust: Trust | str) -> st
 
 
 async def check_answers(known: Known) -> None:
-    """Unless one of the system's actors answers, raise `Unavailable` or `NotAuthorized`, which say what to do."""
+    """Raise `Unavailable` or `NotAuthorized`, with advice, unless one of the system's actors responds."""
     answers = await ask_all(known.addresses, known.trust, Say.PING)
     if not any(map(is_answer, answers.values())):
         raise known.silent(answers)
@@ -210,15 +208,15 @@ async def check_answers(known: Known) -> None:
 
 @contextlib.asynccontextmanager
 async def client_of(known: Known) -> AsyncIterator[Client]:
-    """A client of the system. Raises as `check_answers`."""
+    """Yield an open client for the system. Raises the same errors as `check_answers`."""
     await check_answers(known)
     async with known.client() as client:
         yield client
 
 
 async def stop_workers(known: Known, group: str | None = None) -> list[str]:
-    """Let the workers of a group, or of all groups, end after their commits; return their names when they have. Raises
-    `Unavailable` if some do not."""
+    """Stop the workers of one group, or of all groups, after their pending commits, and return their names. Raises
+    `Unavailable` if some workers do not exit in time."""
     limits, clock, stopped = DEFAULT_LIMITS, asyncio.get_running_loop().time, set[str]()
     routes = filter(is_answer, (await ask_all(known.addresses, known.trust, Say.WHERE)).values())
     by_epoch = sorted((*writer, number) for route in routes for number, writer in route.get("writers", {}).items())
@@ -228,7 +226,7 @@ async def stop_workers(known: Known, group: str | None = None) -> list[str]:
         left: set[str] = set()
         for address, status in (await ask_all(writers, known.trust, Say.STATUS, limits.request_timeout_ms)).items():
             if not is_answer(status):
-                raise Unavailable(f"a SessionActor cannot be asked for its workers: {status}")
+                raise Unavailable(f"cannot list the workers of a SessionActor: {status}")
             for name, workers in status.get("workers", {}).items():
                 if group in (None, name):
                     left.update(workers)
@@ -236,20 +234,20 @@ async def stop_workers(known: Known, group: str | None = None) -> list[str]:
         if not left:
             return sorted(stopped)
         if clock() > deadline:
-            raise Unavailable(f"these workers do not end: {', '.join(sorted(left))}; a handler may hang: kill their processes")
+            raise Unavailable(f"these workers do not exit: {', '.join(sorted(left))}; a handler may hang: kill their processes")
         stopped |= left
         await asyncio.sleep(limits.wait_look_ms / 1000)
 
 
 def _ignore(*_: Any) -> None:
-    """Ignore what an actor sends unasked, and the end of the connection."""
+    """Ignore unsolicited messages and the closing of the connection."""
 
 
 # ---------------------------------------------------------------------- waiting
 
 
 def wait_for(look: Callable[[], Found], timeout_ms: int) -> Found:
-    """Call `look` until its result is true or the time is over; return the last result. For code without an event loop."""
+    """Poll `look` until it returns a true value or the timeout expires, and return its last result. Blocks the thread."""
     deadline = time.monotonic() + timeout_ms / 1000
     while not (found := look()) and time.monotonic() < deadline:
         time.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)

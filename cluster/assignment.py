@@ -1,23 +1,23 @@
-"""Which SessionActor serves which partition: the Supervisor's decisions, pure.
+"""The Supervisor's pure state machine that assigns partitions to SessionActors.
 
-`Assignment` takes in what the SessionActors and the stores last said, and returns which SessionActor to order to take which
-partition over. A wrong order does no harm: the stores refuse the writer. Rules:
+`Assignment` takes the latest reports of the SessionActors and stores, and returns takeover orders. A wrong order is harmless,
+because the stores refuse the writer. Rules:
 
-1. It gives no order before every SessionActor and every store has answered, or `supervisor_grace_ms` after the first did: a
-   Supervisor that has just started first learns who owns what, and does not wait long for actors that are missing.
-2. The owner of a partition is the SessionActor that claims it in the highest known epoch. One that claims it in a lower epoch
-   has been replaced, and ends by itself.
-3. An owner that is lost is replaced at once, a silent one after `supervisor_silent_ms`. One that has answered late lately gets
-   more time, and time in which the Supervisor itself did not run does not count (``protocol.silence``).
-4. There is one order at a time for a partition, to a spare: one that owns nothing, and has no other order. The order ends when
-   the spare owns the partition, refuses, is lost or silent, gives up, or does not own it within `supervisor_take_ms`. Then
-   another spare is ordered.
-5. Of several spares, one that has not failed to take this partition comes first; then the one with the partition's own number
-   (session-3 for partition 3); then one with a number that no partition has. One that failed is not ordered again for
+1. No order is issued until every SessionActor and store has responded, or until `supervisor_grace_ms` after the first response.
+   A new Supervisor thus learns the current owners first, without waiting long for missing actors.
+2. A partition's owner is the SessionActor that claims it in the highest known epoch. An actor that claims a lower epoch has
+   been replaced, and exits on its own.
+3. A disconnected owner is replaced at once, an unresponsive one after `supervisor_silent_ms`. An owner whose recent responses
+   were late gets more time, and pauses of the Supervisor itself do not count (``protocol.silence``).
+4. A partition has at most one order at a time, given to a spare: an actor with no partition and no other order. The order ends
+   when the spare owns the partition, refuses, disconnects, becomes unresponsive, gives up, or does not own the partition within
+   `supervisor_take_ms`. After a failure another spare is ordered.
+5. Spares are preferred in this order: those that have not failed to take this partition; the one with the partition's number
+   (session-3 for partition 3); those whose number matches no partition. A spare that failed is not ordered again for
    `supervisor_again_ms`.
-6. An order names the partition's highest known epoch: the spare replaces the writer of that epoch.
-7. A SessionActor that is to leave its machine gets no order. One that owns nothing is ended at once; one that owns a partition
-   only while every partition is served and a spare is there: so one after the other.
+6. An order carries the partition's highest known epoch, and the spare replaces the writer of that epoch.
+7. A SessionActor that must leave its machine gets no orders. It is stopped at once if it owns no partition. Owners are stopped
+   one at a time, and only while every partition is served and a spare exists.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ NO_PARTITION: Final = -1
 
 
 class Answered(NamedTuple):
-    """A SessionActor has answered: its partition or `NO_PARTITION`, the epoch that it writes in (0: none yet), its state."""
+    """A SessionActor reported its partition (or `NO_PARTITION`), its epoch (0 if it has none yet) and its state."""
 
     name: str
     partition: int
@@ -50,7 +50,7 @@ class Lost(NamedTuple):
 
 
 class Epochs(NamedTuple):
-    """A store has said which epoch each partition has there: {partition: epoch}."""
+    """A store reported its epoch for each partition: {partition: epoch}."""
 
     store: str
     epochs: dict[int, int]
@@ -58,7 +58,7 @@ class Epochs(NamedTuple):
 
 
 class Begun(NamedTuple):
-    """A SessionActor has begun to take the partition over. If it says later that it owns nothing, it has given up."""
+    """A SessionActor started a takeover. If it later reports no partition, it has given up."""
 
     name: str
     partition: int
@@ -66,7 +66,7 @@ class Begun(NamedTuple):
 
 
 class Refused(NamedTuple):
-    """A SessionActor has refused to take the partition over, or has not answered the order."""
+    """A SessionActor refused a takeover order, or did not respond to it."""
 
     name: str
     partition: int
@@ -75,7 +75,7 @@ class Refused(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """There are to be these SessionActors from now on. Any other one, and those in `leaving`, are to end."""
+    """The desired set of SessionActors changed. Actors outside `sessions`, and those in `leaving`, must be stopped."""
 
     sessions: tuple[str, ...]
     leaving: frozenset[str]
@@ -83,13 +83,13 @@ class Wanted(NamedTuple):
 
 
 class Tick(NamedTuple):
-    """Time has passed."""
+    """A periodic timer tick, which drives the timeouts."""
 
     now_ms: int
 
 
 class Order(NamedTuple):
-    """Tell a SessionActor to take a partition over from the writer of `epoch` (0: there was none)."""
+    """Order a SessionActor to take over a partition from the writer of `epoch` (0 if there was no writer)."""
 
     name: str
     partition: int
@@ -97,13 +97,13 @@ class Order(NamedTuple):
 
 
 class End(NamedTuple):
-    """End this SessionActor. If it is still wanted, the Supervisor creates it again on another machine."""
+    """Stop this SessionActor. If it is still desired, the Supervisor recreates it on another machine."""
 
     name: str
 
 
 class AskStores(NamedTuple):
-    """Ask the stores which epochs the partitions have: a SessionActor has refused an order, perhaps for an old epoch."""
+    """Query the stores for the partitions' epochs, because a refused order may have carried a stale epoch."""
 
 
 Event: TypeAlias = Answered | Lost | Epochs | Begun | Refused | Wanted | Tick
@@ -111,9 +111,7 @@ Effect: TypeAlias = Order | End | AskStores
 
 
 class Serving(NamedTuple):
-    """A partition, as `trilogue status` shows it. `since_ms`: since when `owner` serves it; while there is none (""), since
-    when it has no owner.
-    """
+    """A partition's row in `trilogue status`. `since_ms` is when `owner` took over or, if it is "", when the last was lost."""
 
     owner: str
     epoch: int
@@ -124,11 +122,11 @@ class Serving(NamedTuple):
 
 @dataclass(slots=True)
 class _Actor:
-    """What a SessionActor last said, and which partition it was ordered to take over."""
+    """A SessionActor's latest report, and the partition it was ordered to take over."""
 
     name: str
     number: int
-    silence: Silence | None = None  # since it first answered on the present connection
+    silence: Silence | None = None  # failure detector, created at the first response on the current connection
     partition: int = NO_PARTITION
     epoch: int = 0
     state: str = ""
@@ -137,9 +135,9 @@ class _Actor:
 
 @dataclass(slots=True)
 class _Partition:
-    """A partition: its highest known epoch, its owner, the spare that was ordered to take it, and when others failed to."""
+    """A partition's highest known epoch, its owner, its pending takeover order, and the times of failed takeovers."""
 
-    orphan_ms: int  # since when it has no owner
+    orphan_ms: int  # when the partition lost its owner
     epoch: int = 0
     owner: str = ""
     served: tuple[str, int] = ("", 0)  # the last owner, and its epoch
@@ -153,23 +151,23 @@ class _Partition:
 
 
 class Assignment:
-    """Give every event to `handle`, and carry out what it returns."""
+    """Assigns partitions to SessionActors. Pass every event to `handle`, and execute the effects it returns."""
 
     def __init__(self, sessions: Sequence[str], stores: Sequence[str], partitions: int, limits: Limits, now_ms: int) -> None:
         self._actors = {name: _Actor(name, number) for number, name in enumerate(sessions)}
         self._partitions = [_Partition(now_ms) for _ in range(partitions)]
         self._limits = limits
-        self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # the shell ticks as often
-        self._unheard = {*sessions, *stores}  # those that rule 1 waits for
+        self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # The shell ticks at this interval.
+        self._unheard = {*sessions, *stores}  # actors that have not responded yet (rule 1)
         self._leaving: frozenset[str] = frozenset()
-        self._ended_ms: dict[str, int] = {}  # when the leaving ones were ended
+        self._ended_ms: dict[str, int] = {}  # leaving actor -> when it was told to stop
         self.leads = True
-        """Whether it returns orders and ends. In the Supervisor that does not lead it only learns."""
+        """Whether to emit `Order` and `End` effects. False in the standby Supervisor, which only observes."""
         self._first_heard_ms: int | None = None
         self._now_ms = now_ms
 
     def handle(self, event: Event) -> list[Effect]:
-        """Take one event in; return what to do now."""
+        """Apply one event and return the effects to execute."""
         effects: list[Effect] = []
         self._pass_time(event.now_ms)
         match event:
@@ -196,17 +194,17 @@ class Assignment:
         self._find_owners()
         return effects + self._orders() + self._ends()
 
-    # ------------------------------------------------------------------ for people
+    # ------------------------------------------------------------------ status
 
     def serving(self) -> list[Serving]:
-        """Each partition, in order."""
+        """Return the status of each partition, in partition order."""
         return [
             Serving(one.owner, one.epoch, self._state_of(one), one.served_ms if one.owner else one.orphan_ms, one.failovers)
             for one in self._partitions
         ]
 
     def spares(self) -> list[str]:
-        """The SessionActors that could take a partition over now."""
+        """Return the SessionActors that are available for a takeover."""
         return [name for name, actor in self._actors.items() if self._is_spare(actor)]
 
     def _state_of(self, partition: _Partition) -> str:
@@ -230,7 +228,7 @@ class Assignment:
                 partition.ordered_ms += slept_ms
 
     def _on_answered(self, event: Answered) -> bool:
-        """Take an answer in; whether it says anything new."""
+        """Record a SessionActor's report, and return whether it changed anything."""
         actor = self._actors.get(event.name)
         if actor is None or not NO_PARTITION <= event.partition < len(self._partitions):
             return False
@@ -252,7 +250,7 @@ class Assignment:
             partition = self._partitions[event.partition]
             self._learn(event.partition, event.epoch)
             if not (event.epoch or partition.ordered or event.name in partition.failed):
-                self._give(event.partition, actor)  # a former Supervisor ordered it
+                self._give(event.partition, actor)  # A previous Supervisor issued this order.
             if partition.ordered == event.name:
                 partition.begun = True
         elif actor.ordered != NO_PARTITION and self._partitions[actor.ordered].begun:
@@ -282,7 +280,7 @@ class Assignment:
             partition.epoch = max(partition.epoch, epoch)
 
     def _failed(self, number: int, name: str, why: str) -> bool:
-        """End the order of `name` to take the partition `number`; whether there was one."""
+        """Record that `name` failed to take over partition `number`. Return False if it had no such order."""
         if number == NO_PARTITION or name not in self._actors or self._actors[name].ordered != number:
             return False
         partition = self._partitions[number]
@@ -298,7 +296,7 @@ class Assignment:
     # ------------------------------------------------------------------ decisions
 
     def _find_owners(self) -> None:
-        """Find each partition's owner: the actor that claims it in its highest epoch, if it is connected and not silent."""
+        """Set each partition's owner to the connected, responsive actor that claims it in its highest epoch."""
         claims: dict[int, str] = {}
         for name, actor in self._actors.items():
             number = actor.partition
@@ -324,7 +322,7 @@ class Assignment:
         if not orphans:
             return []
         spares = {spare.number: spare for spare in map(self._actors.__getitem__, self.spares())}
-        # First each partition's own number, so that after a cold start session-3 serves partition 3 where it can.
+        # Match numbers first, so that after a cold start session-3 serves partition 3 if possible.
         at_home = [number for number in orphans if number in spares and not self._partitions[number].failed]
         effects: list[Effect] = [self._order(number, spares.pop(number)) for number in at_home]
         for number in orphans:

@@ -1,14 +1,14 @@
-"""The small files that say what a system is (`ClusterRecord`), and where it runs (`RunFile`).
+"""The metadata files that hold a system's configuration (`ClusterRecord`) and its current location (`RunFile`).
 
 ::
 
-    DATA/cluster.json   the ClusterRecord: the system's settings, and where its stores are
-    DATA/run.json       the run file: where the system runs. It is there from the beginning of the start until the end
-    DATA/token          the system's shared secret, readable by its owner alone
-    ~/.local/state/trilogue/run.json    the run file of this user's last `up`: commands without --data use it
+    DATA/cluster.json   the ClusterRecord: the system's settings and the locations of its stores
+    DATA/run.json       the run file: where the system runs. It exists from the beginning of startup until shutdown
+    DATA/token          the system's shared secret, readable only by its owner
+    ~/.local/state/trilogue/run.json    the run file of this user's last `up`, used by commands without --data
 
-Each is replaced whole or not at all, also by a crash. No file but the token holds a secret. A run file was true when it was
-written: check what it says before acting on it.
+Each file is replaced atomically, even across a crash. Only the token file holds a secret. A run file may be stale: verify its
+contents before acting on them.
 """
 
 from __future__ import annotations
@@ -36,43 +36,49 @@ from trilogue.client.discovery import SUPERVISORS, namespace_of
 from trilogue.client.discovery import run_file as user_run_file
 from trilogue.client.paths import users_directory, whole_path
 
-GATEWAYS: Final = "gateway/"  # and the id of its Ray node
+GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; the Ray node id follows
 SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 6
 RUN_FORMAT: Final = 1
 NO_NAME: Final = "default"
 PROGRAM: Final = "program"
 MEMORY_DEFAULT: Final = 1 << 20
-"""What Ray reserves for an actor, in bytes. Where nothing is reserved, its autoscaler takes a node for idle, and ends it."""
+"""Bytes that Ray reserves per actor. Without a reservation, Ray's autoscaler considers the node idle and terminates it."""
 
-# ---------------------------------------------------------------------- what a system is
+# ---------------------------------------------------------------------- cluster record
 
 
 class Places(NamedTuple):
-    """On which machine each store was last, and which port each actor had. It may be old: a store is where its directory is."""
+    """The last known machine of each store and port of each actor. May be stale: a store's directory decides where it runs."""
 
     hosts: dict[str, str]
     ports: dict[str, int]
 
     @property
     def machines(self) -> int:
-        """How many machines have stores."""
+        """The number of machines that have stores."""
         return len(set(self.hosts.values()))
 
 
 class ClusterRecord(NamedTuple):
-    """A system's settings, and where its stores are: DATA/cluster.json. The identity and the partitions are fixed when the data
-    is created; stores only become more.
+    """A system's settings and the locations of its stores: DATA/cluster.json. Each machine with stores has a copy.
 
-    Each machine that has stores has a copy. The one with the most `changes` is valid; each start counts as a change.
-    `first_stores` is how many stores there were at the first start: the partitions begin on those. Before that start `places`
-    is None, and `stores` and `first_stores` may be 0: how many there will be may depend on the number of Ray nodes.
-    `stores_asked`: the operator has said how many. `keep_s` and `keep_bytes` are 0 when everything is kept. `urls` say where
-    the stores are (``settings``), without passwords. `drained` machines are to be empty. `name` tells systems on one Ray apart.
-    Other machines have replaced those in `gone`. `later` has the fields that a later version has added: they are kept for it.
-    Only nodes that have all that `on` names are used: labels (KEY=VALUE) and resources (NAME). Ray reserves `cpus` and `memory`
-    (in bytes) for each store and each SessionActor. `tls` and `mutual` are those of the actors' `Trust`; `token_changes` counts
-    the changes of the token file. `unmigrated` has each store's directory until the stores of an earlier release are migrated.
+    The identity and the partition count are fixed when the data is created, and the number of stores only grows. Before the
+    first start `places` is None, and `stores` and `first_stores` may be 0, because they may depend on the number of Ray nodes.
+
+    Attributes:
+        first_stores: The number of stores at the first start. The partitions begin on those stores.
+        keep_s, keep_bytes: The retention limits, or 0 to keep everything.
+        urls: The stores' URLs (``settings``), without passwords.
+        changes: Incremented by every change and every start. The copy with the highest value wins.
+        drained, gone: The machines that must be kept empty, and those that other machines have replaced.
+        stores_asked: Whether the operator has set the number of stores.
+        name: Distinguishes systems on one Ray cluster.
+        on: The labels (KEY=VALUE) and resources (NAME) that a node must have to be used.
+        cpus, memory: What Ray reserves for each store and SessionActor; memory is in bytes.
+        tls, mutual, token_changes: The actors' `Trust` settings, and the number of changes to the token file.
+        unmigrated: Each store's directory, until the stores of an earlier release have been migrated.
+        later: Fields added by a later version, preserved for that version.
     """
 
     cluster: str
@@ -103,7 +109,7 @@ class ClusterRecord(NamedTuple):
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """As `config.by_name`, with what is in `later`."""
+        """Pickle by field name like `config.by_name`, including the fields in `later`."""
         return _record_of, (fields_of(self),)
 
     @property
@@ -113,22 +119,22 @@ class ClusterRecord(NamedTuple):
 
     @property
     def label(self) -> str:
-        """What logs and metrics call the system."""
+        """The system's name in logs and metrics."""
         return self.name or NO_NAME
 
     def url_of(self, store: str) -> str:
-        """Where the store keeps its log; empty for the default, a directory in the data directory."""
+        """Return the URL of the store's log, or "" for the default: a directory in the data directory."""
         number = store_names(self).index(store)
         return self.urls[number] if number < len(self.urls) else ""
 
     def server_of(self, store: str) -> str:
-        """The URL of the Redis server that the store is on; empty for a store in files."""
+        """Return the URL of the store's Redis server, or "" for a file store."""
         url = self.url_of(store)
         return url if is_redis(url) else ""
 
     @property
     def is_sound(self) -> bool:
-        """Whether these values fit each other."""
+        """Whether the fields are valid and consistent with each other."""
         numbers = (self.log_id, self.partitions, self.copies, self.stores, *self[6:11], self.changes, self.memory)
         if not all(type(number) is int and number >= 0 for number in (*numbers, self.token_changes)):
             return False
@@ -144,7 +150,7 @@ class ClusterRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Desired:
-    """The system as the Supervisor is to keep it: its ClusterRecord, with `places`, and what a start needs besides."""
+    """The desired state that the Supervisor maintains: the ClusterRecord, with `places` set, and the startup options."""
 
     record: ClusterRecord
     data: str
@@ -158,41 +164,38 @@ class Desired:
 
     @property
     def places(self) -> Places:
-        """Where the stores are, and the actors' ports."""
+        """The stores' machines and the actors' ports."""
         assert self.record.places is not None
         return self.record.places
 
 
 def store_name(number: int) -> str:
-    """The name of the store of this number, from 1 on."""
+    """Return the name of a store. Numbers start at 1."""
     return f"store-{number}"
 
 
 def store_names(record: ClusterRecord) -> tuple[str, ...]:
-    """The stores' names, in order."""
     return tuple(store_name(k) for k in range(1, record.stores + 1))
 
 
 def session_names(record: ClusterRecord) -> tuple[str, ...]:
-    """The SessionActors' names: as many as partitions and spares. Any of them may own any partition."""
+    """Return the SessionActors' names, one per partition and spare. Any SessionActor may own any partition."""
     return tuple(f"session-{number}" for number in range(record.partitions + record.spare_sessions))
 
 
 def supervisor_names(record: ClusterRecord) -> tuple[str, ...]:
-    """The Supervisors' names: two when stores are on several machines, otherwise one."""
+    """Return the Supervisors' names: two if the stores are on several machines, otherwise one."""
     return (SUPERVISOR, STANDBY) if record.places is not None and record.places.machines > 1 else (SUPERVISOR,)
 
 
 def actor_names(record: ClusterRecord) -> tuple[str, ...]:
-    """The names of all actors, in the order in which they get ports."""
+    """Return the names of all actors, in the order in which they are assigned ports."""
     return (*store_names(record), *session_names(record), *supervisor_names(record))
 
 
 def read_record(data: Path) -> ClusterRecord | None:
-    """The record of a data directory; None when it holds no system. Raises `DirectoryUnusable` or `NewerFormat`.
-
-    A record of an earlier format is converted in memory; the file is not changed.
-    """
+    """Read a data directory's record, or return None if it holds no system. Raises `DirectoryUnusable` or `NewerFormat`. A
+    record of an earlier format is converted in memory; the file is not changed."""
     path = data / "cluster.json"
     found = _read_json(path, RECORD_FORMAT)
     if found is None:
@@ -208,7 +211,7 @@ def read_record(data: Path) -> ClusterRecord | None:
 
 
 def record_of(fields: Mapping[str, Any]) -> ClusterRecord | None:
-    """The record with these fields; None when they make no sense."""
+    """Build a record from `fields`, or return None if they are invalid."""
     with contextlib.suppress(KeyError, TypeError):
         record = _record_of(fields)
         return record if record.is_sound else None
@@ -216,7 +219,7 @@ def record_of(fields: Mapping[str, Any]) -> ClusterRecord | None:
 
 
 def _record_of(fields: Mapping[str, Any]) -> ClusterRecord:
-    """Raises `KeyError` or `TypeError`. Ray keeps the name of this function in what it stores, so it must not change."""
+    """Build a record, or raise `KeyError` or `TypeError`. Ray stores pickles that name this function: do not rename it."""
     said = {name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()}
     places = made_of(Places, {**fields["places"]}) if fields["places"] is not None else None
     later = {name: value for name, value in fields.items() if name not in ClusterRecord._fields}
@@ -224,32 +227,31 @@ def _record_of(fields: Mapping[str, Any]) -> ClusterRecord:
 
 
 def fields_of(record: ClusterRecord) -> dict[str, Any]:
-    """The inverse of `record_of`, for JSON and for the wire."""
+    """Return the record's fields for JSON and the wire. The inverse of `record_of`."""
     fields = record._asdict()
     return {**fields.pop("later"), **fields, "places": record.places._asdict() if record.places is not None else None}
 
 
 def write_record(data: Path, record: ClusterRecord) -> None:
-    """Put the record into the data directory. Raises `DirectoryUnusable`."""
+    """Write the record to the data directory. Raises `DirectoryUnusable`."""
     _write_json(data / "cluster.json", {"format": RECORD_FORMAT, **fields_of(record), "written_by": RELEASE})
 
 
 def data_home() -> Path:
-    """The default data directory: `$XDG_DATA_HOME/trilogue`. Raises `InvalidSettings` for a user without a home."""
+    """Return the default data directory, `$XDG_DATA_HOME/trilogue`. Raises `InvalidSettings` if the user has no home."""
     directory = users_directory("XDG_DATA_HOME", ".local/share")
     if directory is None:
         raise InvalidSettings("this user has no home directory: name the data directory, with --data DIR")
     return directory
 
 
-# ---------------------------------------------------------------------- where it runs
+# ---------------------------------------------------------------------- run file
 
 
 @dataclass(frozen=True, slots=True)
 class RayRun:
-    """The Ray that a system runs on. `session_id` is 0 unless `up` started it, in a POSIX session of its own; a private Ray of
-    `launch` ends with the process `pids[PROGRAM]`. The ids are valid only in this `boot` of the machine (`boot_mark`).
-    """
+    """The Ray cluster that a system runs on. `session_id` is its POSIX session if `up` started it, and otherwise 0. A private
+    Ray of `launch` exits with the process `pids[PROGRAM]`. The ids are valid only during the machine's `boot` (`boot_mark`)."""
 
     address: str
     temp_dir: str = ""
@@ -262,9 +264,8 @@ class RayRun:
 
 @dataclass(frozen=True, slots=True)
 class RunFile:
-    """A running system, as it was last seen; one without actors is being started. `started_by` is "up" or "launch"; `actors`
-    and `processes` are the addresses and process ids by the actors' names.
-    """
+    """The last known location of a running system. `actors` and `processes` map actor names to addresses and process ids;
+    `actors` is empty during startup. `started_by` is "up" or "launch"."""
 
     cluster: str
     data: str
@@ -279,36 +280,33 @@ class RunFile:
 
     @property
     def addresses(self) -> list[str]:
-        """Every actor's "host:port". Each of them can say where a session is."""
+        """Every actor's "host:port". A client can discover the whole system through any of them."""
         return list(self.actors.values())
 
     @property
     def facts(self) -> dict[str, Any]:
-        """What `trilogue status` says of where it runs. Whether Ray's head answers, a Supervisor knows."""
+        """The location fields of `trilogue status`. A Supervisor later fills in whether Ray's head responds."""
         ray = {"address": self.ray.address, "temp_dir": self.ray.temp_dir, "answers": None}
         return {"data": self.data, "started_by": self.started_by, "ray": ray, "logs": self.logs}
 
     def write(self, path: Path) -> None:
-        """Write it to `path`, readable by this user alone."""
+        """Write the run file to `path`, readable only by this user."""
         read_by_clients = {"addresses": self.addresses, "ray_address": self.ray.address}
         make_directory(path.parent)
         _write_json(path, {"format": RUN_FORMAT, **asdict(self), **read_by_clients}, mode=0o600)
 
     def token(self) -> str:
-        """The system's token. Raises `NotAuthorized` when its file is gone."""
+        """Read the system's token. Raises `NotAuthorized` if the token file is missing."""
         return read_token(self.token_file)
 
 
 def data_run_file(data: Path) -> Path:
-    """Where the run file of a data directory is."""
     return data / "run.json"
 
 
 def writable_user_run_file() -> Path | None:
-    """The path of the user's own run file; None where it cannot be written.
-
-    Containers and services often have no home, or a read-only one: there commands need `--data`.
-    """
+    """Return the path of the user's own run file, or None if it cannot be written. Containers and services often have no
+    writable home directory. Commands need `--data` there."""
     path = user_run_file()
     if path is None:
         return None
@@ -320,10 +318,8 @@ def writable_user_run_file() -> Path | None:
 
 
 def find_run_file(data: Path | None) -> RunFile | None:
-    """The run file of a data directory, or the user's own one; None when there is none, or none that this process may read.
-
-    Raises as `read_run_file`.
-    """
+    """Read the run file of `data`, or the user's own if `data` is None. Return None if it is missing, or if the user's own is
+    unreadable. Raises the same errors as `read_run_file`."""
     if data is not None:
         return read_run_file(data_run_file(whole_path(data)))
     path = user_run_file()
@@ -331,7 +327,7 @@ def find_run_file(data: Path | None) -> RunFile | None:
 
 
 def read_run_file(path: Path) -> RunFile | None:
-    """The run file at `path`; None when there is none. Raises `NewerFormat`, or `Unavailable` when it is damaged."""
+    """Read the run file at `path`, or return None if it is missing. Raises `NewerFormat`, or `Unavailable` if damaged."""
     with contextlib.suppress(DirectoryUnusable, KeyError, TypeError, ValueError, AttributeError):
         if (found := _read_json(path, RUN_FORMAT)) is None:
             return None
@@ -347,7 +343,7 @@ def read_run_file(path: Path) -> RunFile | None:
 
 
 def remove_run_files(run: RunFile) -> None:
-    """Remove the run files of this system, and none of another one."""
+    """Remove the run files of this system, leaving those of other systems."""
     for path in filter(None, (data_run_file(Path(run.data)), user_run_file())):
         with contextlib.suppress(TrilogueError, OSError):
             other = read_run_file(path)
@@ -359,7 +355,7 @@ def remove_run_files(run: RunFile) -> None:
 
 
 def write_whole(path: Path, content: bytes, mode: int = 0o644) -> None:
-    """Write `content` to `path` in one step, durably. Raises `DirectoryUnusable` if that fails."""
+    """Write `content` to `path` atomically and durably. Raises `DirectoryUnusable`."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
@@ -378,7 +374,7 @@ def write_whole(path: Path, content: bytes, mode: int = 0o644) -> None:
 
 
 def sync(path: str | os.PathLike[str]) -> None:
-    """Make a file durable, or the names in a directory. Raises `OSError`."""
+    """Call `fsync` on a file or directory. Raises `OSError`."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -387,7 +383,7 @@ def sync(path: str | os.PathLike[str]) -> None:
 
 
 def make_directory(path: Path) -> None:
-    """Create `path` for this user alone, if it is not there. Raises `DirectoryUnusable`."""
+    """Create the directory with mode 0700 unless it exists. Raises `DirectoryUnusable`."""
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
@@ -399,7 +395,7 @@ def _write_json(path: Path, fields: dict[str, Any], mode: int = 0o644) -> None:
 
 
 def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:
-    """The file's format and its other fields; None if there is no such file. Raises `DirectoryUnusable` or `NewerFormat`."""
+    """Return (format version, other fields), or None if the file is missing. Raises `DirectoryUnusable` or `NewerFormat`."""
     try:
         fields: dict[str, Any] = json.loads(read_text(path))
         version, writer = operator.index(fields.pop("format")), fields.pop("written_by", None)

@@ -1,14 +1,14 @@
-"""When the system gets new stores by itself: on machines that join, and in place of those on machines that are gone for good.
+"""Decides when to add stores automatically: on machines that join, and to replace stores on permanently lost machines.
 
-Pure: `Growth` is told which machines are there, and returns the ClusterRecord with the new stores. Rules:
+`Growth` is pure: it takes the live machines and returns the ClusterRecord with the new stores. Rules:
 
-1. A machine that has joined gets stores, as many as it would get with new data, once it has been there for `machine_joined_ms`.
-   This ends when one machine more has stores than there are copies: then any of them may be lost. Further machines get stores
-   only when an operator asks for more (`--stores`).
-2. A machine is *gone* when it has been away for `machine_gone_ms`, or as soon as a new one has joined in its place. Other
-   machines then get new stores instead of its own. Those stay in the record, and nobody misses them. If the machine comes back,
-   they are spare ones, and messages that only they hold can be read again.
-3. When an operator has said how many stores there are to be, the system creates no others, and no machine is gone.
+1. A machine that has been up for `machine_joined_ms` gets as many stores as it would get in a new system. This stops once
+   `copies + 1` machines have stores, because any one of them can then be lost. Further machines get stores only when an
+   operator requests more (`--stores`).
+2. A machine is *gone* once it has been down for `machine_gone_ms`, or as soon as a new machine has joined in its place. Other
+   machines then get replacement stores. The old stores stay in the record, but are not reported as missing. If the machine
+   returns, they become spares, and messages that only they hold are readable again.
+3. If an operator has set the number of stores, no stores are added and no machine is declared gone.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from trilogue.cluster.settings import stores_for
 
 
 class Growth:
-    """Call `look` again and again with the machines that are there."""
+    """Tracks machines over time. Call `look` periodically with the live machines."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._there_ms: dict[str, int] = {}  # since when each machine that is there has been there
-        self._away_ms: dict[str, int] = {}  # since when each other machine with stores has been away
+        self._there_ms: dict[str, int] = {}  # live machine -> when it was first seen
+        self._away_ms: dict[str, int] = {}  # absent machine with stores -> when it was first missed
 
     def look(self, record: ClusterRecord, machines: Collection[str], now_ms: int) -> ClusterRecord:
-        """The record as it should be now. `machines`: those that can have stores now."""
+        """Return the updated record. `machines` are the machines that can currently host stores."""
         assert record.places is not None
         limits, stores = self._limits, Counter(record.places.hosts.values())
         self._there_ms = {name: self._there_ms.get(name, now_ms) for name in sorted(machines)}

@@ -1,7 +1,7 @@
-"""`launch` starts a system on Ray, or finds the one that runs, and returns a `Cluster`.
+"""`launch` starts a system on Ray, or finds the running one, and returns a `Cluster`.
 
-`Cluster` ends a Ray only if `launch` has started it. Leaving its `with` block does not end a system that was running before;
-and a forked child process ends no system of its parent.
+`Cluster` stops Ray only if `launch` started it. Leaving the `with` block does not stop a system that was already running, and a
+forked child process never stops its parent's system.
 """
 
 from __future__ import annotations
@@ -53,9 +53,7 @@ from trilogue.cluster.terminal import run, to_paste
 
 
 class Cluster:
-    """A running system. As a context manager it ends the system on exit if `launch` has started it, and otherwise lets it
-    run.
-    """
+    """A running system. As a context manager, it shuts the system down on exit, but only if `launch` started it."""
 
     def __init__(self, desired: Desired, known: RunFile, *, created: bool, owns_ray: bool) -> None:
         self._desired, self._known = desired, known
@@ -65,22 +63,22 @@ class Cluster:
 
     @property
     def address(self) -> str:
-        """The "host:port" of one actor: any of them leads a client to all."""
+        """The "host:port" of one actor. A client discovers all the other actors through it."""
         return self.addresses[0]
 
     @property
     def addresses(self) -> list[str]:
-        """The addresses of all actors, as they were at the start."""
+        """The addresses that all actors had at startup."""
         return self._known.addresses
 
     @property
     def run_file(self) -> RunFile:
-        """The system's run file, which commands need to find it."""
+        """The system's run file, through which commands locate it."""
         return self._known
 
     @property
     def token(self) -> str:
-        """The shared secret of this system: `Client(address=…, token=…)`."""
+        """The system's shared secret, for `Client(address=…, token=…)`."""
         return Trust(self._desired.token, self._known.token_file).tokens()[0]
 
     @property
@@ -89,16 +87,16 @@ class Cluster:
         return Path(self._desired.data)
 
     def status(self) -> dict[str, Any]:
-        """How the system is now, as `trilogue status --json` shows it. Raises `Unavailable` when nothing answers."""
+        """Return the current status, in the format of `trilogue status --json`. Raises `Unavailable` if no actor responds."""
         from trilogue.cluster.commands.status import gather
 
         known = _run_file_of(self._desired) or self._known
         return run(gather(Known(known.addresses, self.token, known, tls=known.tls)))
 
     def shutdown(self) -> None:
-        """End the system's actors, and the Ray that `launch` started for them. The data stays. A second call does nothing.
+        """Stop the system's actors, and Ray if `launch` started it. The data is kept.
 
-        Does nothing in a child process that was forked from this one: the system is the parent's.
+        Does nothing when called again, or in a forked child process, because the system belongs to the parent.
         """
         if self._ended or self._pid != process.pid:
             return
@@ -151,31 +149,47 @@ def launch(
 ) -> Cluster:
     """Start a system on Ray and wait until every partition accepts messages.
 
-    Uses the Ray that this process is connected to; else joins the one at `ray_address` or, as in a Ray job, at `RAY_ADDRESS`
-    ("auto": the one that runs on this machine); else starts a private one that ends with the system. By default new data gets 3
-    copies and 4 partitions, or up to 64 on a cluster: two for each machine. Existing data keeps its own.
-    `data` is by default `$XDG_DATA_HOME/trilogue`, on each machine.
-    `stores` is how many stores there are in all: by default one more than the copies, or as many on each node of a cluster that
-    any node may be lost; more may be added at any later launch. In place of a number it takes the URL of each store
-    (`file://DIR`, `redis://HOST:PORT/DB`, `rediss://…`), as `trilogue up --store` does; credentials come from the environment
-    (`TRILOGUE_REDIS_PASSWORD` or `TRILOGUE_REDIS_PASSWORD_FILE`, `TRILOGUE_REDIS_USERNAME`). `spare_sessions` (1) actors wait
-    to take a partition over. While stores are missing and no spare one is left, a partition waits, or goes on with `min_copies`
-    (as many as `copies`). Where the same system runs on this Ray already, it is returned as it is. With a `name` a second one
-    may run there; programs that did not launch it find it by TRILOGUE_NAME. Only Ray nodes are used that have what `on` names:
-    a label ("KEY=VALUE"), a resource ("NAME"), or all of several; "any" takes all nodes again. Ray reserves
-    `cpus` (0) and `memory` (a number of bytes, or a text; 1 MiB) for each store and SessionActor. `tls` is a directory of
-    certificates on each machine (`trilogue certs`), or "off"; with `mutual`, clients need one, too. Both stay in force.
+    Uses the Ray that this process is connected to. Otherwise it joins the Ray at `ray_address`, or starts a private Ray that
+    stops with the system. If the same system already runs on that Ray, it is returned unchanged.
 
-    Everything is kept, unless it is said otherwise: messages older than `keep_for` (a `timedelta`, a number of seconds, or a
-    text such as "30d", "12h", "90m", "45s") are let go, and the oldest of more than `keep_bytes` in a partition (a number, or
-    a text such as "50GiB", "500MB"). With both, whichever lets go first. What was said stays in force at later launches
-    that do not say it; "forever" and "all" end it. Who reads what is gone gets `HistoryTrimmed`.
+    Existing data keeps its own partitions and copies. Retention and TLS settings persist across launches that omit them. By
+    default all messages are kept. With both retention limits, a message is deleted as soon as either applies, and reading a
+    deleted message raises `HistoryTrimmed`.
 
-    `spread` is deprecated. True refuses to start on fewer Ray nodes than copies; False keeps the stores on one machine.
+    Args:
+        partitions: The number of partitions for new data. Default: 4, or on a cluster two per machine, up to 64.
+        copies: The number of copies of each message, for new data. Default: 3.
+        stores: The total number of stores, which any later launch may raise. Default: `copies + 1`, or on a cluster enough
+            per node to survive the loss of any node. Alternatively one URL per store (`file://DIR`, `redis://HOST:PORT/DB`,
+            `rediss://…`), as for `trilogue up --store`. Redis credentials come from `TRILOGUE_REDIS_USERNAME`, and
+            `TRILOGUE_REDIS_PASSWORD` or `TRILOGUE_REDIS_PASSWORD_FILE`.
+        spare_sessions: The number of idle SessionActors that wait to take over a partition. Default: 1.
+        min_copies: The fewest copies with which a partition continues while stores are missing and no spare store is left.
+            Below that, the partition waits. Default: `copies`.
+        keep_for: Delete messages older than this: a `timedelta`, seconds, or a string such as "30d", "12h", "90m" or "45s".
+            "forever" removes the limit.
+        keep_bytes: Delete a partition's oldest messages above this size: bytes, or a string such as "50GiB" or "500MB".
+            "all" removes the limit.
+        data: The data directory on each machine. Default: `$XDG_DATA_HOME/trilogue`.
+        listen: The "HOST:PORT" where the actors listen, on consecutive ports from PORT (0 picks free ports). Default:
+            loopback, or each machine's own address on a cluster.
+        ray_address: The Ray to join, or "auto" for the one on this machine. Default: `RAY_ADDRESS`, as set in a Ray job.
+        spread: Deprecated. True refuses to start on fewer Ray nodes than copies; False keeps the stores on one machine.
+        allow_tmpfs: Accept a data directory on a file system in memory, where a reboot loses all messages.
+        name: A name that lets several systems share one Ray. Other programs select the system with `TRILOGUE_NAME`.
+        on: Use only Ray nodes with this label ("KEY=VALUE") or resource ("NAME"), or with all of several. "any" removes
+            the restriction.
+        cpus: The CPUs that Ray reserves for each store and SessionActor. Default: 0.
+        memory: The memory that Ray reserves for each store and SessionActor, in bytes or as a string. Default: 1 MiB.
+        tls: A directory of certificates on each machine (see `trilogue certs`), or "off".
+        mutual: Whether clients must present a certificate too.
+        timeout_s: Seconds to wait for startup.
 
-    Raises `InvalidSettings`; `SettingsDiffer` when the data, or the system that runs, has other settings; another
-    `DataError` for an unusable directory or server; `LaunchError` on an unsupported platform, or when Ray or a partition does
-    not come up within `timeout_s`.
+    Raises:
+        InvalidSettings: An argument is invalid.
+        SettingsDiffer: The existing data or the running system has different settings.
+        DataError: A directory or Redis server is unusable.
+        LaunchError: The platform is unsupported, or Ray or a partition does not start within `timeout_s`.
     """
     settings = settings_of(
         partitions=partitions, copies=copies, stores=stores, spare_sessions=spare_sessions, min_copies=min_copies,
@@ -198,14 +212,14 @@ def launch(
     with start_lock(settings.data):
         if connected:
             if (found := find_running(settings, data_is_given=given)) is not None:
-                return found  # somebody else was starting it
+                return found  # Another process started it while we waited for the lock.
             adopt(settings.data, living_nodes())
             settings = sized_for_cluster(settings)
         return _start(settings, timeout_s, owns_ray=not connected)
 
 
 def start_isolated(settings: Settings, timeout_s: float) -> Cluster:
-    """Start the system of existing data on a private Ray, whatever `RAY_ADDRESS` names. Raises as `launch` does."""
+    """Start a system from existing data on a private Ray, ignoring `RAY_ADDRESS`. Raises the same errors as `launch`."""
     with start_lock(settings.data):
         return _start(settings, timeout_s, owns_ray=True)
 
@@ -229,14 +243,14 @@ def _start(settings: Settings, timeout_s: float, *, owns_ray: bool) -> Cluster:
 
 
 def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
-    """The system that runs on this process's Ray, or None. Raises `SettingsDiffer` when it is not the one asked for, or would
-    have to be changed: a program that uses a system does not change it for others."""
+    """Return the system that runs on this process's Ray, or None. Raises `SettingsDiffer` if its data or settings differ from
+    `settings`, because a program must not reconfigure a system that others may be using."""
     import ray
 
     namespace = namespace_of(system_name(settings))
 
     def ask() -> list[Any]:
-        """[desired, where], as a Supervisor answers; [None]: there is none; []: none answers yet."""
+        """Return a Supervisor's [desired, where], or [None] if no Supervisor exists, or [] if none responds yet."""
         actors = []
         for name in SUPERVISORS:
             with contextlib.suppress(ValueError):
@@ -274,7 +288,7 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
 
 
 def join_system(known: Known | None) -> None:
-    """Connect this process to the Ray of this system, or of the last `up`, unless it has a Ray. Raises `LaunchError`."""
+    """Join the Ray of the given system, or of the last `up`, unless already connected. Raises `LaunchError`."""
     if _is_connected():
         return
     known = known or locate(None, None)
@@ -284,7 +298,7 @@ def join_system(known: Known | None) -> None:
     ray_run = known.run.ray
     if ray_run.temp_dir and not ray_run.session_id:
         raise LaunchError("the Ray of this system belongs to the program that has launched it: give workers=0")
-    if ray_run.session_id and "ray" in sys.modules:  # Ray reads how to connect when it is imported
+    if ray_run.session_id and "ray" in sys.modules:  # Ray reads its connection settings on import.
         raise LaunchError(
             "this program has imported Ray, and cannot join that of `trilogue up` any more: import it inside the handlers, or "
             "start them with `trilogue handlers run MODULE:APP --workers N`"
@@ -294,7 +308,7 @@ def join_system(known: Known | None) -> None:
 
 
 def _run_file_of(desired: Desired) -> RunFile | None:
-    """The system's run file as it is now, if it can be read here: actors may have moved since the start."""
+    """Reread the run file, because actors may have moved since startup. Return None if it is not readable here."""
     with contextlib.suppress(TrilogueError):
         known = find_run_file(Path(desired.data))
         return known if known is not None and known.cluster == desired.record.cluster and known.actors else None
@@ -302,8 +316,7 @@ def _run_file_of(desired: Desired) -> RunFile | None:
 
 
 def _is_connected() -> bool:
-    """Whether this process is connected to a Ray; found without importing Ray. Raises `LaunchError` in a child process that was
-    forked from a connected one."""
+    """Return whether this process is connected to Ray, without importing it. Raises `LaunchError` in a forked child."""
     if process.ray_is_inherited:
         raise LaunchError(
             "this process was forked from one that uses Ray, which does not work after a fork: call launch() in the parent, "

@@ -1,4 +1,4 @@
-"""Lets a worker thread replace this process's older ones, so that a notebook cell that runs again brings its new code."""
+"""Replaces this process's older worker threads with a new one, so that rerunning a notebook cell deploys its new code."""
 
 from __future__ import annotations
 
@@ -14,14 +14,12 @@ from trilogue.client.handlers.worker import WorkerThread
 logger = logging.getLogger(__name__)
 
 _lock = threading.Lock()
-_threads: dict[WorkerThread, tuple[str, Sequence[Handler]]] = {}  # each with its group's name and its handlers at the start
+_threads: dict[WorkerThread, tuple[str, Sequence[Handler]]] = {}  # thread -> (group name, handlers when it started)
 
 
 def replace_older_code(group: Group, thread: WorkerThread) -> None:
-    """Register a thread that is ready, and stop those that run other code for the same group and system.
-
-    Threads with the same code stay: a program may start several on purpose.
-    """
+    """Register a ready thread, and stop the threads that run different code for the same group and system. Threads with the
+    same code keep running, because a program may start several on purpose."""
     with _lock:
         older = [
             other
@@ -48,7 +46,7 @@ def _same_code(first: Sequence[Handler], second: Sequence[Handler]) -> bool:
 
 
 def _identity(handler: Handler) -> tuple[Any, ...]:
-    """Return what is equal for two handlers that one factory has made from equal arguments."""
+    """Return a key that is equal for handlers made by the same factory from equal arguments."""
     function: Any = handler.function
     if not hasattr(function, "__code__") or hasattr(function, "__self__"):
         return handler

@@ -1,11 +1,11 @@
-"""Reads and writes the data directory of each machine of a Ray cluster, by a short Ray task on each.
+"""Reads and writes the data directory on each machine of a Ray cluster, through a short Ray task per machine.
 
-1. A store is where its directory is. One that is found on two machines is refused: a disk was copied, or both see the same one.
-2. Each machine that has stores also has a copy of the ClusterRecord, the token and the run file. So every command works on
-   any of them, and none of these is lost with one machine.
-3. A machine that does not answer counts as away.
-4. Each machine runs its own version of the function that a task names, and may be one version older or newer. So the names and
-   arguments of `system_in`, `keep`, `renew`, `check_tls`, `note`, `stores_in` and `files.remove_run_files` do not change.
+1. A store runs where its directory is. A store found on two machines is refused: its disk was copied or is shared.
+2. Each machine with stores also has a copy of the ClusterRecord, the token and the run file. Commands therefore work on any of
+   these machines, and losing one machine loses none of these files.
+3. A machine that does not respond is treated as down.
+4. A task runs the code installed on its machine, which may be one version older or newer. The names and arguments of
+   `system_in`, `keep`, `renew`, `check_tls`, `note`, `stores_in` and `files.remove_run_files` must therefore not change.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ class System:
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Of several copies the highest counts: so a retired token never comes back."""
+        """The sort key of a copy; the highest wins. Token changes come first, so a retired token is never restored."""
         return self.record.token_changes, self.record.changes
 
 
 def living_nodes() -> list[Node]:
-    """The Ray cluster's nodes that are alive. A blocking call."""
+    """Return the Ray cluster's live nodes. Blocks."""
     import ray
 
     listed: Any = ray.nodes
@@ -78,24 +78,24 @@ def living_nodes() -> list[Node]:
 
 
 def free_resources() -> dict[str, dict[str, float]]:
-    """What Ray has not given away on each node, by the node's id. A blocking call."""
+    """Return each node's unreserved resources, by node id. Blocks."""
     import ray
 
-    ask: Any = ray._private.state.available_resources_per_node  # the public call adds all nodes up
+    ask: Any = ray._private.state.available_resources_per_node  # The public API only returns the sum over all nodes.
     return dict(ask())
 
 
 def ending_machines(nodes: Iterable[Node]) -> frozenset[str]:
-    """The machines of these nodes that Ray says will end soon: its autoscaler, or an operator, wants it. A blocking call."""
+    """Return the machines among `nodes` that Ray is draining, for its autoscaler or for an operator. Blocks."""
     import ray
 
-    ask: Any = ray._private.state.state.get_draining_nodes  # as Ray Serve and Ray Train do: no public call says it
+    ask: Any = ray._private.state.state.get_draining_nodes  # No public API; Ray Serve and Ray Train use this too.
     ending = ask()
     return frozenset(node.host for node in nodes if node.node_id in ending)
 
 
 def others(record: ClusterRecord, nodes: Iterable[Node]) -> list[Node]:
-    """The nodes of the other machines that have stores of this system. A blocking call."""
+    """Return the nodes of the other machines that have stores of this system. Blocks."""
     import ray
 
     hosts = set(record.places.hosts.values()) if record.places is not None else set()
@@ -106,10 +106,8 @@ def others(record: ClusterRecord, nodes: Iterable[Node]) -> list[Node]:
 def on_each(
     nodes: Iterable[Node], ask: Callable[..., Answer], *arguments: object, timeout_ms: int = DEFAULT_LIMITS.machine_answer_ms
 ) -> dict[str, Answer]:
-    """Run `ask(*arguments)` on each machine that has one of these nodes: {host: result}. A blocking call.
-
-    Raises the `DataError` that it raised there, or `LaunchError` for a machine that cannot run it.
-    """
+    """Run `ask(*arguments)` once on each machine of `nodes`, and return {host: result}. Blocks. Re-raises a task's `DataError`,
+    and raises `LaunchError` if a machine cannot run the task."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -132,18 +130,16 @@ def on_each(
                 raise type(error.cause)(f"on {calls[call]}: {error.cause}") from None
             raise LaunchError(f"{calls[call]} cannot run trilogue: {one_line(error)}; install it on every machine") from None
         except ray.exceptions.RayError:
-            continue  # the machine has just been lost
+            continue  # The machine has just been lost.
     return answers
 
 
-# ---------------------------------------------------------------------- what the system is
+# ---------------------------------------------------------------------- record and token
 
 
 def adopt(data: Path, nodes: Sequence[Node]) -> None:
-    """Copy the system's record and token from the machine that has the newest ones, if this machine has older ones or none.
-
-    Raises `SettingsDiffer` if two machines have different systems in `data`.
-    """
+    """Copy the newest record and token of any machine to this machine, if its own are older or missing. Raises `SettingsDiffer`
+    if two machines have different systems in `data`."""
     known = {host: system for host, system in on_each(nodes, system_in, str(data)).items() if system is not None}
     if not known:
         return
@@ -159,13 +155,13 @@ def adopt(data: Path, nodes: Sequence[Node]) -> None:
 
 
 def system_in(data: str) -> System | None:
-    """The record and token in the data directory of this machine; None if it holds no system."""
+    """Read the record and token from this machine's data directory, or return None if it holds no system."""
     record, token = read_record(Path(data)), Path(data) / "token"
     return System(record, read_text(token).strip()) if record is not None and token.exists() else None
 
 
 def keep(data: str, system: System) -> None:
-    """Write record and token into the data directory of this machine. A newer token there stays."""
+    """Write the record and token to this machine's data directory, without overwriting a newer token."""
     make_directory(Path(data))
     with contextlib.suppress(DataError):
         own = system_in(data)
@@ -176,7 +172,7 @@ def keep(data: str, system: System) -> None:
 
 
 def renew(data: str, system: System) -> None:
-    """As `keep`, if this machine has the same system with an older token."""
+    """Call `keep` if this machine has the same system with an older token."""
     own = read_record(Path(data))
     if own is not None and own.cluster == system.record.cluster and own.token_changes < system.record.token_changes:
         keep(data, system)
@@ -188,7 +184,7 @@ def check_tls(record: ClusterRecord) -> None:
         if record.tls:
             check_actors_files(record.tls, record.mutual)
     except (NotAuthorized, ProtocolError) as error:
-        raise DirectoryUnusable(f"--tls: {error}; or say --tls off") from None
+        raise DirectoryUnusable(f"--tls: {error}; or pass --tls off") from None
 
 
 def note(known: RunFile) -> None:
@@ -196,11 +192,11 @@ def note(known: RunFile) -> None:
     known.write(data_run_file(Path(known.data)))
 
 
-# ---------------------------------------------------------------------- where its stores are
+# ---------------------------------------------------------------------- store locations
 
 
 def find_stores(record: ClusterRecord, data: Path, nodes: Iterable[Node]) -> dict[str, str]:
-    """{store: the machine that has its directory}. Raises `LaunchError` for a store that is on two."""
+    """Return {store: machine that has its directory}. Raises `LaunchError` if a store is on two machines."""
     found: dict[str, str] = {}
     for host, stores in stores_on(record, data, nodes).items():
         for name in stores:
@@ -214,17 +210,17 @@ def find_stores(record: ClusterRecord, data: Path, nodes: Iterable[Node]) -> dic
 
 
 def stores_on(record: ClusterRecord, data: Path, nodes: Iterable[Node]) -> dict[str, list[str]]:
-    """{machine: the stores whose directories it has}, for each machine that answers. A blocking call."""
+    """Return {machine: stores whose directories it has} for each machine that responds. Blocks."""
     return on_each(nodes, stores_in, {name: own_directory(record, name, data) for name in store_names(record)}, record.cluster)
 
 
 def stores_in(directories: Mapping[str, str], cluster: str) -> list[str]:
-    """The stores of this system that are on this machine; `directories` says where to look for each."""
+    """Return this system's stores on this machine. `directories` maps each store to its expected directory."""
     return [name for name, directory in directories.items() if _belongs(directory, cluster)]
 
 
 def _belongs(directory: str, cluster: str) -> bool:
-    """Whether the directory holds a store of this system. One that has lost its `store.json` may still have its log."""
+    """Return whether the directory holds a store of this system. A store without `store.json` may still have its log."""
     try:
         with open(os.path.join(directory, "store.json"), "rb") as file:
             return bool(json.load(file)["cluster"] == cluster)

@@ -1,7 +1,7 @@
 """Migrates a data directory of an earlier release before its system starts: first all stores, then `cluster.json`.
 
-Stores on this machine are migrated in this process. Stores on several machines are migrated by one Ray task on each, after all
-machines have passed their checks. ``actors.migrations`` has the formats.
+Stores on a single machine are migrated in this process. Stores on several machines are migrated by one Ray task per machine,
+after all machines have passed their checks. ``actors.migrations`` defines the formats.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ MACHINE_TIMEOUT_MS: Final = 7 * 24 * 3600 * 1000
 
 
 def migrate_data(data: Path) -> bool:
-    """Migrate the stopped system in `data`, if an earlier release wrote it, and return whether one did.
+    """Migrate the stopped system in `data` if an earlier release wrote it, and return whether a migration ran.
 
     The caller holds the start lock, and is connected to Ray if the stores are on several machines. Progress goes to standard
-    error. Raises a `DataError` or `LaunchError`. No data is lost by an error or a crash, and the next call continues.
+    error. Raises a `DataError` or `LaunchError`. An error or a crash loses no data, and the next call resumes.
     """
     record = read_record(data)
     if record is None or not record.unmigrated:
@@ -97,7 +97,7 @@ def _migrate_here(stores: Sequence[StoreLocation], check_only: bool) -> None:
 
 
 class _ProgressLines:
-    """Prints one line when a store begins, and then one in each `PROGRESS_INTERVAL_S`."""
+    """Prints a progress line when a store's migration starts, and then every `PROGRESS_INTERVAL_S`."""
 
     def __init__(self) -> None:
         self._store, self._due_s = "", 0.0

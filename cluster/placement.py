@@ -1,7 +1,7 @@
-"""On which machine and port each actor runs, in which directory each store is, and which losses the copies therefore survive.
+"""Chooses each actor's machine and port and each store's directory, and describes which losses the placement survives.
 
-A store is where its directory is, also when its machine has got another address. A port that was asked for is used, or the
-start fails. Any other port stays the same from start to start if it can, so that known addresses stay valid.
+A store runs where its directory is, even if the machine's address has changed. If a requested port is unavailable, startup
+fails. Other ports are reused across restarts where possible, so that known addresses stay valid.
 """
 
 from __future__ import annotations
@@ -21,14 +21,13 @@ from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_nam
 from trilogue.cluster.settings import ANY_HOST, FILE, LOOPBACK, split_listen
 
 PORTS: Final = range(20_000, 32_000)
-"""Below the ephemeral ports, which any outgoing connection may take while an actor restarts, and above those of Ray's
-workers."""
+"""Above the ports of Ray's workers, and below the ephemeral ports, which an outgoing connection could take during a restart."""
 PORT_TRIES: Final = 200
 
 
 class Node(NamedTuple):
-    """A living Ray node. `host` is its machine's address: nodes on one machine (a simulated cluster) have the same. `has`: its
-    labels, as KEY=VALUE, and the names of its resources. `cpus` is how many CPUs it declares to Ray."""
+    """A live Ray node. `host` is its machine's address, which the nodes of a simulated cluster share. `has` holds its labels
+    (KEY=VALUE) and resource names. `cpus` is the CPU count that it declares to Ray."""
 
     node_id: str
     host: str
@@ -37,15 +36,15 @@ class Node(NamedTuple):
 
 
 def fitting(record: ClusterRecord, nodes: Iterable[Node]) -> list[Node]:
-    """The nodes on which something of this system may be: those that have all the labels and resources that were asked for."""
+    """Return the nodes that have all the labels and resources in `record.on`."""
     return [node for node in nodes if node.has.issuperset(record.on)]
 
 
 def plan(record: ClusterRecord, nodes: Sequence[Node], here: Node, found: Mapping[str, str]) -> dict[str, str]:
-    """{store: its machine}. `found` says which machine has which store's directory: there the store stays.
+    """Return {store: machine}. A store in `found` stays on the machine where its directory was found.
 
-    A new store goes to the machine that has the fewest, first to `here`. A store whose directory was not found keeps its
-    machine: that one is away, or the directory was emptied.
+    A new store goes to the machine with the fewest stores, preferring `here`. A store whose directory was not found keeps its
+    machine, which is either down or has lost the directory.
     """
     names = store_names(record)
     before = record.places.hosts if record.places is not None else {}
@@ -63,7 +62,7 @@ def plan(record: ClusterRecord, nodes: Sequence[Node], here: Node, found: Mappin
 
 
 def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[Node]) -> None:
-    """Raise `InvalidSettings` unless enough stores are on nodes that have what was asked for, or on machines that are away."""
+    """Raise `InvalidSettings` unless enough stores are on nodes that match `record.on`, or on machines that are down."""
     what, fit = " and ".join(record.on), {node.host for node in fitting(record, nodes)}
     if record.on and not fit:
         raise InvalidSettings(
@@ -81,8 +80,8 @@ def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[No
 def lacking(
     record: ClusterRecord, actors: Mapping[str | None, int], nodes: Iterable[Node], free: Mapping[str, Mapping[str, float]]
 ) -> str:
-    """Which node has not free what Ray is to reserve there, in one line; empty when all have. By a node's id, `actors` says how
-    many it is to get, and `free` what Ray has not given away there."""
+    """Return a one-line description of a node that lacks the resources to reserve, or "" if all have enough. `actors` maps node
+    ids to the number of actors planned there, and `free` to their unreserved resources."""
     for node in nodes:
         count, has = actors.get(node.node_id, 0), free.get(node.node_id, {})
         cpus, memory = has.get("CPU", 0), int(has.get("memory", 0))
@@ -96,35 +95,31 @@ def lacking(
 
 
 def own_directory(record: ClusterRecord, store: str, data: Path) -> str:
-    """The store's directory on its machine: the one that its URL names, or one in the data directory. A store on a Redis server
-    has one, too, for its lock and its witness."""
+    """Return the store's local directory: the one in its URL, or a subdirectory of `data`. A Redis store also has one, for its
+    lock and its witness file."""
     url = record.url_of(store)
     return url.removeprefix(FILE) if url.startswith(FILE) else str(data / store)
 
 
 def node_of(store: str, hosts: Mapping[str, str], nodes: Iterable[Node]) -> str | None:
-    """The id of the node where `store` is to run now; None while its machine has no living node.
-
-    The stores of a machine with several nodes (a simulated cluster) are spread over them.
-    """
+    """Return the id of the node that should run `store`, or None if its machine has no live node. The stores of a machine with
+    several nodes (a simulated cluster) are spread over those nodes."""
     on_host = sorted(node.node_id for node in nodes if node.host == hosts[store])
     neighbours = [name for name, host in hosts.items() if host == hosts[store]]
     return on_host[neighbours.index(store) % len(on_host)] if on_host else None
 
 
 def spread_over(number: int, nodes: Iterable[Node], others: Sequence[str] = ()) -> str | None:
-    """The id of the node where the SessionActor of this number is to run: on a machine that has the fewest of the `others`, and
-    not on the node of the number before, if it can. None without nodes. (Ray's own SPREAD puts actors that need no CPU on one
-    node.)
-    """
+    """Return the id of the node for SessionActor `number`, or None if there are no nodes. Prefers the machine with the fewest
+    `others`, and breaks ties round-robin. Ray's SPREAD would put zero-CPU actors together."""
     order = sorted(nodes)
     turned = order[number % len(order) :] + order[: number % len(order)] if order else []
     return min(turned, key=lambda node: others.count(node.host)).node_id if turned else None
 
 
 def one_too_many(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
-    """A SessionActor that is to move, since its machine has two more than another one: a spare one if possible. `at` says
-    where each is. None is named without a spare one, which takes its partition."""
+    """Pick at most one SessionActor to move off a machine that has at least two more than another, preferring a spare. `at`
+    maps actors to machines. Nothing moves unless a spare exists to take over the partition."""
     count = Counter(at.values())
     if not spares or not count.keys() <= {*machines}:
         return []
@@ -134,8 +129,8 @@ def one_too_many(at: Mapping[str, str], machines: Collection[str], spares: Colle
 
 
 def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained: Collection[str]) -> list[str]:
-    """A Supervisor that is to move: from a drained machine, or from that of the other one. Both name the same, so they never
-    end each other."""
+    """Pick at most one Supervisor to move, because its machine is drained or also runs the other Supervisor. Both Supervisors
+    pick the same one, so they never stop each other."""
     is_together = at[STANDBY] == at[SUPERVISOR] and any(home not in (at[STANDBY], *drained) for home in homes)
     if at[STANDBY] in drained or is_together:
         return [STANDBY]
@@ -143,32 +138,32 @@ def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained:
 
 
 def apart_from(taken: Collection[str], nodes: Sequence[Node]) -> str | None:
-    """The id of the first node that is not on a machine in `taken`; if there is none, of the first node; None without nodes."""
+    """Return the id of the first node outside the machines in `taken`, else of the first node, or None without nodes."""
     return next((node.node_id for node in (*(one for one in nodes if one.host not in taken), *nodes)), None)
 
 
 def drained(record: ClusterRecord, machine: str, stores: Mapping[str, str], leaving: Collection[str] = ()) -> ClusterRecord:
-    """The record with `machine` drained. `stores`: {store: its machine}, for the stores that answer now. The machines `leaving`
-    are being emptied already.
+    """Return the record with `machine` drained. `stores` maps each responding store to its machine, and `leaving` are the
+    machines already being evacuated.
 
-    Raises `UsageError` if too few disks would be left, or nothing of the system is on `machine`.
+    Raises `UsageError` if too few disks would remain, or if the system does not use `machine`.
     """
     machine, stores = machine_name(machine), {name: machine_name(host) for name, host in stores.items()}
     left = [host for host in stores.values() if host not in (machine, *record.drained, *leaving)]
-    homes = record.places.hosts if record.places is not None else {}  # also those that are away
+    homes = record.places.hosts if record.places is not None else {}  # includes machines that are down
     if machine not in (*stores.values(), *homes.values(), *record.drained):
         there = ", ".join(sorted(set(stores.values())))
         raise UsageError(f"nothing of this system is on {machine}: name one of {there}")
     if len(left) < record.min_copies:
         raise UsageError(
             f"without {machine} only {counted(len(left), 'disk')} would be left, and each message needs {record.min_copies}: "
-            "add a machine, or let fewer copies do (`--min-copies` of `trilogue up`)"
+            "add a machine, or allow fewer copies (`--min-copies` of `trilogue up`)"
         )
     return record._replace(drained=tuple(dict.fromkeys([*record.drained, machine])))
 
 
 def undrained(record: ClusterRecord, machine: str) -> ClusterRecord:
-    """The record with `machine` in use again. Raises `UsageError` if it was not drained."""
+    """Return the record with `machine` back in use. Raises `UsageError` if it was not drained."""
     machine = machine_name(machine)
     if machine not in map(machine_name, record.drained):
         raise UsageError(f"{machine} is not drained; these are: {', '.join(record.drained) or 'none'}")
@@ -176,9 +171,9 @@ def undrained(record: ClusterRecord, machine: str) -> ClusterRecord:
 
 
 def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
-    """Which losses the copies survive, in one line for people. `servers`: {store: URL}, for those on Redis servers."""
+    """Return a one-line description of the losses that the copies survive. `servers` maps Redis stores to their URLs."""
     there = {name: parse_place(url) for name, url in servers.items()}
-    # A server on loopback is on the machine of its store.
+    # A Redis server on loopback runs on the same machine as its store.
     data_hosts = {**hosts, **{name: place.host for name, place in there.items() if place.host not in LOOPBACK}}
     text = _protection(data_hosts, copies)
     if servers:
@@ -203,7 +198,7 @@ def _protection(hosts: Mapping[str, str], copies: int) -> str:
 
 
 def machine_name(host: str) -> str:
-    """Return the one spelling by which machines are compared: an IPv6 address is compressed, and has no brackets."""
+    """Return the canonical form of a host for comparisons: an IPv6 address is compressed and has no brackets."""
     try:
         return str(ipaddress.ip_address(host.removeprefix("[").removesuffix("]")))
     except ValueError:
@@ -216,10 +211,8 @@ def machine_of(address: str) -> str:
 
 
 def listening(asked: str | None, machines: int) -> tuple[str, int]:
-    """(host, first port): where actors listen. With several machines it cannot be loopback.
-
-    Raises `LaunchError` if stores on several machines would share an address.
-    """
+    """Return the (host, first port) for the actors to listen on. With several machines the host must be a wildcard. Raises
+    `LaunchError` if stores on several machines would share an address."""
     host, port = split_listen(asked or (f"{LOOPBACK[0]}:0" if machines == 1 else f"{ANY_HOST[0]}:0"))
     if machines > 1 and host not in ANY_HOST:
         raise LaunchError(
@@ -242,10 +235,8 @@ def check_host(host: str) -> None:
 
 
 def choose_ports(names: Sequence[str], host: str, first: int, before: Mapping[str, int]) -> dict[str, int]:
-    """A port for each actor: consecutive ones from `first`; or, when that is 0, the one that it had before, or a free one.
-
-    Raises `LaunchError` when a port that was asked for is taken.
-    """
+    """Return a port for each actor: consecutive from `first` or, if `first` is 0, its previous port or else a free one. Raises
+    `LaunchError` if a requested port is in use."""
     probe = host if host in LOOPBACK else ("::" if ":" in host else "0.0.0.0")
     if first:
         if first + len(names) - 1 > 65_535:
@@ -263,7 +254,7 @@ def choose_ports(names: Sequence[str], host: str, first: int, before: Mapping[st
 
 
 def free_port(candidates: Iterable[int], host: str = "127.0.0.1") -> int:
-    """The first of `candidates` that can be listened on now. Raises `LaunchError` when none can."""
+    """Return the first free port in `candidates`. Raises `LaunchError` if none is free."""
     for port in candidates:
         if is_free(host, port):
             return port
@@ -271,7 +262,7 @@ def free_port(candidates: Iterable[int], host: str = "127.0.0.1") -> int:
 
 
 def is_free(host: str, port: int) -> bool:
-    """Whether `host:port` can be listened on now."""
+    """Return whether a socket can currently listen on `host:port`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -284,10 +275,10 @@ def is_free(host: str, port: int) -> bool:
 
 
 def outward_address() -> str:
-    """This machine's address in its network; loopback when it has none. It sends no packet."""
+    """Return this machine's address on its network, or loopback if it has none. Sends no packet."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect(("192.0.2.1", 9))  # reserved for documentation: only the routing table is asked
+            probe.connect(("192.0.2.1", 9))  # A documentation address: this only consults the routing table.
             return str(probe.getsockname()[0])
         except OSError:
             return "127.0.0.1"

@@ -137,7 +137,7 @@ def seconds_of(asked: KeepFor, option: str = "--keep-for") -> int:
 
 
 def bytes_of(asked: KeepBytes) -> int:
-    """Return the bytes that `--keep-bytes` names; 0 for `all`. Raises `InvalidSettings`."""
+    """Parse a `--keep-bytes` value into bytes, or 0 for `all`. Raises `InvalidSettings`."""
     if isinstance(asked, str) and asked.strip().lower() == ALL:
         return 0
     effect = ", and nearly all messages will be deleted"
@@ -147,10 +147,8 @@ def bytes_of(asked: KeepBytes) -> int:
 def size_of(
     option: str, asked: str | int, or_else: str = "", *, warn_below_bytes: int = PLAUSIBLE_SIZE_BYTES_MIN, effect: str = ""
 ) -> int:
-    """Return the bytes, rounded down, of a text or a whole number. Raises `InvalidSettings`.
-
-    A value without a unit below `warn_below_bytes` gets a `UnitWarning`, which includes `effect`.
-    """
+    """Return the bytes, rounded down, of a text or a whole number. Raises `InvalidSettings`. A value without a unit below
+    `warn_below_bytes` gets a `UnitWarning`, which includes `effect`."""
     size: Fraction | float = 0
     cause = ""
     if isinstance(asked, str):
@@ -186,12 +184,12 @@ def _warn(message: str) -> None:
 
 
 def time_text(seconds: int) -> str:
-    """The value as `--keep-for` takes it."""
+    """Format seconds as a `--keep-for` value."""
     unit = next((unit for unit, size in SECONDS.items() if seconds % size == 0), "s")
     return f"{seconds // SECONDS[unit]}{unit}" if seconds else FOREVER
 
 
 def bytes_text(size: int) -> str:
-    """The value as `--keep-bytes` takes it."""
+    """Format bytes as a `--keep-bytes` value."""
     unit = next((unit for unit, of in BYTES.items() if size % of == 0), "B")
     return f"{size // BYTES[unit]}{unit}" if size else ALL

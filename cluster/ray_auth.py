@@ -1,6 +1,6 @@
-"""Ray's token authentication: which versions have it, and whether it is really on.
+"""Enables Ray's token authentication, and verifies that it is active.
 
-`RAY_AUTH_MODE` proves nothing. Ray reads it only on import, ignores it before 2.52, and its default varies by version.
+`RAY_AUTH_MODE` alone is no proof: Ray reads it only on import, ignores it before 2.52, and its default varies by version.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def enable_token() -> bool:
     if not ray_has_token():
         os.environ["RAY_AUTH_MODE"] = "token"
         if "ray" in sys.modules:
-            with contextlib.suppress(ImportError, AttributeError):  # `check_token` reports it.
+            with contextlib.suppress(ImportError, AttributeError):  # `check_token` reports the failure.
                 import_module("ray._raylet").Config.initialize("")  # This reads the environment again.
     return True
 

@@ -1,9 +1,9 @@
-"""Ray itself: `up` starts a head of its own, `launch` a private one, and both can join one that runs already.
+"""Starts, joins and stops Ray. `up` starts its own head, `launch` starts a private Ray, and both can join a running one.
 
-1. Ray's address is always explicit, and a Ray that trilogue has not started is never ended: `ray stop` is never called.
-2. A Ray that trilogue starts listens on loopback alone, wants a token, sends no usage statistics, and has its own TEMP_DIR.
-3. The head that `up` starts runs in a POSIX session of its own, and so do the GCS, the raylet and the actors: the session's id
-   finds all of them and nothing else. The run file has it before any of them runs.
+1. Ray's address is always explicit. A Ray that trilogue did not start is never stopped, and `ray stop` is never called.
+2. A Ray started by trilogue listens only on loopback, requires a token, sends no usage statistics, and has its own TEMP_DIR.
+3. The head that `up` starts runs in its own POSIX session, together with the GCS, the raylet and the actors. The session id
+   identifies exactly these processes, and is written to the run file before any of them runs.
 """
 
 from __future__ import annotations
@@ -40,22 +40,21 @@ from trilogue.cluster.ray_start import without_unused_processes
 from trilogue.cluster.terminal import one_line
 
 HEAD_PORTS: Final = range(6400, 8200)
-"""Below 8265, which Ray keeps for its dashboard, also where there is none; outside 10002-19999, where its workers listen; and
-outside the ephemeral ports."""
+"""Avoids 8265 (which Ray reserves even without a dashboard), Ray's worker ports 10002-19999, and the ephemeral ports."""
 HEAD_CPUS: Final = 2
 STARTING_WORKERS_MAX: Final = 8
-OBJECT_STORE_BYTES: Final = 78_643_200  # the least that Ray accepts: messages never travel through it
+OBJECT_STORE_BYTES: Final = 78_643_200  # Ray's minimum; messages never pass through the object store.
 TEMP_DIR_BYTES_MAX: Final = 43
-"""Ray's longest socket is TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store, in 107 bytes."""
+"""Ray's longest socket path, TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store, must fit 107 bytes."""
 
-# The shell starts the command when it reads a line; if this process ends before, it ends, too. So the run file comes first.
+# This shell runs the command only after reading a line, and exits if we die first. That lets us write the run file first.
 WHEN_TOLD: Final = ("/bin/sh", "-c", 'read -r _ && exec "$@" </dev/null', "sh")
 
 QUIET: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
 OURS: Final = {
     **QUIET,
-    # Ray binds to loopback only when it takes the machine for one that cannot form clusters, and this switch says so (the
-    # default on macOS). Without it every one of its ports is open to the network, guarded by the token alone.
+    # Ray binds to loopback only if it believes that the machine cannot form clusters, which this switch declares (the default
+    # on macOS). Otherwise all its ports are open to the network, protected only by the token.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     # Ray runs its workers at niceness 15. Any busy program would starve them, and each message waits for three stores.
     "RAY_worker_niceness": "0",
@@ -66,19 +65,19 @@ OURS: Final = {
 }
 AUTO: Final = "auto"
 NOT_FOR_RAY: Final = ("RAY_ADDRESS", "PYTHONOPTIMIZE")
-"""Variables for a user's own programs, which a Ray of ours must not get: another Ray's address, a Python without checks."""
+"""Variables meant for the user's programs, which our Ray must not inherit: they select another Ray or disable assertions."""
 
 # ---------------------------------------------------------------------- starting
 
 
 def head_environment(token_file: Path) -> dict[str, str]:
-    """The environment variables that a process needs to start our head, or to connect to it."""
+    """Return the environment variables needed to start our head or connect to it."""
     return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token_file), **OURS}
 
 
 @contextlib.contextmanager
 def environment_of(values: dict[str, str]) -> Iterator[None]:
-    """Set these environment variables, and unset `NOT_FOR_RAY`, within the block: processes started in it inherit that."""
+    """Set `values` and unset `NOT_FOR_RAY` in the environment during the block, for child processes to inherit."""
     before = {key: os.environ.get(key) for key in (*values, *NOT_FOR_RAY)}
     os.environ.update(values)
     for key in NOT_FOR_RAY:
@@ -95,9 +94,8 @@ def environment_of(values: dict[str, str]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def own_signals() -> Iterator[None]:
-    """Restore this process's handler of SIGTERM after the block. `ray.init` replaces it by one that ends the process at once,
-    with a stack trace (seen with Ray 2.61). A program that had none keeps Ray's, which raises `SystemExit`.
-    """
+    """Restore the SIGTERM handler after the block, because `ray.init` installs one that exits at once with a stack trace (Ray
+    2.61). A program without its own handler keeps Ray's, which raises `SystemExit`."""
     before = signal.getsignal(signal.SIGTERM)
     try:
         yield
@@ -108,7 +106,7 @@ def own_signals() -> Iterator[None]:
 
 
 def ensure_ray_token(data: Path) -> Path:
-    """The file with the token of our Ray heads, in the data directory: ~/.ray is not touched."""
+    """Return the path of our head's token file, creating it if needed. It lives in `data`, so ~/.ray is untouched."""
     path = data / "ray_token"
     if not path.exists():
         write_whole(path, secrets.token_hex(32).encode(), mode=0o600)
@@ -116,17 +114,14 @@ def ensure_ray_token(data: Path) -> Path:
 
 
 def short_temp_dir() -> Path:
-    """A new directory with a short name. Raises as `_temp_dir_name`."""
+    """Create a temporary directory with a short path. Raises the same errors as `_temp_dir_name`."""
     path = _temp_dir_name()
     path.mkdir(mode=0o700)
     return path
 
 
 def _temp_dir_name() -> Path:
-    """The name of a directory that is not there yet, short enough for Ray's sockets.
-
-    Raises `LaunchError` when no directory for temporary files can be written, or its name is too long.
-    """
+    """Return an unused directory path short enough for Ray's sockets, or raise `LaunchError` if there is none."""
     try:
         base = Path("/tmp" if os.access("/tmp", os.W_OK | os.X_OK) else tempfile.gettempdir()).absolute()
     except FileNotFoundError:
@@ -142,10 +137,10 @@ def _temp_dir_name() -> Path:
 def start_head(
     data: Path, begun: Callable[[RayRun], object], timeout_s: float, meanwhile: Callable[[RayRun], object] = lambda _: None
 ) -> RayRun:
-    """Start a Ray head that outlives this process. Before it runs, `begun` gets its `RayRun`, to write it down: if this process
-    is killed, the head can still be found. `meanwhile` is called while the head starts.
+    """Start a Ray head that outlives this process. Raises `LaunchError` with Ray's last line of output on failure.
 
-    Raises `LaunchError` with the last line of Ray's output if it fails.
+    `begun` is called before the head runs and must persist the `RayRun`, so that the head can be found if this process is
+    killed. `meanwhile` is called while the head starts.
     """
     check_ray_version()
     token_file, temp_dir = ensure_ray_token(data), _temp_dir_name()
@@ -158,7 +153,7 @@ def start_head(
         f"--object-store-memory={OBJECT_STORE_BYTES}", "--include-dashboard=false", "--include-log-monitor=false",
         "--disable-usage-stats", "--log-style=record",
     ]  # fmt: skip
-    # A head takes the token from its file.
+    # The head must read the token from its file, not from RAY_AUTH_TOKEN.
     environment = {key: value for key, value in os.environ.items() if key not in (*NOT_FOR_RAY, "RAY_AUTH_TOKEN")}
     # By default Ray starts only HEAD_CPUS workers at a time, however many cores the machine has.
     at_a_time = max(HEAD_CPUS, min(len(os.sched_getaffinity(0)), STARTING_WORKERS_MAX))
@@ -184,7 +179,7 @@ def start_head(
         meanwhile(ray_run)
         if process.wait(max(0.0, deadline - time.monotonic())) != 0:
             said = [line.strip() for line in output.read_text(errors="replace").splitlines() if line.strip()]
-            raise LaunchError(f"Ray did not start: {said[-1] if said else 'it said nothing'}; see {output}")
+            raise LaunchError(f"Ray did not start: {said[-1] if said else 'it printed nothing'}; see {output}")
     except BaseException as error:
         end_session(ray_run)
         process.kill()
@@ -199,7 +194,7 @@ def start_head(
 
 
 def start_private() -> RayRun:
-    """Start a Ray that ends with this process, and connect to it. Raises `LaunchError`."""
+    """Start and connect to a Ray that stops with this process. Raises `LaunchError`."""
     check_ray_version()
     temp_dir = short_temp_dir()
     needs_token = enable_token()
@@ -232,7 +227,7 @@ def start_private() -> RayRun:
 
 
 def _home_takes_token() -> bool:
-    """Whether Ray finds its token by itself, or can put a new one where it looks for it."""
+    """Return whether Ray can find an existing token, or create one in its default location."""
     if os.environ.get("RAY_AUTH_TOKEN_PATH"):
         return True
     home = Path(os.environ.get("HOME") or "nowhere")
@@ -245,15 +240,14 @@ def _home_takes_token() -> bool:
 
 
 def prepare_join(ray_run: RayRun) -> None:
-    """Import Ray for joining this head of ours. Ray reads how to authenticate when it is imported."""
+    """Import Ray with our head's authentication settings, which Ray reads only on import."""
     os.environ.update(head_environment(Path(ray_run.token_file)))
     import_module("ray")
 
 
 def join(address: str, environment: dict[str, str] | None = None) -> None:
-    """Connect this process to the Ray at `address` ("auto": the one on this machine); `environment` is what a head of ours
-    needs. Raises `LaunchError` at once when it does not answer, or wants a token.
-    """
+    """Connect to the Ray at `address` ("auto" for the local one). `environment` holds the variables for our own head. Raises
+    `LaunchError` quickly if Ray does not respond or requires a token that we lack."""
     if address != AUTO:
         check_reachable(address)
     if environment:
@@ -278,7 +272,7 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
 
 
 def check_reachable(address: str) -> None:
-    """Raise `LaunchError` unless something listens at `address`: Ray itself would try for 80 seconds."""
+    """Raise `LaunchError` unless `address` accepts connections. Ray itself would retry for 80 seconds."""
     host, _, port = address.rpartition(":")
     if "://" in address:
         raise LaunchError(
@@ -294,10 +288,8 @@ def check_reachable(address: str) -> None:
 
 
 def check_welcome(address: str) -> None:
-    """Raise `LaunchError` at once if the Ray at `address` wants a token that this process does not have.
-
-    Another process tries it, and is ended at the first refusal: in this one Ray would try again for 20 seconds.
-    """
+    """Raise `LaunchError` quickly if the Ray at `address` requires a token that this process lacks. A subprocess tries to
+    connect and is killed at the first refusal, because Ray would retry for 20 seconds."""
     ask = "import sys, ray; ray.init(address=sys.argv[1], log_to_driver=False); print('WELCOME', flush=True)"
     process = subprocess.Popen(
         [sys.executable, "-c", ask, address],
@@ -318,25 +310,23 @@ def check_welcome(address: str) -> None:
                 return
             if any(refusal in line for refusal in ("InvalidAuthToken", "Unauthenticated", "AuthenticationError")):
                 raise LaunchError(
-                    f"the Ray at {address} wants a token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH to the file "
+                    f"the Ray at {address} requires a token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH to the file "
                     "with its token"
                 )
             last = line.strip() or last
-        raise LaunchError(f"the Ray at {address} does not let us in: {last}")
+        raise LaunchError(f"the Ray at {address} does not accept the connection: {last}")
     finally:
         watchdog.cancel()
         process.kill()
         process.wait()
 
 
-# ---------------------------------------------------------------------- ending
+# ---------------------------------------------------------------------- stopping
 
 
 def end_head(ray_run: RayRun, data: Path) -> int:
-    """End a head of ours and all that runs on it, keep its logs in DATA/logs; return how many processes there were.
-
-    Safe to call for a head that has ended long ago: its temporary directory is removed.
-    """
+    """Stop our head and all its processes, save its logs in DATA/logs, and return the number of processes stopped. If the head
+    exited long ago, this only cleans up its temporary directory."""
     if not ray_run.session_id:
         return 0
     ended = end_session(ray_run)
@@ -345,7 +335,7 @@ def end_head(ray_run: RayRun, data: Path) -> int:
 
 
 def keep_logs(temp_dir: str, data: Path) -> None:
-    """Move Ray's last logs to DATA/logs/ray, and remove the temporary directory (ours by its name)."""
+    """Move Ray's latest logs to DATA/logs/ray and remove the temporary directory, if its name shows that it is ours."""
     directory = Path(temp_dir)
     if not temp_dir or not directory.name.startswith("trilogue-") or not directory.is_dir():
         return
@@ -357,14 +347,15 @@ def keep_logs(temp_dir: str, data: Path) -> None:
 
 
 def end_session(ray_run: RayRun) -> int:
-    """End every process of this head and wait until they are gone; return how many there were."""
+    """Stop all processes of this head, wait for them to exit, and return how many there were."""
     limits = DEFAULT_LIMITS
     found = members(ray_run)
-    _end([one for one in found if name_of(one) == "raylet"], "terminate", limits.raylet_end_ms)  # so that it restarts nothing
+    # Stop the raylet first, so that it cannot restart other processes.
+    _end([one for one in found if name_of(one) == "raylet"], "terminate", limits.raylet_end_ms)
     _end(members(ray_run), "terminate", limits.process_end_ms)
 
     def is_over() -> bool:
-        # The second look finds what was started by a process that ended during the first.
+        # The second scan finds children of processes that exited during the first scan.
         left = members(ray_run) or members(ray_run)
         _end(left, "kill", limits.process_end_ms)
         return not left
@@ -380,14 +371,14 @@ def _end(processes: list[psutil.Process], how: str, wait_ms: int) -> None:
     psutil.wait_procs(processes, wait_ms / 1000)
 
 
-# ---------------------------------------------------------------------- its processes
+# ---------------------------------------------------------------------- processes
 
 
 def members(ray_run: RayRun) -> list[psutil.Process]:
-    """The living processes of this head, also while `ray start`, the session's leader, is still at work.
+    """Return the live processes of this head, even while the session leader (`ray start`) is still running.
 
-    Once the leader and all others have ended, the kernel may give the session's id to another program: a leader without our
-    temporary directory in its command line is one, and so is all that runs in its session.
+    After all of them have exited, the kernel may reuse the session id. If the leader's command line lacks our temporary
+    directory, the session belongs to another program and is ignored.
     """
     leader = ray_run.session_id
     if leader <= 1 or ray_run.boot != boot_mark() or (alive(leader) and not _mentions(leader, ray_run.temp_dir)):
@@ -401,7 +392,7 @@ def members(ray_run: RayRun) -> list[psutil.Process]:
 
 
 def _mentions(pid: int, temp_dir: str) -> bool:
-    """Whether the process was started with this temporary directory; also true if it ends, or begins, just now."""
+    """Return whether the process's command line mentions `temp_dir`. Also true if it is just starting or exiting."""
     try:
         words = psutil.Process(pid).cmdline()
         return bool(temp_dir) and (not words or any(temp_dir in word for word in words))
@@ -412,7 +403,7 @@ def _mentions(pid: int, temp_dir: str) -> bool:
 
 
 def boot_mark() -> str:
-    """A name for this boot and pid namespace. In another one, process ids belong to other processes."""
+    """Return an identifier of this boot and pid namespace. Process ids are meaningful only within it."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot}/{os.readlink('/proc/self/ns/pid')}"
@@ -421,7 +412,7 @@ def boot_mark() -> str:
 
 
 def alive(pid: int) -> bool:
-    """Whether the process runs (a zombie does not)."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.Error:
@@ -429,14 +420,14 @@ def alive(pid: int) -> bool:
 
 
 def name_of(process: psutil.Process) -> str:
-    """Its name; empty when it has just ended."""
+    """Return the process's name, or "" if it has just exited."""
     with contextlib.suppress(psutil.Error):
         return str(process.name())
     return ""
 
 
 def wait_for_actors(pids: Iterable[int], timeout_ms: int) -> None:
-    """Wait until those of these processes that are Ray actors on this machine have ended."""
+    """Wait for the local Ray actors among `pids` to exit."""
     actors = []
     for pid in pids:
         with contextlib.suppress(psutil.Error):

@@ -1,15 +1,15 @@
-"""Starts a Ray node without the processes that a Ray of ours never uses. As a program, this is Ray's own command line.
+"""Starts a Ray node without the processes that trilogue's own Ray never uses. Run as a program, it is Ray's command line.
 
-Each of these processes imports Ray again, and the start waits for the first one:
+Each of these processes imports Ray again, and startup waits for the first of them:
 
 - The API server. Without a dashboard it only reports usage statistics, which are off.
 - The autoscaler's monitor. Our Ray has one node.
-- The log monitor, which forwards the output of workers to drivers. Ours do not ask for it.
+- The log monitor, which forwards the output of workers to drivers. Our drivers do not use it.
 - The Ray Client server, which would also occupy port 10001.
 
 The node's two agents stay: metrics and runtime environments need them. Ray has no switch for the API server or the Ray Client
-server, and `ray.init` has none for the monitors, so the methods that start them are replaced. A Ray that renames one of these
-methods starts that process again, and still works.
+server, and `ray.init` has none for the monitors, so the methods that start them are replaced. If a Ray version renames one of
+these methods, it starts that process again and still works.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any, Final
 
 UNUSED_STARTS: Final = ("start_api_server", "start_monitor", "start_log_monitor", "start_ray_client_server")
 UNUSED_COMMANDS: Final = ("ray.serve", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
-"""Ray's command line imports these for other commands than `start`, and does without those that it cannot import."""
+"""Modules that Ray's command line needs only for commands other than `start`. It skips those that fail to import."""
 
 
 @contextlib.contextmanager
@@ -40,7 +40,6 @@ def without_unused_processes() -> Iterator[None]:
 
 
 def main() -> None:
-    """Run Ray's command line with the arguments of this process."""
     modules: dict[str, Any] = sys.modules
     modules.update(dict.fromkeys(UNUSED_COMMANDS))  # Python refuses to import a module whose entry is None.
     command_line = import_module("ray.scripts.scripts")

@@ -1,20 +1,20 @@
-"""Which stores keep the register (the charter names them): those that are gone are replaced.
+"""Maintains the register's voter set (`Charter`), replacing stores that are lost.
 
-`CharterWatch` decides, and is pure. `RegisterKeeper` looks at the stores over the Supervisor's connections, and moves the
-register. A mistake does no harm: a register that is moved without need is as good as before, and a move that was not finished
-is finished by the next writer that needs the register, or by the next Supervisor.
+`CharterWatch` is pure and makes the decisions. `RegisterKeeper` polls the stores over the Supervisor's connections and changes
+the voter set. A mistake is harmless: a needless change leaves the register intact, and an unfinished change is completed by the
+next writer that needs the register, or by the next Supervisor.
 
-1. A store of the charter that answers with another acceptor id has lost its memory: the charter is changed at once, and names
-   it with the new id. One that is silent for `register_gone_ms` is replaced by the first other store that answers. A store that
-   only restarts is back long before.
-2. A charter never shrinks: when no store can replace one that is gone, it stays in the charter. A charter of one or two stores
-   grows to three as soon as there are as many.
-3. The charter is changed only while a majority of its stores answers. Without one it cannot be (`trilogue rescue`).
-4. After every change of the charter all keys are copied to its stores. Then those of the charter before may be lost.
-5. A store that knows an older charter than the others gets the newest one, so that it does not vote under the old one.
-6. A store that is to be emptied is replaced, and replaces none.
-7. The stores of a charter are on different machines if possible. So a store on a machine that has none of them comes first; and
-   when it has been there for `register_gone_ms`, it replaces one of two that are on the same machine.
+1. A voter that responds with a different acceptor id has lost its state, and the voter set is changed at once to list it with
+   the new id. A voter that is unresponsive for `register_gone_ms` is replaced by the first other store that responds. A store
+   that merely restarts is back long before that.
+2. The voter set never shrinks: a lost voter stays until a store can replace it. A set of one or two voters grows to three as
+   soon as enough stores exist.
+3. The voter set changes only while a majority of the voters responds. Without a majority, `trilogue rescue` is needed.
+4. After each change, all keys are copied to the new voters. From then on the previous voters may be lost.
+5. A store with an outdated voter set is sent the newest one, so that it does not vote under the old one.
+6. A store that is being evacuated is replaced, and never chosen as a replacement.
+7. Voters are on different machines if possible. A store on a machine without a voter is preferred, and once it has been up for
+   `register_gone_ms`, it replaces one of two voters that share a machine.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 
 class Health(NamedTuple):
-    """The stores of the charter: those that answer, and those that count as `gone`, with the reason."""
+    """The health of the voter set: the voters that respond, and those considered `gone`, each with the reason."""
 
     charter: Charter
     answering: tuple[str, ...]
@@ -45,35 +45,35 @@ class Health(NamedTuple):
 
     @property
     def may_lose(self) -> int:
-        """How many more stores may be lost at once; below 0: no majority answers now."""
+        """How many more voters can be lost without losing the majority. Negative if no majority responds now."""
         return len(self.answering) - self.charter.majority
 
     @property
     def lost(self) -> bool:
-        """Whether so many are gone that no majority will come back by itself."""
+        """Whether so many voters are gone that the majority will not recover without an operator."""
         return len(self.charter.acceptors) - len(self.gone) < self.charter.majority
 
 
 class CharterWatch:
-    """Call `look` with the answers of the stores, again and again."""
+    """Decides when the voter set must change. Call `look` periodically with the stores' responses."""
 
     def __init__(self, stores: Sequence[str], limits: Limits, now_ms: int) -> None:
         self._stores, self._gone_ms = tuple(stores), limits.register_gone_ms
         self._awake = AwakeTime(now_ms, limits.register_look_ms)
         self._heard_ms = dict.fromkeys(stores, now_ms)
-        self._back_ms: dict[str, int] = {}  # since when each store that answers has answered
+        self._back_ms: dict[str, int] = {}  # responding store -> when it started responding
         self._leaving: frozenset[str] = frozenset()
         self.health: Health | None = None
 
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
-        """There are these stores from now on, and those in `leaving` are to be emptied."""
+        """Set the current stores, and those in `leaving` that are being evacuated."""
         self._stores, self._leaving = tuple(stores), leaving
 
     def look(
         self, charter: Charter, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
     ) -> tuple[str, ...] | None:
-        """The stores that are to keep the register from now on; None: no change. `acceptors`: {store: its acceptor id}, for the
-        stores that have just answered. `machines`: {store: its machine}, as far as it is known."""
+        """Return the new voters, or None if no change is needed. `acceptors` maps each store that just responded to its
+        acceptor id, and `machines` maps stores to their machines where known."""
         self._awake.pass_to(now_ms)
         self._heard_ms |= dict.fromkeys(acceptors, self._awake.ms)
         self._back_ms = {name: self._back_ms.get(name, self._awake.ms) for name in acceptors}
@@ -99,7 +99,7 @@ class CharterWatch:
         changed = False
         for name in health.gone:
             if name in acceptors:
-                changed = True  # it stays, with its new acceptor id
+                changed = True  # The store remains a voter, with its new acceptor id.
             elif spares:
                 replace(name)
                 changed = True
@@ -128,8 +128,8 @@ class CharterWatch:
 
 
 class RegisterKeeper:
-    """Made inside a running event loop. `connection_to` returns the connection to a store, or None while there is none; `keys`
-    are all keys of the register."""
+    """Polls the stores and applies the decisions of `CharterWatch`. Create it inside a running event loop. `connection_to`
+    returns a store's connection, or None while disconnected. `keys` are all keys of the register."""
 
     def __init__(
         self, stores: Sequence[str], keys: Iterable[str], limits: Limits, connection_to: Callable[[str], Connection | None]
@@ -143,29 +143,29 @@ class RegisterKeeper:
         self._moves = 0
         self._problem = ""
         self.leads = True
-        """Whether it looks at the stores. Only the Supervisor that leads does."""
+        """Whether to poll the stores. True only in the leading Supervisor."""
         self.has_looked = False
         self.settled = 0
-        """The number of the last charter whose stores have got all keys."""
+        """The number of the latest voter set whose stores have received all keys."""
         spawn(self._run(), "the register's keeper")
 
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
-        """As of `CharterWatch`."""
+        """Set the current stores as in `CharterWatch.change`, and poll at once."""
         self._stores = tuple(stores)
         self._watch.change(stores, leaving)
         self._news.set()
 
     @property
     def charter(self) -> Charter:
-        """The newest charter that it has seen; number 0: none yet."""
+        """The newest voter set seen so far. Its number is 0 if none has been seen."""
         return self._watch.health.charter if self._watch.health is not None else Charter(0, {})
 
     def look_soon(self) -> None:
-        """Look at once: a store has just been connected."""
+        """Poll without waiting for the interval, because a store has just connected."""
         self._news.set()
 
     def status(self) -> dict[str, Any]:
-        """The register, as `trilogue status` shows it. `may_lose`, `lost`: as of `Health`."""
+        """Return the register's part of `trilogue status`. `Health` defines `may_lose` and `lost`."""
         health = self._watch.health
         return {
             "charter": health.charter.number if health is not None else 0,
@@ -200,14 +200,14 @@ class RegisterKeeper:
         charter, acceptors, behind = await self._register.survey()
         self.has_looked = True
         if charter is None:
-            return  # there is none yet: the first writer creates it
+            return  # The first writer has not created the register yet.
         await self._register.tell(charter, behind)
         machines = {name: link.machine for name in acceptors if (link := self._connection_to(name)) is not None}
         wanted = self._watch.look(charter, acceptors, self._now_ms(), machines)
         health = self._watch.health
         assert health is not None
         if wanted is not None:
-            logger.info("the register moves to %s; gone: %s", ", ".join(wanted), ", ".join(health.gone) or "none")
+            logger.info("the metadata quorum moves to %s; gone: %s", ", ".join(wanted), ", ".join(health.gone) or "none")
             charter = await self._register.move_charter(wanted, self._keys, timeout_ms=self._limits.register_move_ms)
             self._moves += 1
             self._watch.look(charter, acceptors, self._now_ms(), machines)

@@ -1,13 +1,13 @@
-"""The settings that a user asks for: they are checked, and put into the ClusterRecord.
+"""Validates the user's settings and applies them to the ClusterRecord.
 
-Five numbers are easily mixed up. `copies`: on how many stores each message is. `stores`: how many there are; those beyond the
-copies are spare ones. `min_copies`: with how many copies a partition goes on while stores are missing and no spare one is left.
-`spare_sessions`: SessionActors that wait for a partition to take over. `partitions`: each has one SessionActor.
+Five numbers are easily confused. `copies`: how many stores hold each message. `stores`: the total number of stores; those
+beyond `copies` are spares. `min_copies`: the fewest copies with which a partition continues while stores are missing and no
+spare is left. `spare_sessions`: idle SessionActors that wait to take over. `partitions`: each is served by one SessionActor.
 
-1. The partitions of existing data never change. Stores only become more, and are never moved.
-2. Changed settings are returned, and not written here: ``starting`` writes them once it has found that the start is possible,
-   for the system may still run with the old ones.
-3. An error names the option, and says in one line what to write.
+1. The partition count of existing data never changes. Stores can be added, but never removed or moved.
+2. Changed settings are returned, not written. The system may still be running with the old ones, so ``starting`` writes them
+   only after checking that it can start.
+3. An error names the option, and explains in one line what to pass.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ COPIES_DEFAULT: Final = 3
 SPARE_STORES: Final = 1
 SPARE_SESSIONS_DEFAULT: Final = 1
 LEAST_COPIES: Final = 2
-"""The least `min_copies`, unless the data was created with one copy: one disk alone does not make a message durable."""
+"""The lowest `min_copies`, unless the data was created with one copy: a single disk does not make a message durable."""
 BOUNDS: Final = {
     "partitions": (1, PARTITIONS_MAX),
     "copies": (1, COPIES_MAX),
@@ -65,9 +65,9 @@ BOUNDS: Final = {
     "spare_sessions": (0, 64),
 }
 AT_A_START: Final = ("cpus", "memory", "tls", "mutual")
-"""The settings that another start can change."""
+"""Settings that can change only at a restart."""
 CHANGEABLE: Final = ("copies", "stores", "min_copies", "spare_sessions", "keep_s", "keep_bytes", "on")
-"""The settings of a running system that can be changed."""
+"""Settings that can change while the system runs."""
 LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 ANY_HOST: Final = ("0.0.0.0", "::")
 FILE: Final = "file://"
@@ -77,10 +77,10 @@ OFF: Final = "off"
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What a user asked for. None: as the data has it, or the default for new data.
+    """The user's requested settings. None means the existing data's value, or the default for new data.
 
-    `keep_s` and `keep_bytes` are 0 for "everything". `urls` say where each store is; an empty one is the default place. Only
-    Ray nodes that have all that `on` names are used. Ray reserves `cpus` and `memory` for each store and SessionActor.
+    `keep_s` and `keep_bytes` are 0 to keep everything. `urls` are the stores' locations; "" is the default directory. `on`
+    lists the labels and resources that a Ray node needs. Ray reserves `cpus` and `memory` for each store and SessionActor.
     """
 
     data: Path
@@ -123,7 +123,7 @@ def settings_of(
     mutual: bool | None = None,
     spread: bool | None = None,
 ) -> Settings:
-    """Checked settings; `stores` is how many there are, or the URL of each. Raises `InvalidSettings`."""
+    """Validate the options and return `Settings`. `stores` is a count, or one URL per store. Raises `InvalidSettings`."""
     if data is not None and (not os.fspath(data) or "\0" in os.fspath(data)):
         raise InvalidSettings(f"--data {os.fspath(data)!r} is no path: name a directory")
     if name is not None and not re.fullmatch(r"[\w-]{0,64}", name, re.ASCII):
@@ -145,7 +145,7 @@ def settings_of(
         spread=spread,
     )  # fmt: skip
     if cpus is not None and not (0 <= cpus <= 1 or (cpus > 1 and cpus % 1 == 0)):
-        raise InvalidSettings(f"--cpus {cpus}: Ray reserves a part of one, as in 0.5, or a whole number; 0 is none")
+        raise InvalidSettings(f"--cpus {cpus}: Ray reserves a fraction of one CPU, as in 0.5, or a whole number; 0 is none")
     for name, (least, most) in BOUNDS.items():
         value = getattr(settings, name)
         if value is not None and not (type(value) is int and least <= value <= most):
@@ -159,7 +159,7 @@ def settings_of(
 
 
 def _what_nodes_need(on: str | Sequence[str]) -> tuple[str, ...]:
-    """Labels and resources, each once; () for ANY. Raises `InvalidSettings`."""
+    """Parse `--on` into sorted, unique labels and resources, or () for `ANY`. Raises `InvalidSettings`."""
     asked = {on} if isinstance(on, str) else {*on}
     for one in asked:
         if not re.fullmatch(r"[^\s=]+(=[^\s=]*)?", one) or (one == ANY and len(asked) > 1):
@@ -168,7 +168,7 @@ def _what_nodes_need(on: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def split_listen(listen: str, option: str = "--listen") -> tuple[str, int]:
-    """Return the host and port of HOST:PORT, HOST (port 0: any free one) or PORT (on loopback). Raises `InvalidSettings`."""
+    """Parse HOST:PORT, HOST (any free port) or PORT (on loopback) into (host, port). Raises `InvalidSettings`."""
     text = str(listen).strip()
     host, colon, port = text.rpartition(":")
     if _is_port(text) and int(text):
@@ -199,14 +199,14 @@ def _is_ipv6(text: str) -> bool:
     return True
 
 
-# ---------------------------------------------------------------------- into the ClusterRecord
+# ---------------------------------------------------------------------- applying settings
 
 
 def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterRecord, str]:
-    """The record of `settings.data`, changed as the settings say, and the token; both are created if the directory is new. How
-    many stores new data gets depends on the number of Ray nodes, which is None before Ray is known.
+    """Return the record of `settings.data` with the settings applied, and the token. Both are created for a new directory.
+    `nodes` is the number of Ray nodes, or None if not yet known; it determines how many stores new data gets.
 
-    Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` for what never changes.
+    Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
     """
     make_directory(settings.data)
     record = read_record(settings.data)
@@ -219,7 +219,7 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
 
 
 def system_name(settings: Settings) -> str:
-    """The system's name: the one that was asked for, that of the data, or TRILOGUE_NAME. It is mostly empty."""
+    """Return the system's name from the settings, else from the data, else from TRILOGUE_NAME. It is usually empty."""
     if settings.name is not None:
         return settings.name
     record = read_record(settings.data)
@@ -253,7 +253,7 @@ def _create(settings: Settings) -> ClusterRecord:
 
 
 def _token(data: Path) -> str:
-    """The token of the system, made at its first start."""
+    """Read the system's token, or create it at the first start."""
     path = data / "token"
     try:
         token = read_text(path).strip()
@@ -268,7 +268,6 @@ def _token(data: Path) -> str:
 
 
 def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterRecord:
-    """`record`, changed as the settings say."""
     for name, change in (("partitions", "re-partitioning"), ("name", "another name")):
         asked, have = getattr(settings, name), getattr(record, name)
         if asked is not None and asked != have:
@@ -283,7 +282,7 @@ def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterR
             f"{LEAST_COPIES}; leave it out, or use another --data"
         )
     if settings.urls is not None and record.places is None:
-        record = record._replace(stores=0, first_stores=0, urls=())  # the first start failed, and has created no store
+        record = record._replace(stores=0, first_stores=0, urls=())  # The first start failed before creating any store.
     urls = _urls_as_asked(settings, record)
     machines = record.places.machines if record.places is not None else nodes
     enough = stores_for(copies, machines) if copies > record.copies or not record.stores else 0
@@ -298,7 +297,7 @@ def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterR
     may_change = {name: getattr(settings, name) for name in {*AT_A_START, *CHANGEABLE} - {"stores"}}
     changed: dict[str, Any] = {"min_copies": min(record.min_copies, copies)}
     changed |= {name: value for name, value in may_change.items() if value is not None}
-    if record.places is None and nodes > 1:  # enough for all partitions of a lost node, also soon after another loss
+    if record.places is None and nodes > 1:  # Enough spares for all partitions of a lost node, even soon after another loss.
         changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), BOUNDS["spare_sessions"][1]))
     if settings.stores is not None:
         changed["stores_asked"] = True
@@ -313,7 +312,7 @@ def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterR
 
 
 def changed(record: ClusterRecord, asked: Mapping[Any, Any]) -> ClusterRecord:
-    """The record of a running system, with these settings changed. Raises `UsageError` or `SettingsDiffer`."""
+    """Return a running system's record with the `asked` settings applied. Raises `UsageError` or `SettingsDiffer`."""
     asked = {name: tuple(map(str, value)) if isinstance(value, list | tuple) else value for name, value in asked.items()}
     if not all(name in CHANGEABLE and type(value) is (tuple if name == "on" else int) for name, value in asked.items()):
         raise UsageError(f"only {', '.join(CHANGEABLE)} of a running system can be changed")
@@ -321,24 +320,24 @@ def changed(record: ClusterRecord, asked: Mapping[Any, Any]) -> ClusterRecord:
 
 
 def partitions_for(machines: int, cores: int) -> int:
-    """Return how many partitions new data gets by default on a cluster with so many machines, and so many cores in all.
+    """Return the default partition count for new data on a cluster with `machines` machines and `cores` cores in total.
 
-    Partitions never change, so each machine gets two: a cluster of twice the size still has one on each. A SessionActor uses at
-    most one core, so more partitions than cores gain nothing. Each one makes batches smaller and takes memory, hence the bound.
+    The count never changes, so each machine gets two: a cluster of twice the size still has one on each. A SessionActor uses at
+    most one core, so more partitions than cores gain nothing. Each partition shrinks batches and uses memory, hence the cap.
     """
     return max(PARTITIONS_DEFAULT, min(PARTITIONS_PER_MACHINE * machines, cores, DEFAULT_PARTITIONS_MAX))
 
 
 def stores_for(copies: int, nodes: int) -> int:
-    """How many stores new data gets by default: so many on each Ray node that the stores of all other nodes are enough for all
-    copies; on one or two nodes, one more than the copies."""
+    """Return the default store count for new data: enough per node that all copies still fit after any node is lost, or `copies
+    + 1` on one or two nodes."""
     if nodes <= 2 or copies == 1:
         return copies + SPARE_STORES
     return min(nodes * math.ceil(copies / (nodes - 1)), STORES_MAX)
 
 
 def _urls_as_asked(settings: Settings, record: ClusterRecord) -> tuple[str, ...]:
-    """The URLs of all stores, old and new. Raises `SettingsDiffer` if the settings move or leave out an old one."""
+    """Return the URLs of all stores, old and new. Raises `SettingsDiffer` if the settings move or omit an existing store."""
     if settings.urls is None:
         return record.urls
     known = [*record.urls, *[""] * (record.stores - len(record.urls))]
@@ -358,9 +357,8 @@ def _urls_as_asked(settings: Settings, record: ClusterRecord) -> tuple[str, ...]
 
 
 def check_running(settings: Settings, record: ClusterRecord, address: str, end_first: str = "end it first") -> None:
-    """Raise `SettingsDiffer` if these settings cannot be had while the system runs: it has `record`, and its first actor is at
-    `address`. `end_first` says how to end it.
-    """
+    """Raise `SettingsDiffer` if the settings conflict with the running system, which has `record` and whose first actor is at
+    `address`. `end_first` is the advice on how to stop it."""
     if len(_urls_as_asked(settings, record)) > record.stores:
         raise SettingsDiffer(f"{len(settings.urls or ())} places for {record.stores} stores: {end_first}, then start it so")
     for name in (*BOUNDS, "name"):
@@ -379,12 +377,12 @@ def check_running(settings: Settings, record: ClusterRecord, address: str, end_f
 
 
 def changes(settings: Settings) -> dict[str, Any]:
-    """Those of the settings that can be changed while the system runs."""
+    """Return the requested settings that can be changed while the system runs."""
     return {name: value for name in CHANGEABLE if (value := getattr(settings, name)) is not None}
 
 
 def option_text(name: str, value: Any) -> str:
-    """The setting as an option of `trilogue up`."""
+    """Format a setting as an option of `trilogue up`."""
     texts: dict[str, Callable[[], str]] = {
         "keep_s": lambda: f"--keep-for {time_text(value)}",
         "keep_bytes": lambda: f"--keep-bytes {bytes_text(value)}",
@@ -407,11 +405,11 @@ def _check_address(settings: Settings, address: str, end_first: str) -> None:
         raise SettingsDiffer(f"the system runs already and listens at {address}, not at {settings.listen}: {end_first}")
 
 
-# ---------------------------------------------------------------------- where the stores are
+# ---------------------------------------------------------------------- store URLs
 
 
 def _normal_urls(urls: Iterable[str], data: Path) -> tuple[str, ...]:
-    """The URLs, each written in the one normal way: empty for the default place. Raises `InvalidSettings`."""
+    """Return the URLs in canonical form, with "" for the default directory. Raises `InvalidSettings`."""
     normal = tuple(_normal_url(url, number, data) for number, url in enumerate(urls, 1))
     for url in filter(None, normal):
         if normal.count(url) > 1:
@@ -426,7 +424,7 @@ def _normal_url(url: str, number: int, data: Path) -> str:
         return parse_place(url).url
     is_file = url.startswith(FILE)
     if not is_file or url == FILE or "\0" in url:
-        # The message shows what may be a directory; of anything else only the parts that cannot be a password.
+        # Show the value if it looks like a directory; otherwise hide the parts that could be a password.
         shown = url if is_file or re.fullmatch(r"[\w./~-]*", url) else shown_of(url)
         raise InvalidSettings(f"--store {shown}: write file://DIR, redis://HOST:PORT/DB or rediss://HOST:PORT/DB")
     directory = whole_path(url.removeprefix(FILE))
@@ -434,7 +432,7 @@ def _normal_url(url: str, number: int, data: Path) -> str:
 
 
 def redis_credentials() -> Credentials:
-    """The user name and password for the Redis servers, from the environment. Raises `InvalidSettings`."""
+    """Read the Redis user name and password from the environment. Raises `InvalidSettings`."""
     names = ("TRILOGUE_REDIS_USERNAME", "TRILOGUE_REDIS_PASSWORD", "TRILOGUE_REDIS_PASSWORD_FILE")
     username, password, file = (os.environ.get(name, "") for name in names)
     if password and file:
@@ -453,11 +451,11 @@ def redis_credentials() -> Credentials:
     return Credentials(username, password)
 
 
-# ---------------------------------------------------------------------- how much is kept
+# ---------------------------------------------------------------------- retention
 
 
 def kept_in_words(seconds: int, size: int) -> str:
-    """What the system deletes, in one line."""
+    """Describe the retention settings in one line."""
     parts = [f"messages older than {time_text(seconds)}"] * bool(seconds)
     parts += [f"the oldest of more than {bytes_text(size)} in a partition"] * bool(size)
-    return f"lets go {' and '.join(parts)}" if parts else "keeps everything"
+    return f"deletes {' and '.join(parts)}" if parts else "keeps everything"

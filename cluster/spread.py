@@ -13,14 +13,14 @@ _THIS_MACHINE = "127.0.0.1"
 
 
 def spread_advice(spread: bool) -> str:
-    """The second half of the deprecation notice."""
+    """Return the advice that completes the deprecation warning."""
     if spread:
         return "copies go to separate machines by default, so leave it out"
     return "select the machines of the stores with `--on` (`on=` in Python)"
 
 
 def apply_spread(record: ClusterRecord, spread: bool | None, nodes: int) -> ClusterRecord:
-    """Return the record for a start on `nodes` Ray nodes. Raises `LaunchError` if they are too few for `spread=True`."""
+    """Apply `spread` to the record. Raises `LaunchError` if `nodes` Ray nodes are too few for `spread=True`."""
     places = record.places or Places({}, {})
     if spread is None or places.machines > 1:
         return record

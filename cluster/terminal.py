@@ -1,10 +1,10 @@
-"""What every command needs for the terminal: its two output streams, signals, and command lines for people to paste.
+"""Terminal support for all commands: output streams, signal handling, and command lines for the user to paste.
 
-1. A command does not fail because a stream is closed, cannot show a character, or has lost its reader.
-2. Only the first signal counts: `timeout` sends two, and people press Ctrl-C twice. So a second one does not interrupt the
-   cleaning up. If that hangs, a signal that comes after `second_signal_ms` ends the process at once.
+1. A command does not fail because a stream is closed, cannot encode a character, or has lost its reader.
+2. Only the first signal counts, because `timeout` sends two and people press Ctrl-C twice. A second signal does not interrupt
+   cleanup. If cleanup hangs, a signal that arrives after `second_signal_ms` exits the process at once.
 
-This file imports little, so that `trilogue send` is quick.
+This module imports little, so that `trilogue send` starts quickly.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 INTERRUPTED: Final = 130
 Result = TypeVar("Result")
 Progress = Callable[[str], None]
-"""Shows the user what a command is doing now."""
+"""A callback that shows the user the command's current step."""
 
 # ---------------------------------------------------------------------- streams
 
 
 def prepare_streams() -> None:
-    """Make both streams accept every text: a closed one discards it, and one that cannot show a character writes its number."""
+    """Make stdout and stderr accept any text: a closed stream discards it, and unencodable characters are escaped."""
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115
@@ -45,15 +45,15 @@ def prepare_streams() -> None:
 
 
 def silence(stream: IO[str]) -> None:
-    """Discard what is written to `stream` from now on, and what Python has not written yet."""
-    with contextlib.suppress(OSError):  # it is no file
+    """Discard all further output to `stream`, including buffered output."""
+    with contextlib.suppress(OSError):  # The stream has no file descriptor.
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, stream.fileno())
         os.close(nowhere)
 
 
 def json_text(value: Any, indent: int | None = None) -> str:
-    """`value` as JSON for standard output: with escapes where that does not take UTF-8."""
+    """Format `value` as JSON for standard output, escaping non-ASCII characters unless the stream is UTF-8."""
     speaks_utf8 = (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
     text = json.dumps(value, indent=indent, ensure_ascii=not speaks_utf8)
     # JSON allows these characters in strings, but they control terminals or end lines.
@@ -61,12 +61,12 @@ def json_text(value: Any, indent: int | None = None) -> str:
 
 
 def one_line(error: BaseException) -> str:
-    """The error's text in one line, and no more than 300 characters."""
+    """Return the error's text as one line of at most 300 characters."""
     return " ".join(str(error).split())[:300] or type(error).__name__
 
 
 def to_paste(*words: object) -> str:
-    """`trilogue` and these words, quoted for a shell: for messages that say what to run next."""
+    """Return a shell-quoted `trilogue` command line, for messages that suggest what to run next."""
     return " ".join(("trilogue", *map(_shell_word, words)))
 
 
@@ -90,18 +90,18 @@ def _shell_escape(character: str) -> str:
 
 
 class Interrupted(Exception):
-    """A signal has stopped the command. The text says what it was doing, and what state it has left."""
+    """A signal stopped the command. The message describes the interrupted step and the state left behind."""
 
 
 class _Stop:
-    """When the first signal came. `cancel` is called for it, if set; otherwise `KeyboardInterrupt` is raised."""
+    """The time of the first signal. That signal calls `cancel` if it is set, and otherwise raises `KeyboardInterrupt`."""
 
     first_s: float | None = None
     cancel: Callable[[], object] | None = None
 
 
 def stop_once() -> None:
-    """Let the first SIGINT, SIGTERM or SIGHUP stop the command. One that is ignored (`nohup`, `&` in a script) stays so."""
+    """Make the first SIGINT, SIGTERM or SIGHUP stop the command. Ignored signals (`nohup`, `&` in a script) stay ignored."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, _on_signal)
@@ -119,10 +119,8 @@ def _on_signal(*_: object) -> None:
 
 
 def run(work: Coroutine[Any, Any, Result], runner: Callable[[Any], Result] | None = None) -> Result:
-    """Run `work` to its end from plain code, also where an event loop is already running in this thread.
-
-    In a command, a signal cancels `work` between two steps; `KeyboardInterrupt` is raised after that.
-    """
+    """Run the coroutine `work` from synchronous code, even if this thread already has a running event loop. In a command, a
+    signal cancels `work` at its next `await`, and `KeyboardInterrupt` is then raised."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -147,7 +145,7 @@ def run(work: Coroutine[Any, Any, Result], runner: Callable[[Any], Result] | Non
 
 @contextlib.contextmanager
 def says(doing: str, state: str | Callable[[], str] = "") -> Iterator[None]:
-    """Turn a signal inside the block into `Interrupted`: what the command was `doing`, and the `state` that it leaves."""
+    """Convert a signal during the block into `Interrupted`, reporting the step (`doing`) and the `state` left behind."""
     try:
         yield
     except KeyboardInterrupt:

@@ -1,10 +1,10 @@
-"""Starts, replaces and ends the Ray actors in which a group's workers run. Rules:
+"""Starts, replaces and stops the Ray actors that run a group's workers. Rules:
 
-1. An actor is named `worker/GROUP/PLACE/ID`, in the system's namespace. There is no coordinator: Ray restarts it, and meanwhile
-   the SessionActors give its partitions to its neighbour.
-2. Former actors are replaced one by one. The new one starts first, so code that cannot start replaces nothing. But if it needs
-   a GPU, say, and all are in use, the former one ends first.
-3. An actor that is told to stop, and does not, is killed.
+1. An actor is named `worker/GROUP/PLACE/ID`, in the system's namespace. There is no coordinator: Ray restarts a failed worker,
+   and meanwhile the SessionActors give its partitions to its neighbour.
+2. Old actors are replaced one by one. The new actor starts first, so code that cannot start replaces nothing. If it needs a
+   resource that is fully in use, such as a GPU, the old actor stops first.
+3. An actor that does not stop when requested is killed.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ logger = logging.getLogger(__name__)
 PREFIX: Final = "worker/"
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 
-# A dataclass of the main program travels by value. With a copy of `MISSING`, its fields would seem to have two defaults.
+# A dataclass of the main program is pickled by value. With a copy of `MISSING`, its fields would seem to have two defaults.
 copyreg.pickle(type(dataclasses.MISSING), lambda _: (pkgutil.resolve_name, ("dataclasses:MISSING",)))
 
 
 class WorkerActor:
-    """A worker that is a Ray actor."""
+    """A handle to a worker that runs as a Ray actor."""
 
     def __init__(self, handle: Any, name: str, namespace: str) -> None:
         self._handle, self._name, self._namespace = handle, name, namespace
         self._kill_at_s = math.inf
 
     def until_ready(self) -> None:
-        """Wait until it works, however long Ray needs to find room for it. Raises `LaunchError`."""
+        """Wait until the worker is running, however long Ray takes to schedule it. Raises `LaunchError`."""
         name, ready = self._name, self._handle.ready.remote()
         while not ray.wait([ready], timeout=DEFAULT_LIMITS.machine_answer_ms / 1000)[0]:
-            logger.warning("%s has not started yet: `ray status` says whether Ray has what it asks for", name)
+            logger.warning("%s has not started yet: `ray status` shows whether Ray has the resources it needs", name)
         try:
             ray.get(ready)
         except ray.exceptions.RayError as error:
@@ -58,19 +58,19 @@ class WorkerActor:
             raise LaunchError(f"{name} cannot start: {why}; each node needs its modules, or a runtime_env with them") from error
 
     def stop(self) -> None:
-        """Let it end after its commits."""
+        """Request the worker to exit after its pending commits."""
         self._kill_at_s = time.monotonic() + (DEFAULT_LIMITS.worker_end_ms + DEFAULT_LIMITS.ray_answer_ms) / 1000
         if ray.is_initialized():
             self._handle.stop.remote()
 
     def wait(self) -> None:
-        """Wait until Ray does not restart it any more."""
+        """Wait until the worker has exited permanently, and kill it if it misses the deadline set by `stop`."""
         look_s = DEFAULT_LIMITS.feed_tick_ms / 1000
         ended = None
         while ray.is_initialized() and time.monotonic() < self._kill_at_s:
             try:
                 ray.get(ended := ended or self._handle.ended.remote(), timeout=look_s)
-                return  # it ends itself. Ray is not asked: `down` may be ending it just now
+                return  # The worker kills its own actor. Avoid calling Ray, which `down` may be stopping right now.
             except ray.exceptions.GetTimeoutError:
                 continue
             except ray.exceptions.RayError:
@@ -81,13 +81,13 @@ class WorkerActor:
         self.kill()
 
     def kill(self) -> None:
-        """End it at once, for good."""
+        """Kill the actor at once, without a restart."""
         if ray.is_initialized():
             ray.kill(self._handle, no_restart=True)
 
 
 def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[WorkerActor]:
-    """Start so many workers in place of the group's former ones, on the Ray that this process is connected to."""
+    """Start `count` workers on the connected Ray, replacing the group's previous workers."""
     if fixed := FIXED_OPTIONS & options.keys():
         raise UsageError(f"{', '.join(sorted(fixed))}: trilogue sets that itself, so leave it out")
     namespace = own_namespace()
@@ -108,7 +108,7 @@ def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[Work
             started[-1].until_ready()
             _end(leaving)
     except BaseException:
-        for one in started[min(place, len(former)) :]:  # those that have replaced a former one go on
+        for one in started[min(place, len(former)) :]:  # Workers that have already replaced an old one keep running.
             one.kill()
         raise
     _end(former[count:])
@@ -116,12 +116,12 @@ def start_actors(group: Group, count: int, options: dict[str, Any]) -> list[Work
 
 
 def actors_of(namespace: str, group: str = "") -> list[WorkerActor]:
-    """The workers of a group, by place; or those of all groups, and the gateways."""
+    """Return a group's workers ordered by index or, without `group`, all workers and gateways."""
     listed: Any = ray.util.list_named_actors(all_namespaces=True)
     prefix, found = f"{PREFIX}{group}/" if group else (PREFIX, GATEWAYS), []
     names = [one["name"] for one in listed if one["namespace"] == namespace and one["name"].startswith(prefix)]
     for name in sorted(names, key=lambda name: (len(name), name)):
-        with contextlib.suppress(ValueError):  # it has just ended
+        with contextlib.suppress(ValueError):  # The actor has just exited.
             found.append(WorkerActor(ray.get_actor(name, namespace), name, namespace))
     return found
 
@@ -142,7 +142,7 @@ def _exists(name: str, namespace: str) -> bool:
 
 
 def _fits(options: dict[str, Any], nodes: Iterable[Mapping[str, float]]) -> bool:
-    """Whether one of these nodes has what these options reserve."""
+    """Return whether any of the nodes has the resources that `options` reserve."""
     asked = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
     asked |= options.get("resources") or {}
     return any(all(free.get(what, 0) >= (much or 0) for what, much in asked.items()) for free in nodes)

@@ -1,4 +1,4 @@
-# trilogue on Ray's own image, as KubeRay wants it. From the checkout: docker build -f deploy/Dockerfile -t trilogue:0.2.0 .
+# trilogue on Ray's official image, for KubeRay. From the checkout: docker build -f deploy/Dockerfile -t trilogue:0.2.0 .
 FROM rayproject/ray:2.61.0-py311
 
 COPY --chown=ray:users pyproject.toml README.md LICENSE /tmp/trilogue/
@@ -7,5 +7,5 @@ COPY --chown=ray:users client /tmp/trilogue/client
 COPY --chown=ray:users cluster /tmp/trilogue/cluster
 COPY --chown=ray:users bench /tmp/trilogue/bench
 
-# All nodes of a Ray cluster need the same Ray: pip must leave the image's own one as it is, or fail.
+# All nodes of a cluster need the same Ray version, so pip must keep the image's Ray or fail.
 RUN pip install --no-cache-dir /tmp/trilogue "ray==2.61.0"

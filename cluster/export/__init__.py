@@ -1,1 +1,1 @@
-"""Histories for other programs: as Parquet files (`trilogue export`), and as Ray datasets (`read_sessions`)."""
+"""Exports session histories as Parquet files (`trilogue export`) and as Ray datasets (`read_sessions`)."""

@@ -1,14 +1,14 @@
 """`trilogue verify --export`: compares an export with the stores.
 
-Every message of every file that the manifest names is compared with the stores, column by column.
+Every message of every file in the manifest is compared with the stores, column by column.
 
-1. A problem is all that would mislead a reader of the export: a file that is missing or damaged, or that the manifest does not
-   name; rows that differ, are missing, or are there twice; and messages that the stores do not have, though none was trimmed.
-2. Messages that were trimmed after the export, or are trimmed meanwhile, are no problem: at a difference the stores are asked
-   again what they have. Newer messages are not missing, nor are those that `--after` left out: notes say how many.
-3. Names and types of columns are checked before the values. Other software writes the same rows in other ways (names without a
-   dictionary, large strings): that is no difference. A damaged file is reported, and never ends the comparison.
-4. In memory are a page of the stores, a few row groups, and the ranges of one partition.
+1. Anything that would mislead a reader of the export is a problem: a missing, damaged or unlisted file; rows that differ, are
+   missing or are duplicated; and messages that the stores lack although they were not trimmed.
+2. Messages trimmed after the export or during the comparison are not a problem: on a difference, the stores' bounds are fetched
+   again. Newer messages, and those skipped by `--after`, are only counted in the notes.
+3. Column names and types are checked before the values. Equivalent encodings by other software (plain instead of dictionary
+   strings, large strings) are accepted. A damaged file is reported, and never aborts the comparison.
+4. Memory holds one page from the stores, a few row groups, and the ranges of one partition.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ DAMAGED: Final = (OSError, pa.lib.ArrowException, UnicodeDecodeError)
 
 
 class Bounds(NamedTuple):
-    """The messages that the stores have of a session, if they lack some of an exported range; `exported` is its last seq."""
+    """The seq range still stored for a session whose exported range is partly missing. `exported` is the last seq exported."""
 
     first_seq: int
     last_seq: int
@@ -52,7 +52,7 @@ class Bounds(NamedTuple):
 
 
 async def compare(known: Known, where: str, bars: Bars) -> dict[str, Any]:
-    """Compare the export at `where`; the report, as `--json` shows it. Raises `UsageError`, `Unavailable`, `WrongCluster`."""
+    """Compare the export at `where` and return the `--json` report. Raises `UsageError`, `Unavailable`, `WrongCluster`."""
     started = time.monotonic()
     target = Target.open(where)
     manifest = await asyncio.to_thread(read_manifest, target)
@@ -77,25 +77,21 @@ async def compare(known: Known, where: str, bars: Bars) -> dict[str, Any]:
 
 
 def _unnamed(target: Target, findings: Findings, notes: list[str]) -> None:
-    """Report files that the manifest does not name. It is read again: an export may have added files meanwhile."""
+    """Report files missing from the manifest. It is reread, because an export may have added files in the meantime."""
     there = target.files()
     manifest = read_manifest(target)
     left = there - manifest.names if manifest is not None else there
     for name in sorted(filter(is_read, left)):
         if is_ours(name):
-            text = "an export that was cut short has left it (or one runs now): the next export removes it"
+            text = "an interrupted (or running) export left it behind: the next export removes it"
         else:
             text = "no export has written it: move it elsewhere"
-        findings.add(
-            "unnamed", name, f"who reads the whole directory reads its rows, too, but the manifest does not name it; {text}"
-        )
+        findings.add("unnamed", name, f"readers of the whole directory get its rows, but the manifest does not name it; {text}")
     if rests := [name for name in left if not is_read(name)]:
-        notes.append(f"{counted(len(rests), 'file')} of an export that was cut short: the next export removes them")
+        notes.append(f"{counted(len(rests), 'file')} of an interrupted export: the next export removes them")
 
 
 class _Comparison:
-    """One comparison, and what it has found so far."""
-
     def __init__(self, target: Target, manifest: Manifest, tables: Tables, bars: Bars) -> None:
         self._target, self._manifest, self._tables, self._bars = target, manifest, tables, bars
         self.findings, self.notes = Findings(), list[str]()
@@ -117,7 +113,7 @@ class _Comparison:
         await self._coverage(stores, partition, readable)
 
     async def _coverage(self, stores: PartitionStores, partition: int, ranges: list[pa.Table]) -> None:
-        """Find messages that are in several files, and messages of the stores that are in none."""
+        """Find messages that are in several files, and stored messages that are in no file."""
         covered = coverage(ranges)
         ours = next(covered, None)
         newer, sessions, left_out = 0, 0, 0
@@ -142,17 +138,17 @@ class _Comparison:
             self.notes.append(f"{text}; no later export into this place adds them")
 
     def _covered(self, ours: Coverage, partition: int, others: Iterator[Coverage]) -> Coverage | None:
-        """Report messages that are in several files; return the next session."""
+        """Report the session's duplicated messages, and return the coverage of the next session."""
         if ours.twice:
             text = f"session {ours.session!r}: seq {ours.twice} is in more than one file"
             self.findings.add("twice", f"partition {partition}", text)
         return next(others, None)
 
     def _holes(self, ours: Coverage, first_seq: int) -> int:
-        """Count a session's messages between exported ones that `--after` left out; report others that no file has."""
+        """Report gaps in a session's exported messages, and return how many of them `--after` skipped on purpose."""
         left_out = 0
         for first, last in ours.holes:
-            first = max(first, first_seq)  # those below are trimmed
+            first = max(first, first_seq)  # Messages before `first_seq` were trimmed.
             left_out += max(0, min(last, self._manifest.after) - first + 1)
             first = max(first, self._manifest.after + 1)
             if first <= last:
@@ -192,7 +188,7 @@ class _Comparison:
     async def _rows(
         self, file: DataFile, ranges: pa.Table, batches: Iterator[pa.RecordBatch], bounds: dict[str, Bounds], stored: Parts
     ) -> None:
-        """Compare row by row until the first difference. A trim may have caused it: so `bounds` are then asked again."""
+        """Compare rows up to the first difference. A concurrent trim may explain it, so `bounds` are then fetched again."""
         ours = SCHEMA.empty_table()
         while True:
             batch = await asyncio.to_thread(next, batches, None)
@@ -231,7 +227,7 @@ class _Comparison:
             yield pa.Table.from_batches([columns.batch(columns.cut())])
 
     async def _bounds(self, stores: PartitionStores, file: DataFile, ranges: pa.Table) -> dict[str, Bounds]:
-        """{session: its `Bounds`}, for the file's sessions of which the stores do not have every message any more."""
+        """Return the `Bounds` of each of the file's sessions for which the stores no longer have every exported message."""
         bounds: dict[str, Bounds] = {}
         listed = self._tables.sessions(stores, above=file.first_session[:-1], reserved=True)
         there = await anext(listed, None)
@@ -246,17 +242,17 @@ class _Comparison:
 
 
 async def _filled(ours: pa.Table, stored: Parts, bounds: dict[str, Bounds], count: int) -> pa.Table:
-    """`ours` with the stores' next rows: `count` in all, if there are as many."""
+    """Extend `ours` with the stores' next rows until it has at least `count` rows or none are left."""
     while ours.num_rows < count and (more := await anext(stored, None)) is not None:
         ours = pa.concat_tables([ours, _within(more, bounds)])
     return ours
 
 
-# ---------------------------------------------------------------------- rows of a file beside those of the stores
+# ---------------------------------------------------------------------- comparing rows
 
 
 def _problem_of(schema: pa.Schema) -> str:
-    """What is wrong with a file's columns; empty if they are those of an export."""
+    """Describe what is wrong with a file's columns, or return "" if they match the export schema."""
     if schema.names != SCHEMA.names:
         return f"its columns are {', '.join(schema.names)}"
     for name in SCHEMA.names:
@@ -278,14 +274,14 @@ def _as_ours(batch: pa.RecordBatch) -> pa.Table:
         elif column.type != field.type:
             column = column.cast(field.type)
         if pa.types.is_dictionary(field.type):
-            column.validate(full=True)  # `_within` uses these values itself
+            column.validate(full=True)  # `_within` reads these values directly.
             column.dictionary.validate(full=True)
         columns.append(column)
-    return pa.table(columns, names=SCHEMA.names)  # without the schema: it forbids nulls that a file may have
+    return pa.table(columns, names=SCHEMA.names)  # Omit the schema, which forbids nulls that a file may have.
 
 
 def _within(rows: pa.Table, bounds: dict[str, Bounds]) -> pa.Table:
-    """Only the rows that the stores still have."""
+    """Return only the rows that the stores still have."""
     if not bounds or not rows.num_rows:
         return rows
     codes = rows["session"].combine_chunks()
@@ -301,7 +297,7 @@ def _within(rows: pa.Table, bounds: dict[str, Bounds]) -> pa.Table:
 
 
 def _difference(exported: pa.Table, stored: pa.Table) -> str:
-    """The first difference of two tables with the types of `SCHEMA`, in words; empty if there is none."""
+    """Describe the first difference between two tables of `SCHEMA` types, or return "" if there is none."""
     count = min(exported.num_rows, stored.num_rows)
     first, column = count, ""
     for name in SCHEMA.names:
@@ -315,12 +311,12 @@ def _difference(exported: pa.Table, stored: pa.Table) -> str:
         return f"session {session!r}, seq {seq}: another {column} than in the stores"
     if exported.num_rows > count:
         session, seq = exported["session"][count].as_py(), exported["seq"][count].as_py()
-        return f"session {session!r}, seq {seq}: it is not in the stores, and no trim says why"
+        return f"session {session!r}, seq {seq}: it is not in the stores, and it was not trimmed"
     return ""
 
 
 def _plain(kind: Any) -> Any:
-    """The type of the values, however they are written: without a dictionary, and not large."""
+    """Return the value type without its encoding: dictionary and large types map to their plain equivalents."""
     if pa.types.is_dictionary(kind):
         kind = kind.value_type
     if pa.types.is_large_string(kind):

@@ -1,16 +1,16 @@
-"""`read_sessions`: histories as a Ray dataset, read in parallel where the stores are.
+"""`read_sessions`: session histories as a Ray dataset, read in parallel on the stores' nodes.
 
-1. A partition is read by one task, so a session's messages come in their order, each once. It runs on a node that has a store
-   of the partition, if there is such a node and it is free; partitions are spread over those that could read them.
-2. The dataset has every message that was acked before it was made, and no later one. A block ends after `part_rows_max`
-   messages, or after the message with which the bodies reach `part_bytes`. So a task that Ray runs again returns the same
-   blocks, and Ray may keep those of the first run.
-3. Messages that are trimmed meanwhile are left out. But a task that is run again cannot know which blocks Ray has kept, so it
-   fails if any message of its part is gone.
-4. A task reads in an event loop in a thread of its own: so connections stay open while Ray works on a block. One finished block
-   waits meanwhile, and the next one is being read.
+1. One task reads each partition, so a session's messages arrive in order, each once. The task runs on a node with a store of
+   the partition if one is available, and partitions are balanced over those nodes.
+2. The dataset has every message acked before it was created, and no later one. A block ends after `part_rows_max` messages, or
+   with the message that brings its bodies to `part_bytes`. A retried task therefore returns the same blocks, and Ray may keep
+   those of the first attempt.
+3. Messages trimmed in the meantime are skipped. A retried task cannot know which blocks Ray has kept, so it fails if any
+   message of its part is gone.
+4. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
+   finished block is buffered and the next is being read.
 
-This file does not import Ray: ``datasource`` does.
+This module does not import Ray; ``datasource`` does.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ if TYPE_CHECKING:
     import ray.data
 
 PLAIN: Final = pa.schema([f.with_type(pa.string()) if pa.types.is_dictionary(f.type) else f for f in SCHEMA])
-"""`SCHEMA` with names as plain strings, without dictionaries: Ray joins, sorts and groups blocks of different tasks."""
+"""`SCHEMA` with plain strings instead of dictionaries, because Ray joins, sorts and groups blocks from different tasks."""
 HEADS_AT_ONCE: Final = 64
-"""For how many sessions at the same time the first seq is asked."""
+"""The maximum number of concurrent requests for a session's first seq."""
 
 
 class Part(NamedTuple):
-    """What one task reads: these ranges of a partition's sessions, from a store on `host` if there is one."""
+    """The input of one read task: seq ranges of one partition's sessions, read from a store on `host` if possible."""
 
     address: str
     token: str
@@ -63,12 +63,14 @@ class Part(NamedTuple):
 
 
 def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] | None = None) -> ray.data.Dataset:
-    """These sessions, or all of them, as a dataset: each message once, in order within its session.
+    """Return the given sessions, or all sessions, as a Ray dataset with each message once, in order within its session.
 
-    Columns: as `Client.table` has them, names as plain strings; `columns` names those that are wanted. The system is found as a
-    client finds it. What was acked before the call is read, whenever the dataset is executed: a partition by one task, on a
-    node that has a store of it if there is one. Ray shows rows of one task in their order; `preserve_order` of its execution
-    options orders the tasks, too. Raises `UsageError`, `InvalidSession`, and `Unavailable` when the system is not found.
+    The columns are those of `Client.table`, with names as plain strings; `columns` selects a subset. The system is located in
+    the same way as by a client. The dataset holds the messages acked before this call, no matter when it is executed. One task
+    reads each partition, preferably on a node with one of its stores. Ray keeps each task's rows in order, and its
+    `preserve_order` execution option also orders the tasks.
+
+    Raises `UsageError`, `InvalidSession`, or `Unavailable` if the system is not found.
     """
     if isinstance(sessions, str) or isinstance(columns, str):
         raise UsageError("read_sessions takes lists: write read_sessions(sessions=[…], columns=[…])")
@@ -78,7 +80,7 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
     wanted = None if sessions is None else list(dict.fromkeys(check_session(session) for session in sessions))
     try:
         import ray
-        import ray.data  # it needs pandas
+        import ray.data  # This fails without pandas.
     except ImportError as error:
         raise UsageError(f"Ray Data is not installed here ({error}): {install_advice('data')}") from None
     from trilogue.cluster.export.datasource import dataset
@@ -91,7 +93,7 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
 async def plan(
     sessions: list[str] | None, address: str | None = None, token: str | None = None
 ) -> tuple[list[Part], dict[int, list[str]]]:
-    """What each task reads, and {partition: the hosts of its stores}."""
+    """Return the part for each read task, and {partition: hosts of its stores}."""
     found = await find(address, token)
     address = ",".join(found.addresses)
     async with Client(address=address, token=found.token, tls=found.tls) as client:
@@ -116,7 +118,7 @@ async def plan(
 
 
 async def _ranges_of(client: Client, sessions: list[str]) -> list[Stretch]:
-    """The first and last seq of each of these sessions now, in the order of their names."""
+    """Return the current first and last seq of each non-empty session, sorted by name."""
     turn = asyncio.Semaphore(HEADS_AT_ONCE)
 
     async def first(session: str) -> int:
@@ -133,7 +135,7 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[Stretch]:
 
 
 def assign(parts: list[Part], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[Part]]:
-    """{host: the parts to read there}: of the hosts with a store and a node the one with the fewest parts; "": any host."""
+    """Return {host: parts}, giving each part to the least loaded Ray host with one of its stores, or to "" (any host)."""
     burden: Counter[str] = Counter()
     assigned: dict[str, list[Part]] = {}
     for part in parts:
@@ -145,7 +147,7 @@ def assign(parts: list[Part], hosts: Mapping[int, list[str]], nodes: Mapping[str
 
 
 def nodes_of(nodes: list[dict[str, Any]]) -> dict[str, str]:
-    """{host: its node's id}. Hosts with several nodes (a simulated cluster) are left out: a store's address names no node."""
+    """Return {host: node id}. Hosts with several nodes (a simulated cluster) are omitted, because their node is ambiguous."""
     alive = [(machine_name(node["NodeManagerAddress"]), node["NodeID"]) for node in nodes if node["Alive"]]
     count = Counter(host for host, _ in alive)
     return {host: node for host, node in alive if count[host] == 1}
@@ -155,7 +157,7 @@ def nodes_of(nodes: list[dict[str, Any]]) -> dict[str, str]:
 
 
 def read(part: Part, columns: list[str], *, is_again: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
-    """Read a part, block by block. `is_again`: the task may have run before."""
+    """Yield a part's blocks. `is_again` is true if the task may be a retry."""
     for block in _ahead(lambda: _blocks(part, is_again, limits)):
         yield block.select(columns)
 
@@ -176,22 +178,22 @@ async def _blocks(part: Part, is_again: bool, limits: Limits) -> AsyncGenerator[
                         yield block
         except HistoryTrimmed as trimmed:
             raise TrilogueError(
-                f"a task of this dataset was run again, for what it had read was lost, and session {trimmed.session!r} begins "
-                f"with seq {trimmed.first_available} by now: the same cannot be read again; read the dataset anew"
+                f"a task of this dataset was run again because its output was lost, and session {trimmed.session!r} begins "
+                f"with seq {trimmed.first_available} by now, so the same rows cannot be read: create the dataset again"
             ) from None
     if (rest := cutter.rest()) is not None:
         yield rest
 
 
 class Cutter:
-    """Cuts runs into blocks (rule 2). Where runs and pages end makes no difference."""
+    """Cuts runs into blocks (rule 2), independently of the boundaries of runs and pages."""
 
     def __init__(self, limits: Limits) -> None:
         self._rows_max, self._bytes = limits.part_rows_max, limits.part_bytes
         self._columns, self._blocks = Columns(), 0
 
     def take(self, run: Run) -> Iterator[pa.Table]:
-        """Add a run; return the blocks that are full now."""
+        """Add a run, and yield the blocks that it completes."""
         while True:
             columns, count = self._columns, len(run.bodies)
             if columns.count + count < self._rows_max and columns.size_bytes + sum(map(len, run.bodies)) < self._bytes:
@@ -206,7 +208,7 @@ class Cutter:
             run = part_of(run, run.first_seq + behind, count - behind)
 
     def rest(self) -> pa.Table | None:
-        """The last block, which may be empty if it is the only one."""
+        """Return the final block, or None if no rows remain. If no block was cut so far, return it even when empty."""
         return self._cut() if self._columns.count or not self._blocks else None
 
     def _cut(self) -> pa.Table:
@@ -216,7 +218,7 @@ class Cutter:
 
 
 def _ahead(source: Callable[[], AsyncGenerator[pa.Table, None]]) -> Iterator[pa.Table]:
-    """The blocks of an async generator, which runs in a thread of its own, one block ahead (rule 4)."""
+    """Yield the blocks of an async generator that runs on its own thread, one block ahead (rule 4)."""
     given: SimpleQueue[pa.Table | BaseException | None] = SimpleQueue()
     taken = asyncio.Semaphore(1)
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
@@ -251,5 +253,5 @@ def _ahead(source: Callable[[], AsyncGenerator[pa.Table, None]]) -> Iterator[pa.
 
 
 def _tell(loop: asyncio.AbstractEventLoop, what: Callable[[], object]) -> None:
-    with suppress(RuntimeError):  # it has ended by itself
+    with suppress(RuntimeError):  # The loop is already closed.
         loop.call_soon_threadsafe(what)

@@ -1,4 +1,4 @@
-"""Makes Ray Data run the tasks of ``datasets``, on nodes near the stores. Importing this takes a second."""
+"""The Ray Data source that runs the read tasks of ``datasets`` on nodes near the stores. Importing it takes a second."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.cluster.export.datasets import PLAIN, Part, read
 
 CPUS_EACH: Final = 0.5
-"""A task waits for a store about half of its time."""
+"""CPUs reserved per read task, which spends about half its time waiting for a store."""
 
 
 class SessionsDatasource(Datasource):
-    """One read task for each part."""
+    """A Ray Data source with one read task per `Part`."""
 
     def __init__(self, parts: list[Part], columns: list[str]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._parts, self._columns = parts, columns
 
     def get_name(self) -> str:
-        """The name that Ray shows while it reads."""
+        """Return the name that Ray shows in its progress output."""
         return "Sessions"
 
     def estimate_inmemory_data_size(self) -> int | None:
-        """None: the size is not known before all is read."""
+        """Return None, because the size is unknown until everything has been read."""
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        """One task for each part, whatever `parallelism` says: a session must be read by one task, in its order."""
+        """Return one task per part and ignore `parallelism`, because a single task must read each session in order."""
         unknown = partial(BlockMetadata, num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
         return [ReadTask(partial(read_in_task, part, self._columns), unknown()) for part in self._parts]
 
 
 def dataset(assigned: list[tuple[str, list[Part]]], columns: list[str]) -> ray.data.Dataset:
-    """A dataset of all parts. `assigned`: (the id of a node, or "" for any; the parts to read there if it has room)."""
+    """Return a dataset of all parts. `assigned` pairs a preferred node id ("" for any) with the parts to read there."""
     datasets: list[ray.data.Dataset] = [
         ray.data.read_datasource(
             SessionsDatasource(parts, columns), override_num_blocks=len(parts), num_cpus=CPUS_EACH, **_on(node)
@@ -56,7 +56,7 @@ def dataset(assigned: list[tuple[str, list[Part]]], columns: list[str]) -> ray.d
 
 
 def _on(node: str) -> dict[str, Any]:
-    """The arguments that let Ray run tasks on this node if it can."""
+    """Return the arguments that make Ray prefer `node` for the tasks."""
     if not node:
         return {}
     if "label_selector" in signature(ray.data.read_datasource).parameters:
@@ -65,8 +65,7 @@ def _on(node: str) -> dict[str, Any]:
 
 
 def read_in_task(part: Part, columns: list[str], limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
-    """Read a part in a Ray task."""
     core: Any = ray._private.worker.global_worker.core_worker  # type: ignore[attr-defined]
-    # How often Ray has begun this task before. Some versions of Ray do not say it.
+    # The number of earlier attempts at this task. Some Ray versions do not expose it.
     attempt: Callable[[], int] | None = getattr(core, "get_current_task_attempt_number", None)
     return read(part, columns, is_again=attempt is None or attempt() != 0, limits=limits)

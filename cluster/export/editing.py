@@ -1,8 +1,8 @@
-"""Brings edits into the files that earlier exports have written. Rules:
+"""Applies message edits to the files of earlier exports. Rules:
 
-1. A file with an edited message is written again, under its name, with the same rows. An erased body is null.
-2. Only the edited bodies come from the stores: the file may have messages that they have trimmed.
-3. Doing it twice is harmless.
+1. A file with an edited message is rewritten under the same name, with the same rows. An erased body becomes null.
+2. Only the edited bodies come from the stores, because the file may hold messages that the stores have since trimmed.
+3. Applying an edit is idempotent.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from trilogue.cluster.export.manifest import DataFile, rows_of
 from trilogue.cluster.export.target import Target
 
 Bodies = dict[str, dict[int, bytes | None]]
-"""{session: {seq: its body now}}"""
+"""Maps session to {seq: current body, or None if erased}."""
 
 
 def edit_file(target: Target, file: DataFile, ranges: pa.Table, bodies: Bodies, writer_of: Callable[[Any], Any]) -> int:
-    """Give the file's messages these bodies; return how many of them it has."""
+    """Rewrite the file with the edited `bodies`, and return the number of its messages that were replaced."""
     by_row, at = dict[int, bytes | None](), 0
     for session, first, last in rows_of(ranges):
         by_row |= {at + seq - first: body for seq, body in bodies.get(session, {}).items() if first <= seq <= last}

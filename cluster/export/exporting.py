@@ -1,18 +1,17 @@
 """`trilogue export`: writes the new messages of the chosen sessions as Parquet files to a directory or an object store.
 
-1. A file belongs to the export as soon as the manifest names it. The manifest is written after each file, so the next export
-   resumes where an interrupted one ended. First it removes the files that the manifest does not name.
-2. One export at a time writes to a place. If the place has locks, a second one is refused. If not, each run writes a random id
-   into the manifest and its files' names, and ends as soon as it finds another id in the manifest. A file that the manifest
-   does not name may then be about to be named by the previous run. So a run takes the manifest over, waits, and removes such
-   files only if the manifest is still its own. A run that finds its new file removed takes it out of the manifest again.
-3. Trimmed messages are left out: a range begins with the first message that the session still has.
-4. Rows are sorted by session, then by seq. Each row group has the least and greatest session, seq, n, sender and times, and a
-   page index, so that a reader can skip rows that it does not need.
-5. In memory are pages that are being received, a row group that is being filled, one that is being written, and the ranges of
-   one partition.
-6. Messages that were edited after they were exported get their new bodies first (``editing``).
-7. An export of an earlier format is migrated before it is continued (``formats``).
+1. A file belongs to the export once the manifest lists it. The manifest is written after each file, so the next export resumes
+   where an interrupted one stopped, after removing the unlisted files.
+2. Only one export writes to a destination at a time. If the destination has locks, a second export is refused. Otherwise each
+   run writes a random id into the manifest and its file names, and stops when it finds another id in the manifest. The previous
+   run may be just about to list an unlisted file, so a new run takes over the manifest, waits, and removes such files only if
+   it still owns the manifest. A run that finds its new file removed takes it out of the manifest again.
+3. Trimmed messages are skipped: a range begins with the first message that the session still has.
+4. Rows are sorted by session, then by seq. Each row group has min/max statistics for session, seq, n, sender and the times, and
+   a page index, so that readers can skip rows.
+5. Memory holds the pages being received, one row group being filled, one being written, and the ranges of one partition.
+6. Messages edited since they were exported get their new bodies first (``editing``).
+7. An export of an earlier format is migrated before it is resumed (``formats``).
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ TAKEOVER_WAIT_S: Final = 2.0
 
 
 class Chosen(NamedTuple):
-    """What to export: these sessions, or this partition, or everything; of each session the messages after `after`."""
+    """What to export: the listed sessions, one partition, or everything. Only messages with a seq above `after` count."""
 
     sessions: list[str]
     partition: int | None
@@ -65,7 +64,7 @@ class Chosen(NamedTuple):
 
 
 async def export(known: Known, where: str, chosen: Chosen, say: Progress, limits: Limits = DEFAULT_LIMITS) -> dict[str, Any]:
-    """Export; return the report, as `--json` shows it. Raises `UsageError`, `Unavailable`, `WrongCluster`, `OSError`."""
+    """Run an export and return the `--json` report. Raises `UsageError`, `Unavailable`, `WrongCluster`, `OSError`."""
     for session in chosen.sessions:
         check_session(session)
     if chosen.after < 0:
@@ -98,7 +97,7 @@ async def export(known: Known, where: str, chosen: Chosen, say: Progress, limits
 
 
 def _check(target: Target, cluster: str, partitions: int) -> tuple[Manifest, set[str]]:
-    """The manifest (a new one if there is none), and the files of exports that it does not name."""
+    """Return the manifest (a new one if none exists), and the export files that it does not list."""
     manifest = read_manifest(target)
     there = {name for name in target.files() if is_ours(name)}
     if manifest is None:
@@ -111,7 +110,7 @@ def _check(target: Target, cluster: str, partitions: int) -> tuple[Manifest, set
 
 
 def begin(target: Target, cluster: str, partitions: int, *, is_alone: bool) -> Manifest:
-    """Begin a run: remove what an interrupted one has left, if no other can be writing (`is_alone`), and write the manifest."""
+    """Start a run and write its manifest. If `is_alone` (we hold the lock), first remove leftovers of interrupted runs."""
     manifest, rests = _check(target, cluster, partitions)
     for rest in rests if is_alone else ():
         target.remove(rest)
@@ -121,14 +120,14 @@ def begin(target: Target, cluster: str, partitions: int, *, is_alone: bool) -> M
 
 
 class _Superseded(TrilogueError):
-    """Another run has taken the manifest over."""
+    """Another run has taken over the manifest."""
 
     def __init__(self, target: Target) -> None:
         super().__init__(f"another export writes to {target.name} now: this one ends; nothing of it was lost")
 
 
 class _Work:
-    """One run of an export, and what it has written so far."""
+    """One export run, with counters for what it has written."""
 
     def __init__(
         self, target: Target, manifest: Manifest, tables: Tables, chosen: Chosen, say: Progress, limits: Limits
@@ -138,7 +137,7 @@ class _Work:
         self.messages = self.sessions = self.files = self.body_bytes = self.edited = 0
 
     async def remove_leftovers(self) -> None:
-        """Remove the files of interrupted runs from a place without locks: readers would get their rows twice."""
+        """Remove files of interrupted runs from a destination without locks, because readers would see their rows twice."""
         leftovers = set(filter(is_ours, await asyncio.to_thread(self._target.files))) - self.manifest.names
         if leftovers:
             await asyncio.sleep(TAKEOVER_WAIT_S)
@@ -229,7 +228,7 @@ class _Work:
             return Exported(read_ranges(self._target, file) for file in self.manifest.of_partition(partition))
         except (FileNotFoundError, pa.ArrowInvalid) as error:
             raise TrilogueError(
-                f"{self._target.name} has lost what it says of partition {partition}: {error}; export into another directory"
+                f"{self._target.name} has lost its metadata for partition {partition}: {error}; export into another directory"
             ) from None
 
     async def _all(self, stores: PartitionStores, exported: Exported) -> AsyncIterator[Span]:
@@ -250,7 +249,7 @@ class _Work:
                 yield Span(session, after, heads[session])
 
     async def _publish(self, file: DataFile) -> None:
-        """Name the file in the manifest: from now on it belongs to the export."""
+        """Add the file to the manifest, which makes it part of the export."""
         await asyncio.to_thread(self._add_to_manifest, file)
         self.messages += file.rows
         self.files += 1
@@ -262,8 +261,8 @@ class _Work:
 
 
 class _File:
-    """One data file and the file of its ranges; both get their names in `close`. Runs are collected until they fill a part,
-    which is one row group. It is written while the next one is collected."""
+    """Writes one data file and its range file, which both appear at `close`. Runs are buffered until they fill a part (one row
+    group), which is written while the next is being filled."""
 
     def __init__(self, target: Target, partition: int, path: str, ranges_path: str, limits: Limits) -> None:
         self._target, self._partition, self._path, self._ranges_path = target, partition, path, ranges_path
@@ -279,7 +278,6 @@ class _File:
         self.rows = self.body_bytes = 0
 
     def take(self, runs: list[Run]) -> None:
-        """Add these runs."""
         self._first_session = self._first_session or runs[0].session
         self._last_session = runs[-1].session
         self._ranges.take(runs)
@@ -294,12 +292,12 @@ class _File:
 
     @property
     def has_part(self) -> bool:
-        """Whether the collected runs fill a row group."""
+        """Whether the buffered runs fill a row group."""
         return self._part_rows >= self._limits.part_rows_max or self._part_bytes >= self._limits.part_bytes
 
     @property
     def is_full(self) -> bool:
-        """Whether the next runs belong into another file."""
+        """Whether the file has reached a size limit."""
         return (
             self.rows >= self._limits.export_file_rows_max
             or self.body_bytes >= self._limits.export_file_bytes
@@ -307,7 +305,7 @@ class _File:
         )
 
     async def write_part(self) -> None:
-        """Wait until the part before is written, then begin to write this one."""
+        """Wait for the previous row group to be written, then start writing the current one."""
         await self._written()
         columns, part, rows = self._columns, self._part, self._part_rows
         self._columns, self._part, self._part_rows, self._part_bytes = Columns(), [], 0, 0
@@ -325,7 +323,7 @@ class _File:
             await writing
 
     async def close(self) -> DataFile:
-        """Write the rest, and give the data file and then its ranges their names. Returns the file's entry for the manifest."""
+        """Write the remaining rows, finish the data file and then its range file, and return the manifest entry."""
         if self._part:
             await self.write_part()
         await self._written()
@@ -346,7 +344,7 @@ class _File:
         )  # fmt: skip
 
     async def give_up(self, error: BaseException) -> None:
-        """Remove what was written of the file."""
+        """Discard the partly written file."""
         with contextlib.suppress(Exception):
             await self._written()
         with contextlib.suppress(Exception):
@@ -361,8 +359,8 @@ _NUMBERS: Final = ["seq", "n", "sent_at", "stored_at"]
 
 
 def _parquet(stream: Any) -> Any:
-    """A Parquet writer with zstd at its lowest level: every reader knows it, chat text gets a third smaller than with snappy,
-    and it takes half of the writing's time at most. Names are dictionary-encoded, numbers and times as differences."""
+    """Return a Parquet writer with zstd level 1: every reader supports it, chat text is a third smaller than with snappy, and
+    it takes at most half of the write time. Names are dictionary-encoded; numbers and times are delta-encoded."""
     return pq.ParquetWriter(
         stream,
         SCHEMA,
@@ -377,7 +375,7 @@ def _parquet(stream: Any) -> Any:
 
 
 def read_ranges(target: Target, file: DataFile) -> pa.Table:
-    """The ranges of a data file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` when they are damaged."""
+    """Read the ranges of a data file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if they are damaged."""
     data = read_ranges_bytes(target, file)
     if data is None:
         raise FileNotFoundError(f"{file.ranges}, which has its ranges, is gone")

@@ -1,6 +1,6 @@
-"""Reads the manifest and the ranges of an export in any released format, and migrates an export before it is continued.
+"""Reads an export's manifest and ranges in any released format, and migrates an export before it is resumed.
 
-``actors.migrations.export`` knows the earlier formats. It is imported only when one of them is found.
+``actors.migrations.export`` handles the earlier formats, and is imported only when one of them is found.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def read_ranges_bytes(target: Target, file: DataFile) -> bytes | None:
 
 
 def migrate(target: Target, parquet_writer: Callable[[Any], Any], progress: Progress) -> None:
-    """Bring the export to the current format, if it has an earlier one. The caller holds `Target.lock`."""
+    """Migrate the export to the current format, if it has an earlier one. The caller holds `Target.lock`."""
 
     def fields_and_format() -> tuple[dict[str, Any], int] | None:
         stored = _stored_manifest(target)

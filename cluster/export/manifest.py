@@ -1,13 +1,13 @@
-"""What an export consists of: its files, and the ranges of messages in each of them. Pure.
+"""Pure descriptions of an export: its files, and the message ranges in each file.
 
-1. The manifest, `partition=00000/_trilogue.parquet`, names every file of the export. Any other file there was left by a run
-   that was interrupted.
-2. Beside each data file `part-….parquet` is a file with its ranges, `_part-….parquet`: (session, first_seq, last_seq) in the
-   order of its rows, as an Arrow file. So the manifest stays small, however many sessions there are.
-3. Rows are only added. A later run goes on after the last seq that the ranges have of each session.
-4. Some programs (Polars) read every file of a directory, whatever its name. So manifest and ranges are *notes*: Parquet files
-   with the columns of the messages and no rows, whose content is in their metadata (``target``).
-5. Ranges are read in the order of the sessions' names, a few at a time as Python objects.
+1. The manifest, `partition=00000/_trilogue.parquet`, lists every file of the export. Any other file is a leftover of an
+   interrupted run.
+2. Each data file `part-….parquet` has a sidecar `_part-….parquet` with its ranges: (session, first_seq, last_seq) in row order,
+   as an Arrow file. This keeps the manifest small for any number of sessions.
+3. Rows are only added. A later run resumes each session after the last seq in its ranges.
+4. Some programs (Polars) read every file in a directory regardless of its name. The manifest and ranges are therefore stored as
+   *notes*: Parquet files with the message columns and no rows, whose content is in their metadata (``target``).
+5. Ranges are read sorted by session name, and converted to Python objects in small batches.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from trilogue.actors.protocol.messages import Run
 FORMAT: Final = 2
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
 UNFINISHED: Final = "_writing-"
-"""The name of a file that is not whole yet begins so."""
+"""The name prefix of a file that is still being written."""
 _NAMES: Final = re.compile(
     rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|_?part-[0-9]{{6,}}-([0-9a-f]{{8}}-)?[0-9]{{5,}}\.parquet)", re.ASCII
 )
@@ -52,7 +52,7 @@ class DataFile:
     first_session: str
     last_session: str
     upto: int = 0
-    """It has all edits in frames up to this one."""
+    """The file includes all edits up to this frame number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +64,12 @@ class Manifest:
     run: int
     files: tuple[DataFile, ...] = ()
     run_id: str = ""
-    """The random id of the last run. `run` is not enough: two may have begun with the same manifest at the same time."""
+    """The random id of the last run. `run` is not unique, because two runs may start from the same manifest at once."""
     after: int = 0
-    """The highest `--after` of all runs that wrote files: messages up to it may have been left out on purpose."""
+    """The highest `--after` of any run that wrote files. Messages up to this seq may have been skipped on purpose."""
 
     def as_json(self) -> bytes:
-        """The manifest as bytes, for `of_json`."""
+        """Serialize the manifest. The inverse of `of_json`."""
         return json.dumps({"trilogue_export": FORMAT, **asdict(self)}, indent=1).encode()
 
     @classmethod
@@ -89,28 +89,28 @@ class Manifest:
         raise UsageError(f"{where} has a {path} that is no manifest: {why}; name another directory")
 
     def next_run(self, run_id: str) -> Manifest:
-        """The manifest with which the next run begins."""
+        """Return the manifest with which the next run starts."""
         return replace(self, run=self.run + 1, run_id=run_id)
 
     def with_file(self, file: DataFile, after: int = 0) -> Manifest:
-        """The manifest with one more file, which was written with `--after after`."""
+        """Return the manifest with `file` added. `after` is the `--after` value with which it was written."""
         return replace(self, files=(*self.files, file), after=max(self.after, after))
 
     def edited(self, partition: int, upto: int) -> Manifest:
-        """The manifest when the partition's files have all edits up to this frame."""
+        """Return the manifest with the partition's files marked as including all edits up to frame `upto`."""
         return replace(self, files=tuple(replace(one, upto=upto) if one.partition == partition else one for one in self.files))
 
     @property
     def names(self) -> set[str]:
-        """The names of all its files."""
+        """The paths of all data files and range files in the manifest."""
         return {name for file in self.files for name in (file.path, file.ranges)}
 
     def of_partition(self, partition: int) -> list[DataFile]:
-        """The partition's files, oldest first."""
+        """Return the partition's files, oldest first."""
         return [file for file in self.files if file.partition == partition]
 
     def paths(self, partition: int, number: int) -> tuple[str, str]:
-        """The names of the data file `number` that this run writes, and of its ranges."""
+        """Return the paths of this run's data file `number` and of its range file."""
         name = f"part-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
         return f"partition={partition:05d}/{name}", f"partition={partition:05d}/_{name}"
 
@@ -119,12 +119,12 @@ _SHAPE: Final = TypeAdapter(Manifest)
 
 
 def is_ours(path: str) -> bool:
-    """Whether an export gives such names to its files. If the manifest does not name it, an interrupted run has left it."""
+    """Return whether `path` matches the names of export files. Such a file is a leftover unless the manifest lists it."""
     return _NAMES.fullmatch(path) is not None
 
 
 def is_read(path: str) -> bool:
-    """Whether a program that reads the whole directory finds messages in a file of this name."""
+    """Return whether a program that reads the whole directory would get message rows from a file at `path`."""
     return path.endswith(".parquet") and not (path == MANIFEST or (is_ours(path) and "/_" in path))
 
 
@@ -132,16 +132,16 @@ def is_read(path: str) -> bool:
 
 
 class Ranges:
-    """Collects the ranges of runs, in their order."""
+    """Merges consecutive runs into seq ranges, keeping their order."""
 
     def __init__(self) -> None:
         self._sessions: list[str] = []
         self._first_seqs: list[int] = []
         self._last_seqs: list[int] = []
-        self.sessions = 0  # different ones
+        self.sessions = 0  # number of distinct sessions
 
     def take(self, runs: Iterable[Run]) -> None:
-        """Add these runs."""
+        """Append the runs, extending the last range where a run continues it."""
         sessions, first_seqs, last_seqs = self._sessions, self._first_seqs, self._last_seqs
         for run in runs:
             last = run.first_seq + len(run.bodies) - 1
@@ -157,12 +157,11 @@ class Ranges:
 
     @property
     def count(self) -> int:
-        """How many ranges there are."""
         return len(self._sessions)
 
     @property
     def table(self) -> pa.Table:
-        """All ranges."""
+        """All ranges, as a table with the `RANGES` schema."""
         return pa.table([self._sessions, self._first_seqs, self._last_seqs], schema=RANGES)
 
 
@@ -176,23 +175,23 @@ class Exported:
         self._next = next(self._ends, None)
 
     def last_seq(self, session: str) -> int:
-        """The last exported seq of the session, 0 if there is none. Ask for sessions in the order of their names."""
+        """Return the session's last exported seq, or 0. Callers must query sessions in ascending name order."""
         while self._next is not None and self._next[0] < session:
             self._next = next(self._ends, None)
         return self._next[1] if self._next is not None and self._next[0] == session else 0
 
 
 class Coverage(NamedTuple):
-    """Which of a session's messages the files have."""
+    """The extent to which an export's files cover one session's messages."""
 
     session: str
     last_seq: int
-    holes: list[tuple[int, int]]  # (first seq, last seq) of messages that no file has, from seq 1 on
-    twice: int  # the first seq that several files have, or 0
+    holes: list[tuple[int, int]]  # (first seq, last seq) of each gap, counting from seq 1
+    twice: int  # the first seq that is in several files, or 0
 
 
 def coverage(ranges: Iterable[pa.Table]) -> Iterator[Coverage]:
-    """The coverage of each session in these files, in the order of the names."""
+    """Yield the `Coverage` of each session in these range tables, sorted by session name."""
     whole = pa.concat_tables([RANGES.empty_table(), *ranges])
     rows = whole.sort_by([("session", "ascending"), ("first_seq", "ascending")])
     for session, stretches in groupby(rows_of(rows), itemgetter(0)):
@@ -207,12 +206,11 @@ def coverage(ranges: Iterable[pa.Table]) -> Iterator[Coverage]:
 
 
 def messages_in(ranges: pa.Table) -> int:
-    """How many messages these ranges have."""
     counts = pc.add(pc.subtract(ranges["last_seq"], ranges["first_seq"]), 1)
     return int(pc.sum(counts).as_py() or 0)
 
 
 def rows_of(table: pa.Table) -> Iterator[Any]:
-    """The table's rows, one after the other: (session, first_seq, last_seq) for ranges."""
+    """Yield the table's rows as tuples, such as (session, first_seq, last_seq) for ranges."""
     for batch in table.to_batches(max_chunksize=8_192):
         yield from zip(*(column.to_pylist() for column in batch.columns), strict=True)

@@ -1,12 +1,12 @@
-"""Where an export goes: a directory, or a place in an object store (`s3://…`, `gs://…`), by `pyarrow.fs`.
+"""The destination of an export: a directory or an object store prefix (`s3://…`, `gs://…`), accessed through `pyarrow.fs`.
 
-A file has its name only when it is whole. Rules:
+A file gets its final name only when it is complete. Rules:
 
-1. On a local disk a file is written without a name, synced, and then gets its name: so other programs see whole files only, and
-   a process that is killed leaves nothing. Where that is not possible (object stores, some network file systems), the file is
-   written as `_writing-…`, and then moved.
-2. Only files with a name that an export gives are ever removed (`manifest.is_ours`).
-3. An export locks the directory while it writes, if the file system has locks. The lock ends with the process.
+1. On a local disk, a file is written unnamed, synced, and then linked. Other programs see only complete files, and a killed
+   process leaves nothing behind. Where that is impossible (object stores, some network file systems), the file is written as
+   `_writing-…` and then renamed.
+2. Only files whose names match the export's pattern are ever removed (`manifest.is_ours`).
+3. An export locks the directory while it writes, if the file system has locks. The lock is released when the process exits.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from trilogue.cluster.export.manifest import UNFINISHED, is_ours, is_read
 from trilogue.cluster.files import sync
 
 NOTE: Final = b"trilogue"
-"""The key in a note's metadata (``manifest``) for its content, in base64: some readers accept only text there."""
+"""The Parquet metadata key for a note's content (see ``manifest``). The value is base64, because some readers require text."""
 NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
-"""The errors of a file system without locks."""
+"""The errno values of a file system that does not support locks."""
 
 
 class Target:
-    """The place of one export. All methods block, and raise `OSError` when the place cannot be used."""
+    """The destination of one export. All methods block, and raise `OSError` if the destination is unusable."""
 
     def __init__(self, system: Any, root: str, name: str) -> None:
         self.system, self.root, self.name = system, root.rstrip("/"), name
@@ -43,7 +43,7 @@ class Target:
 
     @classmethod
     def open(cls, where: str) -> Target:
-        """The place at `where`: a directory, which need not exist yet, or a URL. Raises `UsageError`."""
+        """Open the destination `where`: a URL, or a directory that need not exist yet. Raises `UsageError`."""
         if not where:
             raise UsageError("an export needs a directory or a URL to go to: give --to DIR")
         if "://" not in where:
@@ -63,14 +63,14 @@ class Target:
 
     @contextlib.contextmanager
     def lock(self) -> Iterator[bool]:
-        """Lock the place for this export; gives whether it has locks. Raises `DirectoryInUse` while another export writes."""
+        """Lock the destination, and yield whether it supports locks. Raises `DirectoryInUse` while another export writes."""
         lock = None
         if self.is_local:
             self.system.create_dir(self.root, recursive=True)
             try:
                 lock = lock_directory(self.root)
             except DirectoryInUse:
-                raise DirectoryInUse(f"another export writes to {self.name} now: wait for its end") from None
+                raise DirectoryInUse(f"another export writes to {self.name} now: wait for it to finish") from None
             except OSError as error:
                 if error.errno not in NO_LOCKS:
                     raise
@@ -81,21 +81,21 @@ class Target:
                 lock.release()
 
     def read(self, path: str) -> bytes | None:
-        """The content of a note; None if there is none. Raises `pyarrow.ArrowInvalid` if the file is no note."""
+        """Return the content of a metadata file, or None if it is missing. Raises `pyarrow.ArrowInvalid` if it is invalid."""
         try:
             with self.open_input(path) as stream:
                 says = (pq.read_metadata(stream).metadata or {}).get(NOTE)
         except FileNotFoundError:
             return None
         if says is None:
-            raise pa.ArrowInvalid(f"{path} says nothing of an export")
+            raise pa.ArrowInvalid(f"{path} has no export metadata")
         try:
             return b64decode(says)
         except ValueError as error:
             raise pa.ArrowInvalid(f"{path} is damaged: {error}") from None
 
     def open_input(self, path: str) -> Any:
-        """Open a file for reading at any position. Raises `FileNotFoundError`."""
+        """Open a file for random-access reading. Raises `FileNotFoundError`."""
         try:
             return self.system.open_input_file(self._at(path))
         except OSError:
@@ -105,16 +105,14 @@ class Target:
             raise
 
     def write(self, path: str, data: bytes) -> None:
-        """Write a note; one of the same name is replaced."""
+        """Write `data` as a metadata file (a Parquet file without rows), replacing any file at `path`."""
         with self.writing(path) as stream, pq.ParquetWriter(stream, SCHEMA) as note:
             note.add_key_value_metadata({NOTE: b64encode(data)})
 
     @contextlib.contextmanager
     def writing(self, path: str, verify: Callable[[Any], None] | None = None) -> Iterator[Any]:
-        """A stream to a new file, which gets its name when the block ends.
-
-        `verify` is given the finished file to read before that. If it or the block raises, the new file is discarded.
-        """
+        """Yield a stream to a new file, which appears at `path` when the block ends. Before that, `verify` is called with the
+        finished file. If it or the block raises, the new file is discarded."""
 
         def check(written: str) -> None:
             if verify is not None:
@@ -150,13 +148,12 @@ class Target:
             sync(self._at(folder))
 
     def has_folder(self, name: str) -> bool:
-        """Whether the export has a folder of this name."""
         if not self.is_local:
             return (name, True) in self._list("")
         return bool(self.system.get_file_info(self._at(name)).type == fs.FileType.Directory)
 
     def has_file(self, path: str) -> bool:
-        """Return whether the file exists. Needs only the right to list the export."""
+        """Return whether the file exists. Needs only permission to list the export."""
         return (path, False) in self._list(path.rpartition("/")[0])
 
     def _create_folder(self, folder: str) -> None:
@@ -169,20 +166,20 @@ class Target:
                 raise
 
     def files(self) -> set[str]:
-        """The names of all files that exports have written here, whole or not, and of others that readers would read, too."""
+        """Return the paths of all files written by exports, complete or not, and of other files that readers would load."""
         root = self._list("")
         folders = [name for name, is_folder in root if is_folder and name.startswith("partition=")]
         inside = [one for folder in folders for one in self._list(folder, recursive=True)]
         return {name for name, is_folder in root + inside if not is_folder and (is_ours(name) or is_read(name))}
 
     def _list(self, folder: str, *, recursive: bool = False) -> list[tuple[str, bool]]:
-        """What is in the folder: (name, whether it is a folder)."""
+        """Return the folder's entries as (name, is_folder)."""
         at = self._at(folder) if folder else self.root
         found = self.system.get_file_info(fs.FileSelector(at, allow_not_found=True, recursive=recursive))
         return [(info.path.removeprefix(self.root).lstrip("/"), info.type == fs.FileType.Directory) for info in found]
 
     def remove(self, path: str) -> None:
-        """Remove the file if an export has written it."""
+        """Remove the file, but only if its name shows that an export wrote it."""
         if is_ours(path):
             with contextlib.suppress(FileNotFoundError):
                 self.system.delete_file(self._at(path))
@@ -192,7 +189,7 @@ class Target:
 
 
 def _nameless_file(folder: str) -> int | None:
-    """A new file without a name, which is gone when it is closed so; None if the file system has no such files."""
+    """Open an unnamed file that vanishes on close unless it is linked. Return None if the file system lacks O_TMPFILE."""
     if not hasattr(os, "O_TMPFILE"):
         return None
     try:
@@ -204,9 +201,9 @@ def _nameless_file(folder: str) -> int | None:
 
 
 def _name(descriptor: int, meanwhile: str, path: str) -> None:
-    """Give a file without a name its name; another file of that name is replaced."""
+    """Link an unnamed file to `path`, replacing any existing file."""
 
-    def link(name: str) -> None:  # Python follows the link in /proc only if it gets `src_dir_fd`, which is not used
+    def link(name: str) -> None:  # Python follows the /proc link only if given `src_dir_fd`, whose value is ignored.
         os.link(f"/proc/self/fd/{descriptor}", name, src_dir_fd=descriptor, follow_symlinks=True)
 
     try:

@@ -1,12 +1,12 @@
-"""The gateway: sessions over HTTP, by the protocol Durable Streams (docs/http.md). It needs the extra `http`.
+"""The gateway serves sessions over HTTP with the Durable Streams protocol (docs/http.md). It needs the `http` extra.
 
-answers   requests, answers and refusals
-streams   the protocol: from a request to a relay, from messages to bytes. Pure
-members   tokens, and the queues for each member's limits
-live      one subscription for all readers of a session
-app       the ASGI callable: routes
-server    uvicorn, and what it must not wait for
-page/     the chat
+answers   HTTP request, response and error types
+streams   the protocol as pure functions: requests to mutations, messages to bytes
+members   token verification and per-member admission queues
+live      one shared subscription for all live readers of a session
+app       the ASGI application and its routes
+server    uvicorn, with connection limits and timeouts
+page/     the chat page
 """
 
 from trilogue.cluster.gateway.app import Gateway

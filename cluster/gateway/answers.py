@@ -1,4 +1,4 @@
-"""Requests, answers and refusals of HTTP. Pure."""
+"""HTTP request, response and error types, and body decoding. No I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RETRY_SOON: Final = b"retry-after", b"1"
 
 
 class Request(NamedTuple):
-    """`name` is what follows the route in the path. The names of `headers` are in lower case."""
+    """An HTTP request. `name` is the part of the path after the route. Header names are lower case."""
 
     method: str
     name: str
@@ -25,7 +25,7 @@ class Request(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """A whole answer."""
+    """A complete (not streamed) HTTP response."""
 
     status: int
     headers: Sequence[Header] = ()
@@ -33,7 +33,7 @@ class Answer(NamedTuple):
 
 
 class BadRequest(Exception):
-    """The request is at fault, and gets this `answer`. Nothing was done."""
+    """A client error that changed nothing. `answer` is the response to send."""
 
     def __init__(self, status: int, detail: str, *headers: Header) -> None:
         super().__init__(detail)
@@ -41,27 +41,27 @@ class BadRequest(Exception):
 
 
 def problem(status: int, detail: str, *headers: Header) -> Answer:
-    """A refusal, as RFC 9457 has it. `detail` says what to do next."""
+    """Return an RFC 9457 error response. `detail` tells the client what to do next."""
     body = json_of({"status": status, "title": HTTPStatus(status).phrase, "detail": detail})
     return Answer(status, [(b"content-type", b"application/problem+json"), NO_STORE, *headers], body + b"\n")
 
 
 def json_answer(value: Any, status: int = 200) -> Answer:
-    """An answer that no cache keeps."""
+    """Return an uncacheable JSON response."""
     return Answer(status, [(b"content-type", JSON.encode()), NO_STORE], json_of(value))
 
 
 _WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}
-_MEMBERS_MAX: Final = 1024  # of a gzip body: each one costs a copy of the rest
+_MEMBERS_MAX: Final = 1024  # gzip members per body; each member costs a copy of the remaining input
 
 
 def too_large(bytes_max: int) -> BadRequest:
-    """The refusal of a body above the limit."""
+    """Return the 413 error for a body larger than `bytes_max`."""
     return BadRequest(413, f"a message has {bytes_max} bytes at most: send it in parts, or keep it elsewhere")
 
 
 def encoding_of(headers: dict[bytes, bytes]) -> bytes:
-    """Return a request's Content-Encoding, or nothing for a plain body. Raises `BadRequest` if it is not supported."""
+    """Return a request's Content-Encoding, or b"" for a plain body. Raises `BadRequest` if it is not supported."""
     names = [name.strip() for name in headers.get(b"content-encoding", b"").lower().split(b",")]
     encoding = b",".join(name for name in names if name not in (b"", b"identity"))
     if encoding and encoding not in _WINDOW_BITS:
@@ -99,12 +99,12 @@ _decode: Final = json.JSONDecoder(parse_constant=_no_constant).decode
 
 
 def json_of(value: Any) -> bytes:
-    """The value as JSON, on one line."""
+    """Encode the value as compact, single-line JSON."""
     return _encode(value).encode()
 
 
 def value_of(body: bytes) -> Any:
-    """The value of JSON in UTF-8, as strictly as a browser reads it. Raises `BadRequest`."""
+    """Parse UTF-8 JSON as strictly as a browser does. Raises `BadRequest`."""
     try:
         return _decode(body.decode())
     except (ValueError, RecursionError) as error:

@@ -1,10 +1,10 @@
-"""The gateway as an ASGI callable: its routes, between HTTP and one client. Rules:
+"""The gateway's ASGI application: HTTP routes on top of one client. Rules:
 
-1. It keeps nothing that another gateway would need. A change is answered when the system has committed it (G1).
-2. First the token, then the member's limits, then the body, then the rights: all before the system is asked. So a refusal does
-   not say whether a session exists.
-3. At most `http_bodies_bytes_max` of bodies wait for the system. Further requests wait before their body is read.
-4. 503 means that a change may have been done. Any other refusal means that it was not (G8).
+1. The gateway holds no state that another gateway would need. A write gets its response only after it is committed (G1).
+2. Checks run in this order: token, the member's limits, body, rights. All of them precede any request to the system, so a
+   refusal does not reveal whether a session exists.
+3. At most `http_bodies_bytes_max` of request bodies are held in memory. Further requests wait before their body is read.
+4. After a 503, a write may have been applied. After any other error status it was not (G8).
 """
 
 from __future__ import annotations
@@ -85,13 +85,13 @@ PROXY_HEADERS: Final = frozenset((
     b"forwarded", b"via", b"x-real-ip", b"x-client-ip", b"true-client-ip", b"cf-connecting-ip", b"fastly-client-ip",
     b"fly-client-ip", b"x-cluster-client-ip", b"x-original-forwarded-for", b"x-envoy-external-address",
 ))  # fmt: skip
-"""Headers that show a proxy, in addition to all that start with X-Forwarded."""
+"""Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
 STOPPING_S: Final = 120
-"""How long after a signal new streams are ended, too. A server may accept requests for a while before it stops."""
+"""Seconds after a stop signal during which new streams are closed too, because the server may keep accepting requests."""
 
 
 class Call(NamedTuple):
-    """A request that was let in."""
+    """An authenticated and admitted request, as passed to a route."""
 
     request: Request
     rights: Rights
@@ -102,17 +102,20 @@ class Call(NamedTuple):
 
 
 Route = Callable[[Call], Awaitable[Answer | None]]
-"""Returns None if it has answered by itself."""
+"""A route handler. It returns None if it has already sent the response."""
 
 
 class Gateway:
-    """Serves sessions over HTTP: ``uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")``, in FastAPI, or in Ray Serve.
+    """Serves sessions over HTTP: `uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")`, or in FastAPI or Ray Serve.
 
-    `keys` are files with the keys of tokens; without any, only this machine is served. Web pages of these `origins` may use it,
-    too ("*": all). `client` is called with `limits=`, and makes a client with the system's own token.
-
-    A token's `aud` must be one of the `audiences`, and its `iss` one of the `issuers`, if any are given. `leeway_s` extends
-    both `nbf` and `exp`; without it, a token may be 60 s early and never late. Key files are read again when they change.
+    Args:
+        keys: Files with the keys that verify tokens, reread when they change. Without keys, only this machine is served.
+        origins: Further web origins whose pages may use the gateway, or "*" for all.
+        client: A factory, called with `limits=`, that returns a client with the system's own token.
+        limits: The gateway's limits and timeouts.
+        audiences: If given, a token's `aud` must be one of these.
+        issuers: If given, a token's `iss` must be one of these.
+        leeway_s: Seconds of tolerance for both `nbf` and `exp`. By default a token may be 60 s early, but never late.
     """
 
     def __init__(
@@ -132,7 +135,7 @@ class Gateway:
         self._open_in: asyncio.AbstractEventLoop | None = None
         self._opening: asyncio.Task[None] | None = None
         self._counts = Counter[str]()
-        self._gaps: set[int] = set()  # hashes of the gaps that were refused in this round
+        self._gaps: set[int] = set()  # hashes of the sequence gaps refused since the last cleanup
         changes: dict[str, Route] = dict.fromkeys(("POST", "PUT", "DELETE"), self._change)
         self._routes: dict[str, dict[str, Route]] = {
             "stream/": {"GET": self._get, "HEAD": self._get, **changes},
@@ -143,9 +146,9 @@ class Gateway:
         }
 
     async def open(self, url: str = "") -> None:
-        """Read the keys, and connect to the system. `url` is shown in `trilogue status`. Raises as `Client.open`.
+        """Read the keys and connect to the system. `url` appears in `trilogue status`. Raises the errors of `Client.open`.
 
-        An ASGI server calls this at its start. If it does not, as for an app that is mounted, the first request does.
+        An ASGI server calls this at startup. For a mounted app, which gets no startup event, the first request calls it.
         """
         limits = self._limits
         self._members, self._admission = Members(self._keys, limits, self._policy), Admission(limits)
@@ -164,24 +167,24 @@ class Gateway:
         self._tasks.spawn(self._reporter.run(), "the gateway's reports")
 
     def end_streams(self) -> None:
-        """End all requests that wait for messages or for their limits: a server waits for them before it ends."""
+        """End all requests that are waiting for messages or for admission, because they would delay the server's shutdown."""
         if self._open_in is not None:
             self._live.end_readers()
             self._admission.end_waits()
 
     async def close(self) -> None:
-        """End all streams, and disconnect from the system. Does nothing if the gateway is not open."""
+        """Close all streams and disconnect from the system. Does nothing if the gateway is not open."""
         if self._open_in is None:
             return
         self.end_streams()
         self._open_in = None
         client, reporter = self._client, self._reporter
-        await self._tasks.end(ClientClosed("this gateway ends"))
+        await self._tasks.end(ClientClosed("this gateway is shutting down"))
         await reporter.report(STOPPED)
         await client.close()
 
     async def _open_on_demand(self) -> None:
-        """Open the gateway once for all requests that wait. After a failure, the next request tries again."""
+        """Open the gateway once for all concurrent requests. After a failure, the next request tries again."""
         if self._opening is None or self._opening.done() or self._opening.get_loop() is not asyncio.get_running_loop():
             self._opening = asyncio.create_task(self._open_in_server())
         try:
@@ -223,14 +226,14 @@ class Gateway:
         name = f"{socket.gethostname()}/{place}"
         return {"name": name, "url": url, **self._live.counts, **self._counts, "delayed": self._admission.delayed}
 
-    # ------------------------------------------------------------------ every request
+    # ------------------------------------------------------------------ dispatch
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await (self._lifespan(receive, send) if scope["type"] == "lifespan" else send({"type": "websocket.close"}))
             return
         headers = dict(scope["headers"])
-        if b"content-encoding" in headers:  # each line of this header names another layer
+        if b"content-encoding" in headers:  # Each occurrence of this header adds an encoding layer.
             headers[b"content-encoding"] = b",".join(text for name, text in scope["headers"] if name == b"content-encoding")
         self._counts["requests"] += 1
         try:
@@ -260,7 +263,7 @@ class Gateway:
         await send({"type": "lifespan.shutdown.complete"})
 
     def _for(self, headers: dict[bytes, bytes]) -> Sequence[Header]:
-        """The headers of each answer to this asker."""
+        """Return the headers added to every response, including CORS headers if the request's origin is allowed."""
         if not self._origins or not self._origins & {b"*", origin := headers.get(b"origin", b"*")}:
             return ALWAYS
         return *ALWAYS, (b"access-control-allow-origin", origin), (b"access-control-expose-headers", b"*"), (b"vary", b"origin")
@@ -288,7 +291,7 @@ class Gateway:
     async def _admit(
         self, route: Route, request: Request, rights: Rights, scope: Scope, receive: Receive, send: Send
     ) -> Answer | None:
-        """Wait for the member's limits, read the body, and call the route."""
+        """Wait until the member's limits admit the request, then read the body and call the route."""
         headers, bytes_max = request.headers, self._limits.body_bytes_max
         length, encoding = headers.get(b"content-length", b""), encoding_of(headers)
         declared = int(length) if length.isdigit() else None
@@ -305,7 +308,7 @@ class Gateway:
             try:
                 body = decoded(body, encoding, bytes_max)
             except BadRequest:
-                self._admission.received(ticket, rights, bytes_max)  # failed decompression is work, too
+                self._admission.received(ticket, rights, bytes_max)  # A failed decompression still costs budget.
                 raise
             self._admission.received(ticket, rights, len(body))
             answer = await route(Call(request._replace(body=body), rights, ticket.account, scope, receive, send))
@@ -316,7 +319,7 @@ class Gateway:
             self._admission.leave(ticket)
 
     def _is_near(self, scope: Scope, headers: dict[bytes, bytes]) -> bool:
-        """Any web page can make a browser send to this machine, also under a name of its own that it has pointed here."""
+        """Return whether the request is local and from an allowed origin. Host is checked too, to stop DNS rebinding."""
         host, origin = headers.get(b"host", b""), headers.get(b"origin")
         name = (host if host.endswith(b"]") else host.rsplit(b":", 1)[0]).strip(b"[]").decode("latin-1")
         is_own = origin is None or origin.partition(b"://")[2] == host or bool(self._origins & {b"*", origin})
@@ -371,7 +374,7 @@ class Gateway:
         return await (self._relays.of_producer(relay, sender, producer) if producer else self._relays.once(relay, sender))
 
     async def _delay_repeated_gap(self, gap: int) -> None:
-        """Slow down a producer that cannot close its gap, for example because the session was deleted and created again."""
+        """Throttle a producer that keeps hitting the same sequence gap, for example after its session was recreated."""
         if gap in self._gaps:
             await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
         elif len(self._gaps) < self._limits.http_connections_max:
@@ -438,7 +441,7 @@ class Gateway:
                 after = trimmed.first_available - 1
 
     async def _page(self, session: str, state: Relayed, after: int, limit: int, followed: Followed | None = None) -> Page:
-        """The next messages, up to the head that `state` has. Readers at the same place share one read."""
+        """Return the messages after `after`, up to `state.head`. Readers at the same offset share one read."""
         if (limit := min(limit, state.head - after)) <= 0:
             return Page(state, after)
         if followed is None or not (messages := followed.after(after, limit)):
@@ -449,9 +452,9 @@ class Gateway:
 
     @contextlib.contextmanager
     def _waiting(self, call: Call, state: Relayed, seconds: float) -> Iterator[tuple[Reader, Followed]]:
-        """A reader that is over after this time, when its token ends, or when its connection does."""
+        """Register a live reader that ends after `seconds`, when its token expires, or when its connection closes."""
         reader = Reader()
-        left = asyncio.ensure_future(call.receive())  # after the body, only the end of the connection comes
+        left = asyncio.ensure_future(call.receive())  # After the body, the only event is the disconnect.
         left.add_done_callback(reader.end)
         timer = self._loop.call_later(min(seconds, call.rights.expires_s - time.time()), reader.end)
         try:
@@ -468,7 +471,7 @@ class Gateway:
             return await self._page(call.request.name, followed.state, page.upto, reading.limit, followed)
 
     async def _send_events(self, call: Call, reading: Reading, page: Page) -> None:
-        """A stream that cannot go on just ends: its reader comes again, and is told why."""
+        """Stream server-sent events. On an error the stream just closes; the client gets the error when it reconnects."""
         send, budget, first = call.send, call.account.budget, page.state.properties
         cursor = streams.cursor_of(reading, time.time(), random.random())
         headers = [*streams.events_headers(page.state, reading.view), *self._for(call.request.headers)]
@@ -481,7 +484,7 @@ class Gateway:
                 events = (followed.event(page, reading.view) if page.messages else b"") + streams.control_event(page, cursor)
                 await send({"type": "http.response.body", "body": events, "more_body": True})
                 budget.spend(call.rights, self._loop.time(), size_bytes=len(events))
-                page, events = Page(page.state, page.upto), b""  # a reader that waits holds no message
+                page, events = Page(page.state, page.upto), b""  # Free the messages while waiting.
                 await reader.pause(budget.wait_s(self._loop.time()))
                 while not (reader.is_over or page.is_end or followed.has_news(page)):
                     await reader.wait()
@@ -494,7 +497,7 @@ class Gateway:
 
 
 def _listed(values: Sequence[str]) -> list[str]:
-    """Take a single string as one value, and not as a sequence of characters."""
+    """Treat a single string as one value, not as a sequence of characters."""
     return [values] if isinstance(values, str) else [*values]
 
 
@@ -532,7 +535,7 @@ def _answer_of(error: TrilogueError) -> Answer:
         return problem(413, str(error))
     if isinstance(error, UsageError | SessionClosed):
         return problem(400, str(error))
-    logger.warning("a request has failed: %s", error)  # it may name the system's addresses
+    logger.warning("a request has failed: %s", error)  # The error may contain internal addresses, so it is only logged.
     return problem(503, "the system does not answer. A message may be stored: send it again, with the same number", RETRY_SOON)
 
 

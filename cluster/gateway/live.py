@@ -1,10 +1,10 @@
-"""Follows sessions for the readers that wait: one subscription for each session, however many read it. Rules:
+"""Follows sessions for live readers, with one subscription per session shared by all its readers. Rules:
 
-1. A reader has only its place. It takes the next page when its socket has room: out of the newest messages, which are here, or
-   else from a store. So nothing queues for a slow reader, and it holds nobody up.
-2. After a new revision, no message that was there before is taken from memory: it may have been edited.
-3. Each reader is woken every `sse_comment_ms`, a few in each second.
-4. A session stays followed for a while after its last reader: long polls come back at once.
+1. A reader holds only its offset. It fetches the next page when its socket has room, from the cache of recent messages or else
+   from a store. A slow reader therefore builds no queue and delays no other reader.
+2. After a new revision, older messages are not served from the cache, because they may have been edited.
+3. Each reader is woken every `sse_comment_ms`, in batches spread over that interval.
+4. A subscription outlives its last reader for a while, because long polls reconnect at once.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from trilogue.cluster.gateway.streams import Page, data_event
 
 
 class Reader:
-    """A request that waits for messages, until it `is_over`."""
+    """A request that waits for new messages until `is_over` is set."""
 
     __slots__ = ("_woken", "is_over")
 
@@ -38,12 +38,12 @@ class Reader:
         self._woken: asyncio.Future[None] | None = None
 
     def wait(self) -> asyncio.Future[None]:
-        """Done when there may be something new."""
+        """Return a future that completes when there may be something new."""
         self._woken = asyncio.get_running_loop().create_future()
         return self._woken
 
     async def pause(self, seconds: float) -> None:
-        """Wait for this time, or until the reader is over."""
+        """Sleep for `seconds`, or until the reader ends."""
         if seconds:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
@@ -51,18 +51,18 @@ class Reader:
                         await self.wait()
 
     def wake(self) -> None:
-        """End its wait."""
+        """Complete the pending `wait`, if any."""
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
     def end(self, *_: object) -> None:
-        """Let it end."""
+        """Mark the reader as finished, and wake it."""
         self.is_over = True
         self.wake()
 
 
 class Followed:
-    """What is known of a followed session: its `state`, and its newest messages."""
+    """The cached `state` and most recent messages of a followed session."""
 
     def __init__(self, state: Relayed, bytes_max: int) -> None:
         self.state, self.readers = state, set[Reader]()
@@ -71,10 +71,10 @@ class Followed:
         self._newest: list[Message] = []
         self._bytes = 0
         self._edited_upto = state.head
-        self._events: dict[str, tuple[tuple[int, ...], bytes]] = {}  # the last one of each view
+        self._events: dict[str, tuple[tuple[int, ...], bytes]] = {}  # view -> (cache key, last encoded event)
 
     def learn(self, state: Relayed) -> None:
-        """Take in an answer about the session, which may be older than what is known."""
+        """Merge a reported session state, which may be older than the cached one."""
         known, head = self.state, max(state.head, self.state.head)
         if state.properties.revision > known.properties.revision:
             self.forget()
@@ -84,7 +84,7 @@ class Followed:
             self._become(known._replace(head=head))
 
     def add(self, messages: list[Message]) -> None:
-        """These messages came, in a row."""
+        """Cache newly received consecutive messages."""
         if self._bytes > self._bytes_max or (self._newest and self._newest[-1].seq + 1 != messages[0].seq):
             self.forget()
         self._newest += [one for one in messages if one.seq > self._edited_upto]
@@ -92,20 +92,20 @@ class Followed:
         self.learn(self.state._replace(head=messages[-1].seq))
 
     def forget(self) -> None:
-        """Keep no message."""
+        """Drop all cached messages."""
         self._newest, self._bytes, self._events = [], 0, {}
 
     def has_news(self, page: Page) -> bool:
-        """Whether a message or a revision is newer than this page."""
+        """Return whether the session has a message or revision newer than `page`."""
         return self.state.head > page.upto or self.state.properties.revision > page.state.properties.revision
 
     def after(self, seq: int, limit: int) -> list[Message]:
-        """The messages after this seq, if they are here."""
+        """Return up to `limit` cached messages after `seq`, or [] if the next message is not cached."""
         skip = seq + 1 - self._newest[0].seq if self._newest else -1
         return self._newest[skip : skip + limit] if skip >= 0 else []
 
     def event(self, page: Page, view: str) -> bytes:
-        """`data_event`, made once for all readers at the same place."""
+        """Return the page's `data_event`, encoded once for all readers at the same offset."""
         key = page.upto, len(page.messages), page.state.properties.revision
         if view not in self._events or self._events[view][0] != key:
             self._events[view] = key, data_event(page, view)
@@ -128,12 +128,12 @@ class Live:
 
     @property
     def counts(self) -> dict[str, int]:
-        """For people."""
+        """The numbers of live readers and followed sessions, for status reports."""
         return {"readers": sum(map(len, self._turns)), "sessions": len(self._sessions)}
 
     @contextlib.contextmanager
     def reading(self, session: str, state: Relayed, reader: Reader) -> Iterator[Followed]:
-        """In this block the reader is woken by all that is newer than `state`."""
+        """Register `reader` for the duration of the block, so that any change after `state` wakes it."""
         if session not in self._sessions or self._sessions[session][1].done():
             followed = Followed(state, self._limits.live_bytes_max)
             self._sessions[session] = followed, self._tasks.spawn(self._follow(session, followed), "a followed session")
@@ -149,13 +149,13 @@ class Live:
             turn.discard(reader)
 
     def end_readers(self) -> None:
-        """Let all readers end: they come again, to any gateway."""
+        """End all readers. Their clients reconnect, possibly to another gateway."""
         for turn in self._turns:
             for reader in turn:
                 reader.end()
 
     async def round(self) -> None:
-        """Wake each reader once (rule 3); then forget what nobody needs."""
+        """Wake each reader once (rule 3), then drop unused subscriptions and cached messages."""
         for turn in self._turns:
             await asyncio.sleep(self._limits.sse_comment_ms / 1000 / len(self._turns))
             for reader in turn:
@@ -187,8 +187,8 @@ class Live:
                 try:
                     async with self._client.subscribe(session, followed.state.head, on_change=changed) as news:
                         while messages := await news.batch():
-                            await asyncio.sleep(0)  # `changed` comes first
-                            if looking is not None:  # they may be of the session's next life
+                            await asyncio.sleep(0)  # Let a pending `changed` callback run first.
+                            if looking is not None:  # The messages may belong to a recreated session.
                                 await looking
                             followed.add(messages)
                             del messages

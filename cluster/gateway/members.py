@@ -1,11 +1,11 @@
 """Authenticates requests, and applies each member's limits. Rules:
 
-1. A *member* proves its name and its `Rights` with a JWT from the application's back end or identity provider. The key
-   determines the algorithm, never the token. ``protocol.rights`` checks each request, as on every port.
-2. A gateway without a key accepts any name. So it serves only this machine: no proxy, and no web page of another origin.
-3. All tokens of one name share its limits, in each gateway. A request above a limit waits, in order of arrival: the official
-   clients lose data or stop when they get 429. Only a queue that is too long, or too slow, is answered with 429.
-4. Live reads have slots of their own, so that they cannot keep the same member's writes waiting.
+1. A *member* (an end user) proves its name and its `Rights` with a JWT from the application's back end or identity provider.
+   The key determines the algorithm, never the token. ``protocol.rights`` checks each request, as on every port.
+2. A gateway without a key accepts any name, so it serves only this machine: no proxy, and no web page of another origin.
+3. In each gateway, all tokens with the same name share their limits. A request above a limit waits in a FIFO queue, because the
+   official clients lose data or stop on 429. It gets 429 only if the queue is too long or too slow.
+4. Live reads have separate slots, so that they cannot block the same member's writes.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from trilogue.cluster.gateway.signing_keys import Key, KeyFiles, read_key
 __all__ = ["Account", "Admission", "Members", "Ticket", "TokenPolicy", "read_key"]
 
 CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max")
-"""What the claim "trilogue" may have."""
+"""The keys allowed in a token's "trilogue" claim."""
 ALL: Final = ("*",)
 EARLY_S: Final = 60
-"""Without a configured leeway, a token is accepted this long before its `nbf`, and not at all after its `exp`."""
+"""Without a configured leeway, a token is accepted up to this many seconds before its `nbf`, and never after its `exp`."""
 LEEWAY_S_MAX: Final = 3600
 _BEARER: Final = b"www-authenticate", b"Bearer"
 
@@ -60,7 +60,7 @@ class TokenPolicy(NamedTuple):
 
 
 class Members:
-    """Finds the rights of a request. The constructor raises `InvalidSettings`."""
+    """Authenticates requests and determines their rights. The constructor raises `InvalidSettings`."""
 
     def __init__(self, key_files: Sequence[str | Path], limits: Limits, policy: TokenPolicy | None = None) -> None:
         self._files, self._limits, self._policy = KeyFiles(key_files), limits, policy or TokenPolicy()
@@ -71,7 +71,7 @@ class Members:
         self._of_name = lru_cache(limits.http_tokens_kept_max)(_believed)
 
     def rights_of(self, headers: dict[bytes, bytes], unix_s: float) -> Rights:
-        """The rights of whoever has sent these headers. Raises `BadRequest` or `UsageError`."""
+        """Return the rights of the request with these headers. Raises `BadRequest` or `UsageError`."""
         if not self.has_keys:
             return self._of_name(headers.get(b"trilogue-sender", b"anonymous"))
         if abs(unix_s - self._polled_s) >= self._limits.http_keys_poll_ms / 1000:
@@ -92,7 +92,7 @@ class Members:
         scheme, _, token = authorization.partition(b" ")
         if scheme.lower() != b"bearer":
             raise BadRequest(401, "there is no token: send `Authorization: Bearer TOKEN`", _BEARER)
-        self._reload()  # the token may be the first one of a new key
+        self._reload()  # The token may be signed with a key that was just added.
         try:
             kid = jwt.get_unverified_header(token := token.strip()).get("kid")
             keys = [key for key in self._files.keys if kid is None or key.kid in (None, kid)]
@@ -141,14 +141,14 @@ def _believed(name: bytes) -> Rights:
 
 
 class Capacity:
-    """A semaphore with weights, served in order of arrival. A request above the maximum is served when nothing is in use."""
+    """A weighted FIFO semaphore. A request larger than the maximum is granted when nothing else is held."""
 
     def __init__(self) -> None:
         self._used = 0
         self._queue: deque[tuple[int, int, asyncio.Future[None]]] = deque()
 
     def try_acquire(self, amount: int, maximum: int) -> bool:
-        """Acquire the amount if that needs no wait."""
+        """Acquire `amount` if that is possible without waiting, and return whether it was acquired."""
         is_free = not amount or (not self._queue and self._fits(amount, maximum))
         self._used += amount * is_free
         return is_free
@@ -166,7 +166,7 @@ class Capacity:
             raise
 
     def release(self, amount: int) -> None:
-        """Return an amount, and serve the queue."""
+        """Release `amount`, and grant the queued requests that now fit."""
         self._used -= amount
         while self._queue and self._fits(*self._queue[0][:2]):
             wanted, _, granted = self._queue.popleft()
@@ -180,12 +180,12 @@ class Capacity:
 
 @dataclass(slots=True)
 class Account:
-    """A member's use of its limits. `open` counts its requests that have not ended, including the `queued` ones."""
+    """A member's current use of its limits. `open` counts its unfinished requests, including the `queued` ones."""
 
     budget: Budget
     open: int = 0
     queued: int = 0
-    turn: Capacity = field(default_factory=Capacity)  # held by the request that waits for the budget
+    turn: Capacity = field(default_factory=Capacity)  # held by the one request that is waiting for the rate budget
     requests: Capacity = field(default_factory=Capacity)
     live_reads: Capacity = field(default_factory=Capacity)
     bodies: Capacity = field(default_factory=Capacity)
@@ -199,7 +199,7 @@ class Ticket:
         self.held: dict[Capacity, int] = {}
 
     def reduce(self, capacity: Capacity, amount: int = 0) -> None:
-        """Keep at most this amount of a capacity."""
+        """Release whatever the request holds of `capacity` beyond `amount`."""
         if (spare := self.held.get(capacity, 0) - amount) > 0:
             self.held[capacity] = amount
             capacity.release(spare)
@@ -213,7 +213,7 @@ class Admission:
         self._accounts: dict[str, Account] = {}
         self._bodies = Capacity()
         self._waits: set[asyncio.Timeout] = set()
-        self.delayed = 0  # requests that have had to wait
+        self.delayed = 0  # number of requests that had to wait
 
     async def enter(self, rights: Rights, *, is_live: bool, body_bytes: int) -> Ticket:
         """Wait until the request may start, and reserve memory for its body. Call `leave` afterwards. Raises `BadRequest`."""
@@ -226,7 +226,7 @@ class Admission:
             (account.live_reads if is_live else account.requests, 1, rights.connections_max),
             (account.bodies, body_bytes, share_bytes),
             (account.turn, 1, 1),
-            (self._bodies, body_bytes, limits.http_bodies_bytes_max),  # last: a throttled member must not hold shared memory
+            (self._bodies, body_bytes, limits.http_bodies_bytes_max),  # Last, so a throttled member holds no shared memory.
         )
         was_delayed = False
         try:
@@ -247,7 +247,7 @@ class Admission:
         return ticket
 
     async def _pay(self, account: Account, rights: Rights) -> bool:
-        """Wait until the member is within its rates, and count a request. Return whether that needed a wait."""
+        """Wait until the member is within its rate limits, then charge one request. Return whether it had to wait."""
         if wait_s := account.budget.wait_s(self._loop.time()):
             async with self._queued(account, rights):
                 await asyncio.sleep(wait_s)
@@ -256,7 +256,7 @@ class Admission:
 
     @contextlib.asynccontextmanager
     async def _queued(self, account: Account, rights: Rights) -> AsyncIterator[None]:
-        """Bound a wait in the member's queue."""
+        """Limit the length of the member's queue and the time spent in it, raising a 429 error beyond either."""
         if account.queued >= self._limits.http_queued_max:
             raise BadRequest(429, f"{rights.name} has {account.queued} waiting requests: send fewer at once", RETRY_SOON)
         account.queued += 1
@@ -274,7 +274,7 @@ class Admission:
             account.queued -= 1
 
     def received(self, ticket: Ticket, rights: Rights, body_bytes: int) -> None:
-        """Count a complete body, and release the memory that it has not needed."""
+        """Charge for a fully received body, and release the unused part of its memory reservation."""
         ticket.account.budget.spend(rights, self._loop.time(), size_bytes=body_bytes)
         ticket.reduce(self._bodies, body_bytes)
         ticket.reduce(ticket.account.bodies, body_bytes)
@@ -286,12 +286,12 @@ class Admission:
             ticket.reduce(capacity)
 
     def end_waits(self) -> None:
-        """Answer all queued requests with 429, so that the server can stop."""
+        """Fail all queued requests with 429, so that the server can stop."""
         for wait in self._waits:
             if not wait.expired():
                 wait.reschedule(self._loop.time())
 
     def tidy(self) -> None:
-        """Forget the members that owe nothing."""
+        """Drop the accounts that have no open requests and no rate debt."""
         now_s = self._loop.time()
         self._accounts = {name: one for name, one in self._accounts.items() if one.open or one.budget.owed_s(now_s)}

@@ -1,9 +1,9 @@
-"""Runs a gateway in uvicorn, with the bounds that uvicorn leaves to a proxy. Rules:
+"""Runs a gateway in uvicorn, adding the limits that uvicorn leaves to a proxy. Rules:
 
-1. A request's head and its body each have a time, and the head has a size.
-2. If there are too many connections, the oldest one that is not being answered gives way.
-3. The rest of a body that was refused is read slowly, and thrown away: its sender may read no answer before it has sent all.
-4. A connection has one request at a time. If another one comes early, it ends after the first answer.
+1. A request's head and body each have a deadline, and the head has a size limit.
+2. Above the connection limit, the oldest connection without a request in progress is closed.
+3. The rest of a refused body is read slowly and discarded, because some clients read no response until they have sent it all.
+4. A connection carries one request at a time. If a second request is pipelined, it closes after the first response.
 5. An `Upgrade` header is ignored. The parser would skip such a request's body, so the request is parsed again without it.
 """
 
@@ -30,23 +30,23 @@ from trilogue.cluster.gateway.answers import problem
 from trilogue.cluster.gateway.app import Gateway
 from trilogue.cluster.settings import LOOPBACK
 
-FILES_SPARED = 256  # for the connections to the system
+FILES_SPARED = 256  # file descriptors reserved for connections to the system
 
 
 def check_host(host: str, has_keys: bool) -> None:
-    """Raise `InvalidSettings` if anybody could use the gateway."""
+    """Raise `InvalidSettings` if a gateway without keys would listen beyond loopback."""
     if not has_keys and host not in LOOPBACK:
         raise InvalidSettings(f"a gateway without a key lets anybody do anything: give it a key to listen on {host}")
 
 
 def bind(host: str, port: int) -> socket.socket:
-    """A socket that listens there. Raises `LaunchError`."""
+    """Return a socket listening on `host:port`. Raises `LaunchError`."""
     try:
         listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=4096)
     except OSError as error:
         why = str(error.strerror).partition(" (")[0]
         raise LaunchError(f"the gateway cannot listen at {join_address(host, port)}: {why}; name another port") from None
-    if sys.platform == "linux":  # a peer that takes no bytes for so long is gone
+    if sys.platform == "linux":  # Drop a peer that accepts no bytes for `http_idle_ms`.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEFAULT_LIMITS.http_idle_ms)
     return listener
 
@@ -54,7 +54,7 @@ def bind(host: str, port: int) -> socket.socket:
 async def serve(
     gateway: Gateway, listener: socket.socket, on_ready: Callable[[str], object], limits: Limits = DEFAULT_LIMITS
 ) -> None:
-    """Serve until this is cancelled; then finish the changes that are under way. `on_ready` is called with the URL."""
+    """Serve until cancelled, then finish the writes in flight. `on_ready` is called with the URL."""
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
@@ -74,7 +74,7 @@ async def serve(
     await server.startup([listener])
     try:
         on_ready(url)
-        while True:  # not uvicorn's own loop: that takes the signals, and wakes ten times a second
+        while True:  # uvicorn's own loop would take over the signals and wake ten times a second.
             await server.on_tick(0)
             await asyncio.sleep(1)
             door.sweep(asyncio.get_running_loop().time())
@@ -85,15 +85,15 @@ async def serve(
 
 
 class Door:
-    """All connections of a server."""
+    """Tracks a server's connections, to enforce the connection limit and the request deadlines."""
 
     def __init__(self, limits: Limits, connections_max: int) -> None:
         self.limits, self.connections_max = limits, connections_max
-        self.unserved: dict[HttpConnection, None] = {}  # those that are not being answered, the longest first
-        self.due_s: dict[HttpConnection, float] = {}  # those with half a request
+        self.unserved: dict[HttpConnection, None] = {}  # connections without a request in progress, oldest first
+        self.due_s: dict[HttpConnection, float] = {}  # deadlines of incomplete requests
 
     def sweep(self, now_s: float) -> None:
-        """End the connections whose request is late. The time in which the gateway delays a request does not count."""
+        """Close connections whose request missed its deadline. Delays caused by the gateway do not count."""
         for connection, due_s in [*self.due_s.items()]:
             if connection.is_delayed:
                 self.due_s[connection] = now_s + self.limits.http_body_ms / 1000
@@ -102,12 +102,12 @@ class Door:
 
 
 class HttpConnection(HttpToolsProtocol):
-    """uvicorn's connection, with the rules above."""
+    """uvicorn's HTTP connection, extended with this module's rules."""
 
     def __init__(self, door: Door, **arguments: Any) -> None:
         super().__init__(**arguments)
         self._door = door
-        self._head_bytes = 0  # since the last part of a body
+        self._head_bytes = 0  # bytes received since the last body chunk
         self._is_deaf = self._has_head = False
         self._head_without_upgrade = b""
 
@@ -119,7 +119,7 @@ class HttpConnection(HttpToolsProtocol):
         return self.flow.read_paused or self.cycle.waiting_for_100_continue
 
     def refuse(self, status: int, detail: str) -> None:
-        """End the connection; with this answer, unless the request has one."""
+        """Close the connection, after sending this error unless a response has already started."""
         if not (self._has_head and self.cycle.response_started) and not self.transport.is_closing():
             _, headers, body = problem(status, detail, (b"connection", b"close"))
             lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}".encode(), *map(b": ".join, headers)]
@@ -140,7 +140,7 @@ class HttpConnection(HttpToolsProtocol):
         self._door.unserved[self] = None
         self._expect_head()
         if len(self.connections) > self._door.connections_max:
-            next(iter(self._door.unserved)).refuse(429, "this gateway has too many connections: come again")
+            next(iter(self._door.unserved)).refuse(429, "this gateway has too many connections: try again")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._forget()
@@ -168,12 +168,12 @@ class HttpConnection(HttpToolsProtocol):
 
     def send_400_response(self, msg: str) -> None:
         if not self._is_deaf:
-            self.refuse(400, "this is not a request of HTTP/1.1")
+            self.refuse(400, "this is not a valid HTTP/1.1 request")
 
     def on_message_begin(self) -> None:
         if self.cycle is not None and not self.cycle.response_complete:
             self._is_deaf, self.cycle.keep_alive = True, False
-            raise ProtocolError("a request before the answer to the last one")  # this stops the parser
+            raise ProtocolError("a request before the answer to the last one")  # Raising stops the parser.
         self._expect_head()
         super().on_message_begin()
 
@@ -205,7 +205,7 @@ class HttpConnection(HttpToolsProtocol):
         if self._head_without_upgrade:
             return
         self._has_head = False
-        if not self.cycle.response_complete:  # otherwise uvicorn has no timer for the idle connection
+        if not self.cycle.response_complete:  # After an early response uvicorn sets no idle timer, so keep our deadline.
             self._door.due_s.pop(self, None)
         super().on_message_complete()
 

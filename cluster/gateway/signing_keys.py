@@ -42,7 +42,7 @@ _ADVICE: Final = (
 
 
 class Key(NamedTuple):
-    """A verification key. One without a `kid` is tried for every token."""
+    """A verification key. A key without a `kid` is tried for every token."""
 
     value: Any
     algorithm: str
@@ -86,7 +86,7 @@ def _secrets(text: str, data: bytes) -> list[Key]:
     if len(text) < SECRET_BYTES_MIN or not text.isascii() or text.startswith(("ssh-", "ecdsa-", "http://", "https://", "<")):
         return []
     secrets = {text.encode()}
-    if data.isascii() and b"\0" not in data:  # a back end that reads the file as bytes keeps the CRLF between its lines
+    if data.isascii() and b"\0" not in data:  # A back end that reads the file as bytes keeps its CRLFs.
         secrets.add(data.strip())
     return [Key(secret, "HS256") for secret in sorted(secrets)]
 
@@ -121,7 +121,7 @@ def _keys_in_json(text: str, path: str | Path) -> list[Key]:
 
 
 def _usable(value: object, algorithm: str | None = None, kid: str | None = None) -> list[Key]:
-    """Return the public key with its algorithm, or nothing if it is weak, unsupported or meant for another algorithm."""
+    """Return [the key with its algorithm], or [] if it is weak, unsupported or meant for another algorithm."""
     algorithms: Sequence[str] = ()
     if isinstance(value, Ed25519PublicKey):
         algorithms = ("EdDSA",)
@@ -133,7 +133,7 @@ def _usable(value: object, algorithm: str | None = None, kid: str | None = None)
 
 
 class KeyFiles:
-    """The current keys of several files. The constructor raises as `read_key`."""
+    """The current keys of several key files. The constructor raises the same errors as `read_key`."""
 
     def __init__(self, paths: Sequence[str | Path]) -> None:
         self._versions = {path: _version_of(path) for path in paths}
@@ -141,14 +141,11 @@ class KeyFiles:
 
     @property
     def keys(self) -> list[Key]:
-        """All keys."""
         return [key for keys in self._keys.values() for key in keys]
 
     def reload(self) -> bool:
-        """Read the files that have changed, and return whether any was read.
-
-        A file that is missing or damaged, such as half a download, keeps its earlier keys.
-        """
+        """Reread the files that have changed, and return whether any keys were reloaded. If a file is missing or damaged, such
+        as a partial download, its previous keys stay in use."""
         changed = False
         for path, known in self._versions.items():
             if known != () and (version := _version_of(path)) != known:
@@ -156,7 +153,7 @@ class KeyFiles:
                 try:
                     keys = read_key(path, allow_empty_jwks=True)
                     if any(key.is_secret for key in keys) and not any(key.is_secret for key in self._keys[path]):
-                        # For example, a download has saved an error message, which anybody could sign with.
+                        # A failed download may have saved an error page, which anybody could use as the secret.
                         raise InvalidSettings(f"{path} had public keys, and now has other text")
                     self._keys[path], changed = keys, True
                 except InvalidSettings as error:

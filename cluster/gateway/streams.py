@@ -1,12 +1,12 @@
-"""Durable Streams 1.0 (github.com/durable-streams/durable-streams, PROTOCOL.md), on sessions. Pure. Rules:
+"""Maps Durable Streams 1.0 (github.com/durable-streams/durable-streams, PROTOCOL.md) onto sessions. No I/O. Rules:
 
 1. A stream is a session, and one POST is one message. An *offset* is the seq after which to read, in 16 digits.
-2. Of a JSON array, the text between its brackets is stored. So a read is the bodies, with commas, in brackets.
-3. Python's clients may write any bytes into any session. Where JSON is promised, a body that is none is read as a string.
-4. Another body under a used number is refused. The protocol would drop it in silence (G5).
-5. Messages can be erased, so a cache must always ask again. The ETag has the session's revision.
-6. The official producers repeat a request at once after a 403, and after a 409 that lets them assume a gap. So a producer gets
-   403 only for a stale epoch, and each 409 names a Producer-Expected-Seq.
+2. For a JSON array, the text between its brackets is stored. A read joins the bodies with commas and adds brackets.
+3. Python clients may write any bytes to any session. Where JSON is promised, a non-JSON body is returned as a string.
+4. A different body under an already used producer seq is refused. The protocol would silently drop it (G5).
+5. Messages can be erased, so caches must always revalidate. The ETag includes the session's revision.
+6. The official producers retry at once after a 403, and after a 409 that looks like a gap. A producer therefore gets 403 only
+   for a stale epoch, and every 409 carries a Producer-Expected-Seq.
 7. A content type keeps its charset and no other parameter. JSON is always UTF-8, so it keeps none.
 """
 
@@ -41,18 +41,18 @@ from trilogue.cluster.gateway.answers import JSON, NO_STORE, Answer, BadRequest,
 
 BYTES: Final = "application/octet-stream"
 FIRST, NOW = -1, -2
-"""Offsets: the first message that is there; the head."""
-CURSOR_BEGIN_S, CURSOR_STEP_S, CURSOR_JUMP_MAX = 1_728_432_000, 20, 180  # the protocol's section 8.1
+"""Special offsets: the oldest retained message, and the session's current end."""
+CURSOR_BEGIN_S, CURSOR_STEP_S, CURSOR_JUMP_MAX = 1_728_432_000, 20, 180  # from section 8.1 of the protocol
 UP_TO_DATE: Final = b"stream-up-to-date", b"true"
 CLOSED: Final = b"stream-closed", b"true"
 MISSING: Final = problem(404, "there is no such session: PUT creates it")
 NOT_BUILT: Final = {
     b"stream-seq": (400, "Stream-Seq is not supported: use Producer-Id, Producer-Epoch and Producer-Seq, or If-Match"),
-    b"stream-ttl": (400, "a session does not expire by itself: use `trilogue up --keep-for`"),
-    b"stream-expires-at": (400, "a session does not expire by itself: use `trilogue up --keep-for`"),
+    b"stream-ttl": (400, "sessions do not expire individually: use `trilogue up --keep-for`"),
+    b"stream-expires-at": (400, "sessions do not expire individually: use `trilogue up --keep-for`"),
     b"stream-forked-from": (501, "forks are not supported: copy the messages into a new session"),
 }
-# A browser that opens a session must not run it as a page of this origin.
+# These headers stop a browser from running a session's content as a page of this origin.
 _NO_PAGE: Final = (b"content-security-policy", b"sandbox"), (b"cross-origin-resource-policy", b"same-origin")
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
 _OFFSET: Final = re.compile(r"[0-9]{16}")
@@ -68,14 +68,14 @@ def check_not_reserved(session: str) -> None:
 
 
 def for_producer(answer: Answer) -> Answer:
-    """Adapt a refusal of rights for a request with a Producer-Id (rule 6)."""
+    """Turn a permission error (403) into a 400 for a request with a Producer-Id (rule 6)."""
     if answer.status != 403 or b"producer-epoch" in dict(answer.headers):
         return answer
     return problem(400, f"forbidden: {value_of(answer.body)['detail']}")
 
 
 def offset_of(seq: int) -> bytes:
-    """The offset after this seq."""
+    """Return the offset that resumes reading after `seq`."""
     return b"%016d" % seq
 
 
@@ -89,7 +89,7 @@ def _number(name: str, text: bytes, most: int) -> int:
 
 
 def change_of(request: Request) -> tuple[Relay, str]:
-    """The relay for a PUT, POST or DELETE of a session, and its producer ("": none). Raises `BadRequest`."""
+    """Parse a PUT, POST or DELETE of a session into (mutation, producer id or ""). Raises `BadRequest`."""
     method, session, _, headers, raw = request
     for name in NOT_BUILT.keys() & headers.keys():
         raise BadRequest(*NOT_BUILT[name])
@@ -106,7 +106,7 @@ def change_of(request: Request) -> tuple[Relay, str]:
 
 
 def edit_of(request: Request) -> Relay:
-    """The relay for a PUT or DELETE of SESSION/SEQ. Raises `BadRequest`."""
+    """Parse a PUT or DELETE of SESSION/SEQ into a mutation. Raises `BadRequest`."""
     if b"if-match" in request.headers:
         raise BadRequest(400, "an edit has no condition: leave If-Match out")
     session, _, seq = request.name.rpartition("/")
@@ -136,7 +136,7 @@ def _content_type(headers: dict[bytes, bytes]) -> str:
 
 
 def fits_type(sent: str, stored: str) -> bool:
-    """Return whether a body of the type `sent` can be part of a session of the type `stored`."""
+    """Return whether a body of type `sent` may be appended to a session of type `stored`."""
     if types_match(sent, stored):
         return True
     codecs_used = _codec_of(sent), _codec_of(stored)
@@ -146,10 +146,10 @@ def fits_type(sent: str, stored: str) -> bool:
 
 @lru_cache(maxsize=256)
 def _codec_of(kind: str) -> str:
-    """Return Python's name of a type's charset, which is UTF-8 by default. The result is empty for an unknown charset."""
+    """Return the Python codec name for a content type's charset (UTF-8 by default), or "" if it is unknown."""
     try:
         name = codecs.lookup(kind.partition("; charset=")[2] or "utf-8").name
-        b"a".decode(name, "replace")  # fails for codecs that are not text encodings
+        b"a".decode(name, "replace")  # This fails for codecs that are not text encodings.
     except (LookupError, UnicodeError):
         return ""
     return "" if name in _PYTHON_ONLY_CODECS else name
@@ -177,12 +177,12 @@ def _producer(headers: dict[bytes, bytes]) -> tuple[str, int]:
 
 def _if_head(tag: bytes) -> int:
     if not _OFFSET.fullmatch(text := tag.strip(b'"').decode("latin-1")):
-        raise BadRequest(400, "If-Match takes the Stream-Next-Offset of an earlier answer")
+        raise BadRequest(400, "If-Match takes the Stream-Next-Offset of an earlier response")
     return int(text)
 
 
 def changed(relay: Relay, answer: Relayed) -> Answer:
-    """The answer to a request that has become this relay. The offset is the one after its own message, if it has one."""
+    """Return the response to a mutation. Its offset follows the mutation's own message, if it wrote one."""
     outcome, properties = answer.outcome, answer.properties
     headers = [(b"stream-next-offset", offset_of(answer.seq or answer.head)), *[CLOSED] * properties.closed]
     kind = properties.content_type or BYTES
@@ -223,7 +223,7 @@ def _refused(relay: Relay, answer: Relayed, headers: list[Header]) -> Answer:
         case Outcome.CLOSED:
             return problem(409, "the session is closed: write to another one", *headers)
         case Outcome.OVERTAKEN:
-            return problem(412, "somebody was faster: read what is new, and decide again", *headers)
+            return problem(412, "another write came first: read the new messages, then decide again", *headers)
     state = "closed" if properties.closed else "open"
     return problem(409, f"the session is {state}, and its Content-Type is {properties.content_type or BYTES}", *headers)
 
@@ -232,7 +232,7 @@ def _refused(relay: Relay, answer: Relayed, headers: list[Header]) -> Answer:
 
 
 class Reading(NamedTuple):
-    """What a GET asks for. `after` may be FIRST or NOW."""
+    """The parsed query of a GET. `after` is a seq, `FIRST` or `NOW`."""
 
     after: int
     live: str
@@ -243,7 +243,7 @@ class Reading(NamedTuple):
 
 
 class Page(NamedTuple):
-    """The `messages` up to the seq `upto`, of a session that was as `state` says before they were read."""
+    """A page of `messages` ending at seq `upto`. `state` is the session's state from before the read."""
 
     state: Relayed
     upto: int
@@ -251,12 +251,12 @@ class Page(NamedTuple):
 
     @property
     def is_end(self) -> bool:
-        """Whether nothing will ever follow."""
+        """Whether the session is closed and this page reaches its end."""
         return self.state.properties.closed and self.upto >= self.state.head
 
 
 def reading_of(request: Request, limits: Limits) -> Reading:
-    """Raises `BadRequest`."""
+    """Parse the query of a GET. Raises `BadRequest`."""
     pairs = parse_qsl(request.query.decode("latin-1"), keep_blank_values=True)
     asked, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
     live, view, cursor = asked.get("live", ""), asked.get("view", ""), asked.get("cursor", "").encode()
@@ -269,22 +269,22 @@ def reading_of(request: Request, limits: Limits) -> Reading:
         offset = request.headers[b"last-event-id"].decode("latin-1")
     after = int(offset) if _OFFSET.fullmatch(offset) else {"-1": FIRST, "now": NOW}.get(offset)
     if after is None:
-        raise BadRequest(400, "an offset is -1, now, or the Stream-Next-Offset of an earlier answer")
+        raise BadRequest(400, "an offset is -1, now, or the Stream-Next-Offset of an earlier response")
     limit, revision = (_number(name, asked.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
     most = limits.page_messages_max
     return Reading(after, live, view, min(limit or most, most), int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision)
 
 
 def cursor_of(reading: Reading, now_s: float, chance: float) -> int:
-    """A cursor above the reader's: so a cache never gives it the same empty answer twice. `chance` is from 0 to below 1."""
+    """Return a cursor above the reader's, so that no cache repeats an empty response. `chance` is random in [0, 1)."""
     now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S
     return now if reading.cursor < now else reading.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
 
 
 def gone(first_available: int) -> Answer:
-    """The answer to an offset whose messages were trimmed or deleted."""
+    """Return the 410 response for an offset whose messages were trimmed or deleted."""
     first = offset_of(first_available - 1)
-    return problem(410, f"these messages are gone: go on with offset={first.decode()}", (b"stream-first-offset", first))
+    return problem(410, f"these messages are gone: continue with offset={first.decode()}", (b"stream-first-offset", first))
 
 
 def _kind(state: Relayed, view: str) -> str:
@@ -303,7 +303,7 @@ def _values(body: bytes) -> bytes:
 
 
 def _content(state: Relayed, body: bytes, edit: str) -> bytes:
-    """The last fields of a message in a view."""
+    """Encode a message's "edit", "values" and "base64" fields for a JSON view."""
     kind, mark = state.properties.content_type, b'"edit":"%b",' % edit.encode() if edit else b""
     if not body or kind in (JSON, ""):
         return b'%b"values":[%b]' % (mark, _values(body))
@@ -313,7 +313,7 @@ def _content(state: Relayed, body: bytes, edit: str) -> bytes:
 
 
 def body_of(page: Page, view: str) -> bytes:
-    """The messages, as readers get them."""
+    """Encode the page's messages as a response body."""
     state, messages = page.state, page.messages
     if view:
         rows = (
@@ -331,12 +331,12 @@ def _place(page: Page) -> list[Header]:
 
 
 def described(state: Relayed) -> Answer:
-    """The answer to HEAD."""
+    """Return the response to a HEAD request."""
     return Answer(200, [(b"content-type", _kind(state, "").encode()), NO_STORE, *_place(Page(state, state.head))])
 
 
 def read(request: Request, reading: Reading, page: Page, cursor: int) -> Answer:
-    """The answer to a GET, or to a long poll."""
+    """Return the response to a plain GET or a long poll."""
     headers = [*_place(page), *_NO_PAGE, *[(b"stream-cursor", b"%d" % cursor)] * bool(reading.live)]
     if reading.live and not page.messages:
         return Answer(204, [*headers, NO_STORE])
@@ -348,7 +348,7 @@ def read(request: Request, reading: Reading, page: Page, cursor: int) -> Answer:
 
 
 def edits_read(state: Relayed, edits: list[Edit], upto: int | None) -> Answer:
-    """The answer to `view=edits`. More follow after the revision `upto`, unless that is None."""
+    """Return the response for `view=edits`. Unless `upto` is None, more edits follow after that revision."""
     rows = ((one.seq, _content(state, one.body or b"", "erased" if one.body is None else "replaced")) for one in edits)
     revision = b"%d" % (state.properties.revision if upto is None else upto)
     headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision), *[UP_TO_DATE] * (upto is None)]
@@ -356,23 +356,23 @@ def edits_read(state: Relayed, edits: list[Edit], upto: int | None) -> Answer:
 
 
 def events_headers(state: Relayed, view: str) -> list[Header]:
-    """The headers of a stream of server-sent events."""
+    """Return the response headers for a stream of server-sent events."""
     headers = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
     return headers if _is_text(_kind(state, view)) else [*headers, (b"stream-sse-data-encoding", b"base64")]
 
 
 def data_event(page: Page, view: str) -> bytes:
-    """The page's messages as an event. Line ends in them cannot begin another one."""
+    """Encode the page as one SSE data event. Line breaks in the messages cannot start another event."""
     data, kind = body_of(page, view), _kind(page.state, view)
-    if _is_text(kind) and _codec_of(kind) not in ("utf-8", ""):  # an event stream is always UTF-8
+    if _is_text(kind) and _codec_of(kind) not in ("utf-8", ""):  # An event stream is always UTF-8.
         data = "".join(_text_of(one.body, kind) for one in page.messages).encode(errors="replace")
     lines = re.split(rb"\r\n|\r|\n", data) if _is_text(kind) else [base64.b64encode(data)]
-    fields = b"".join(b"data:%b%b\n" % (b" " * line.startswith(b" "), line) for line in lines)  # a reader drops one space
+    fields = b"".join(b"data:%b%b\n" % (b" " * line.startswith(b" "), line) for line in lines)  # SSE parsers drop one space.
     return b"event: data\n%bid:%b\n\n" % (fields, offset_of(page.upto))
 
 
 def control_event(page: Page, cursor: int) -> bytes:
-    """Says where the reader is now."""
+    """Encode the SSE control event that reports the reader's next offset."""
     more = b'"streamClosed":true' if page.is_end else b'"streamCursor":"%d"' % cursor
     more += b',"upToDate":true' * (page.upto >= page.state.head)
     offset, revision = offset_of(page.upto), page.state.properties.revision

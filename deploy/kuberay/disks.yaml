@@ -1,4 +1,4 @@
-# A disk for each pod that has stores. All messages are here: who deletes these claims deletes the messages.
+# One disk for each pod with stores. They hold all messages: deleting these claims deletes the messages.
 apiVersion: v1
 kind: List
 items:
@@ -8,7 +8,7 @@ items:
   spec: &disk
     accessModes: [ReadWriteOnce]
     resources: {requests: {storage: 50Gi}}
-    # storageClassName: a fast one, also of local disks. It needs volumeBindingMode: WaitForFirstConsumer, or a disk may be
-    # where its pod cannot be.
+    # storageClassName: choose a fast class; local disks work. It needs volumeBindingMode: WaitForFirstConsumer, or a disk
+    # may be provisioned where its pod cannot run.
 - {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: trilogue-2}, spec: *disk}
 - {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: trilogue-3}, spec: *disk}

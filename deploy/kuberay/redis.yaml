@@ -1,4 +1,4 @@
-# Where Ray's head keeps what it knows about the cluster, so that its pod may be replaced. No message is here.
+# Holds the Ray head's cluster metadata, so that the head pod can be replaced. It holds no messages.
 apiVersion: v1
 kind: Service
 metadata: {name: trilogue-redis}

@@ -1,4 +1,4 @@
-"""Gateways as users start them: by `up --http`, by `trilogue gateway`, and inside Ray Serve. And those who abuse them."""
+"""Gateways started by `up --http`, by `trilogue gateway` and inside Ray Serve, with both normal and abusive clients."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def status_of(url: str) -> int:
     return 0
 
 
-def test_up_leaves_a_gateway_that_serves_the_documents_curl_comes_back_and_is_replaced(system: LocalSystem) -> None:
+def test_gateway_started_by_up_serves_the_documented_curl_commands_restarts_and_is_replaced(system: LocalSystem) -> None:
     url = json.loads(system.try_up("--http", "0", "--json").stdout)["http"]
     session = re.search(r"```console\n.*?\n(.*?)\$ curl -N", DOCUMENT, re.DOTALL)[1].replace("http://127.0.0.1:4437", url)
     script = "\n".join(line[2:] for line in session.splitlines() if line.startswith("$ "))
@@ -60,7 +60,7 @@ def test_up_leaves_a_gateway_that_serves_the_documents_curl_comes_back_and_is_re
     eventually(lambda: status_of(url) == 0, COMMAND_TIMEOUT_S, "it has ended")
 
 
-def test_wrong_options_are_one_line_and_ctrl_c_ends_a_gateway_with_its_streams(system: LocalSystem) -> None:
+def test_invalid_options_get_a_one_line_error_and_ctrl_c_stops_the_gateway_and_its_streams(system: LocalSystem) -> None:
     with LocalGateway(system) as gateway, gateway.http() as http:
         for options, why in (
             (("--listen", "0.0.0.0"), "give it a key"), (("--key", "/dev/null"), "has no key"),
@@ -75,7 +75,7 @@ def test_wrong_options_are_one_line_and_ctrl_c_ends_a_gateway_with_its_streams(s
         assert gateway.process.wait() == 0
 
 
-def test_an_erased_message_leaves_the_disks_and_the_export(system: LocalSystem) -> None:
+def test_erased_message_is_removed_from_the_disks_and_the_export(system: LocalSystem) -> None:
     export = str(system.root / "export")
 
     def files_with(text: bytes) -> int:
@@ -102,7 +102,7 @@ def test_an_erased_message_leaves_the_disks_and_the_export(system: LocalSystem) 
     system.verify()
 
 
-def test_an_upgrade_is_ignored_and_the_gateway_is_in_the_status_until_sigterm_ends_it(system: LocalSystem) -> None:
+def test_upgrade_header_is_ignored_and_the_gateway_is_in_the_status_until_sigterm(system: LocalSystem) -> None:
     def listed() -> list[dict[str, object]]:
         return [one for one in json.loads(system.run("status", "--json").stdout)["gateways"] if one["url"] == gateway.url]
 
@@ -121,7 +121,7 @@ def test_an_upgrade_is_ignored_and_the_gateway_is_in_the_status_until_sigterm_en
         assert listed() == []
 
 
-def test_a_delayed_request_does_not_time_out_with_its_unread_body(system: LocalSystem) -> None:
+def test_throttled_request_does_not_time_out_while_its_body_is_unread(system: LocalSystem) -> None:
     (key := system.root / "key").write_text(SECRET)
     headers = {"authorization": f"Bearer {token_of('ann', bytes_per_s=60_000)}"}  # the second request waits for 5 s
 
@@ -140,7 +140,7 @@ def test_a_delayed_request_does_not_time_out_with_its_unread_body(system: LocalS
 
 
 def abuse(port: int) -> dict[str, set[int]]:
-    """Abuse the gateway; return its statuses for each kind of abuse."""
+    """Send abusive requests to the gateway, and return the response statuses for each kind of abuse."""
 
     def begin(text: str) -> socket.socket:
         one = socket.create_connection(("127.0.0.1", port))
@@ -161,7 +161,7 @@ def abuse(port: int) -> dict[str, set[int]]:
     said, chunked = post(eve, f"content-length: {10**8}\r\n\r\n"), post(eve, f"transfer-encoding: chunked\r\n\r\n{10**8:x}\r\n")
     for number in range(1000):
         for one, part in ((said, bytes(10**5)), (chunked, bytes(10**5)), (slow[number % len(slow)], b"x")):
-            with contextlib.suppress(ConnectionError):  # its time is over
+            with contextlib.suppress(ConnectionError):  # The connection may have timed out.
                 one.sendall(part)
     asked = {
         "no token": [post("")], "expired": [post(token_of("eve", -1))], "another's": [post(token_of("eve", write=["own"]))],
@@ -172,8 +172,8 @@ def abuse(port: int) -> dict[str, set[int]]:
     return {name: {*map(answer, some)} for name, some in asked.items()}
 
 
-def test_each_abuse_gets_one_clear_refusal_and_a_good_member_goes_on_g11(system: LocalSystem) -> None:
-    """The good member's waits are printed (`-s`)."""
+def test_each_abuse_gets_one_clear_refusal_while_a_normal_member_is_still_served_g11(system: LocalSystem) -> None:
+    """Run with `-s` to see the normal member's latencies."""
 
     def wait_ms() -> float:
         began_s = time.perf_counter()
@@ -199,7 +199,7 @@ def test_each_abuse_gets_one_clear_refusal_and_a_good_member_goes_on_g11(system:
 
 
 @pytest.mark.long
-def test_the_documents_program_for_ray_serve_runs_as_it_stands(system: LocalSystem) -> None:
+def test_documented_ray_serve_program_runs_unchanged(system: LocalSystem) -> None:
     program = next(code for code in re.findall(r"```python\n(.*?)```", DOCUMENT, re.DOTALL) if "serve.run" in code)
     (system.root / "jwt.key").write_text(SECRET)
     command = [sys.executable, "-c", program.replace("/etc/chat", str(system.root)) + "\nimport sys; sys.stdin.read()"]
@@ -216,7 +216,7 @@ def test_the_documents_program_for_ray_serve_runs_as_it_stands(system: LocalSyst
 
 
 @pytest.mark.long
-def test_bench_gateway_measures_and_finds_nothing_wrong_g7(system: LocalSystem) -> None:
+def test_gateway_benchmark_runs_and_passes_its_checks_g7(system: LocalSystem) -> None:
     options = "--messages 100 --idle 20 --readers 20 --sessions 50 --seconds 1 --data bench --json all.json --plot all.png"
     command = [sys.executable, "-m", "trilogue.cluster", "bench", "gateway", *options.split()]
     subprocess.run(command, env=system.environment, cwd=system.root, check=True)

@@ -1,4 +1,4 @@
-"""The chat page in a real Chromium, before a real system. Each device has a network of its own, which the tests cut."""
+"""The chat page in a real Chromium, against a real system. Each device has its own network, which the tests can cut."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ALL_IN_INDEXED_DB = """async () => {
 
 
 class Room:
-    """A new session, as Python's client sees it."""
+    """A new session, accessed through the Python client."""
 
     def __init__(self, client: SyncClient, gateway: LocalGateway) -> None:
         self.name, self._client, self._gateway = f"tea & cake/küche #{uuid.uuid4().hex[:8]}", client, gateway
@@ -75,7 +75,7 @@ class Device:
         return page
 
     def signed_in(self, **rights: Any) -> Page:
-        """A tab that shows the room, and would open without a network."""
+        """Return a signed-in tab that shows the room and has cached the page for offline use."""
         page = self.tab(token=token_of(self.member, **rights))
         expect(page.locator("#top")).not_to_be_empty()
         page.evaluate("navigator.serviceWorker.ready.then(() => {})")
@@ -90,7 +90,7 @@ class Device:
 
 
 def chromium() -> dict[str, Any]:
-    """How to launch it; without it the test is skipped, or fails in CI."""
+    """Return Chromium's launch options. If it is not installed, skip the test, or fail in CI."""
     if not (path := find_server("chromium")):
         missing("chromium")
     return {"executable_path": path, "args": ["--no-proxy-server", "--disable-gpu"]}
@@ -163,7 +163,7 @@ def write(page: Page, *texts: str) -> None:
 
 
 def shows(page: Page, texts: list[str], states: list[str] | None = None) -> None:
-    """Waits until these are all messages, and these the states of the member's own."""
+    """Wait until the page shows exactly `texts`, and the member's own messages have `states`."""
     expect(page.locator("#messages .text")).to_have_text(texts)
     if states is not None:
         expect(page.locator("#messages .state")).to_have_text(states)
@@ -176,7 +176,7 @@ def press(page: Page, button: str) -> None:
 # ---------------------------------------------------------------------- a bad network
 
 
-def test_what_waits_when_the_browser_ends_is_sent_after_its_next_start(
+def test_messages_pending_when_the_browser_exits_are_sent_after_its_next_start(
     playwright: Playwright, gateway: LocalGateway, room: Room, tmp_path: Path
 ) -> None:
     with BadHttpNetwork(seed=0) as network:
@@ -195,7 +195,7 @@ def test_what_waits_when_the_browser_ends_is_sent_after_its_next_start(
     assert (room.texts(), device.errors) == (["one", "two"], [])
 
 
-def test_what_is_written_offline_is_sent_later_and_shown_in_the_order_of_seqs(device: Device, room: Room) -> None:
+def test_messages_written_offline_are_sent_later_and_shown_in_seq_order(device: Device, room: Room) -> None:
     page = device.signed_in()
     device.go_offline()
     expect(page.get_by_role("status")).to_contain_text("No connection")
@@ -208,7 +208,7 @@ def test_what_is_written_offline_is_sent_later_and_shown_in_the_order_of_seqs(de
     assert room.texts() == [*faster, "one", "two"]
 
 
-def test_the_page_reloads_without_a_network_and_has_all_it_had(device: Device, room: Room) -> None:
+def test_page_reloads_offline_with_all_its_messages(device: Device, room: Room) -> None:
     write(page := device.signed_in(), "one")
     shows(page, ["one"], ["stored"])
     device.go_offline()
@@ -228,7 +228,7 @@ def test_a_message_whose_ack_is_lost_is_sent_again_and_stored_once(device: Devic
     write(page, "once")
     eventually(lambda: network.acks_swallowed, DEADLINE_S, "an ack")
     with page.expect_event("requestfailed", lambda request: "producer-id" in request.headers):
-        device.go_offline()  # after a mere cut, Chromium would send it again by itself
+        device.go_offline()  # If only the connection were cut, Chromium would resend automatically.
     before = network.acks_swallowed
     device.go_online()
     eventually(lambda: network.acks_swallowed > before, DEADLINE_S, "the retry's ack")
@@ -241,7 +241,7 @@ def test_a_message_whose_ack_is_lost_is_sent_again_and_stored_once(device: Devic
     assert room.texts() == ["once", "next"]
 
 
-def test_two_tabs_share_one_outbox_and_one_goes_on_when_the_other_closes(device: Device, room: Room) -> None:
+def test_two_tabs_share_one_outbox_and_one_continues_when_the_other_closes(device: Device, room: Room) -> None:
     tabs, texts = [device.signed_in(), device.tab()], ["one", "two", "three", "four"]
     device.go_offline()
     for n, text in enumerate(texts):
@@ -256,7 +256,7 @@ def test_two_tabs_share_one_outbox_and_one_goes_on_when_the_other_closes(device:
     assert room.texts() == [*texts, "five", "six"]
 
 
-def test_silence_is_taken_for_a_dead_connection(device: Device, room: Room) -> None:
+def test_connection_without_heartbeats_is_treated_as_dead(device: Device, room: Room) -> None:
     device.context.clock.install()
     room.post("before")
     shows(page := device.signed_in(), ["before"])
@@ -266,7 +266,7 @@ def test_silence_is_taken_for_a_dead_connection(device: Device, room: Room) -> N
     room.post("meanwhile")
     page.clock.fast_forward(25_000)
     expect(page.get_by_role("status")).to_contain_text("No connection")
-    eventually(lambda: page.title() and given_up, DEADLINE_S, "the page gives its connection up")  # a call delivers events
+    eventually(lambda: page.title() and given_up, DEADLINE_S, "the page gives its connection up")  # `title()` pumps events.
     device.network.be_silent(False)
     shows(page, ["before", "meanwhile"])
 
@@ -274,7 +274,7 @@ def test_silence_is_taken_for_a_dead_connection(device: Device, room: Room) -> N
 # ---------------------------------------------------------------------- refusals
 
 
-def test_a_refused_message_stays_in_sight_and_blocks_no_later_one(device: Device, room: Room) -> None:
+def test_refused_message_stays_visible_and_does_not_block_later_messages(device: Device, room: Room) -> None:
     write(page := device.signed_in(write=[]), "refused")
     shows(page, ["refused"], ["not sent"])
     page.goto(device.address(token=(token := token_of(device.member))))
@@ -286,7 +286,7 @@ def test_a_refused_message_stays_in_sight_and_blocks_no_later_one(device: Device
     assert room.texts() == ["later", "refused"]
 
 
-def test_messages_for_a_session_that_was_deleted_meanwhile_begin_a_new_one(device: Device, room: Room) -> None:
+def test_messages_for_a_session_deleted_in_the_meantime_recreate_it(device: Device, room: Room) -> None:
     write(page := device.signed_in(), "old")
     shows(page, ["old"], ["stored"])
     device.go_offline()
@@ -302,7 +302,7 @@ def test_messages_of_an_earlier_system_at_this_address_are_forgotten(
 ) -> None:
     room.post("old", "older")
     shows(page := device.signed_in(), ["old", "older"])
-    (other := Room(client, gateway)).post("new")  # plays the same session in a new system
+    (other := Room(client, gateway)).post("new")  # Stands in for the same session in a new system.
     page.route("**/v1/stream/**", lambda route: route.continue_(url=route.request.url.replace(room.name[-8:], other.name[-8:])))
     device.network.cut()
     shows(page, ["new"])
@@ -322,7 +322,7 @@ def test_messages_wait_for_a_new_token_when_the_old_one_has_expired(device: Devi
     assert room.texts() == ["patient"]
 
 
-def test_the_next_member_in_a_browser_sees_nothing_of_the_last_one(device: Device, room: Room) -> None:
+def test_next_member_in_the_same_browser_sees_no_data_of_the_previous_member(device: Device, room: Room) -> None:
     write(page := device.signed_in(write=[]), "private")
     shows(page, ["private"], ["not sent"])
     with page.expect_event("load"):
@@ -336,7 +336,7 @@ def test_the_next_member_in_a_browser_sees_nothing_of_the_last_one(device: Devic
 # ---------------------------------------------------------------------- reading
 
 
-def test_messages_are_unread_until_they_are_shown_and_then_their_sender_learns_it(
+def test_messages_are_unread_until_shown_and_then_their_sender_gets_a_receipt(
     device: Device, new_device: Callable[..., Device], client: SyncClient, room: Room
 ) -> None:
     phone = new_device(viewport={"width": 390, "height": 780})
@@ -353,7 +353,7 @@ def test_messages_are_unread_until_they_are_shown_and_then_their_sender_learns_i
     assert client.unread(phone.member) == {}
 
 
-def test_edits_reach_a_member_who_watches_and_one_who_was_offline(new_device: Callable[..., Device], room: Room) -> None:
+def test_edits_reach_both_an_online_member_and_one_who_was_offline(new_device: Callable[..., Device], room: Room) -> None:
     devices = [new_device() for _ in range(3)]
     pages = [device.signed_in(read=[room.name], write=[room.name]) for device in devices]  # no receipts
     write(sender := pages[0], "tae?", "my password")
@@ -374,7 +374,7 @@ def test_edits_reach_a_member_who_watches_and_one_who_was_offline(new_device: Ca
     assert room.texts() == ["tea?", ""]
 
 
-def test_scrolling_in_10_000_messages_loads_pages_without_a_jump_or_a_hole(device: Device, room: Room) -> None:
+def test_scrolling_through_10_000_messages_loads_pages_without_jumps_or_gaps(device: Device, room: Room) -> None:
     room.post(*map(str, range(1, 10_001)))
     page = device.signed_in()
     texts, scroller = page.locator("#messages .text"), page.get_by_role("region", name="Messages")
@@ -403,7 +403,7 @@ def test_hostile_html_and_odd_values_are_shown_as_text(device: Device, room: Roo
     expect(page.locator("b, img[src=x]")).to_have_count(0)
 
 
-def test_a_keyboard_and_the_names_of_things_are_enough_to_sign_in_join_write_and_edit(
+def test_keyboard_and_accessible_names_suffice_to_sign_in_join_write_and_edit(
     new_device: Callable[..., Device], system: LocalSystem, client: SyncClient, room: Room
 ) -> None:
     with LocalGateway(system) as without_key:

@@ -50,7 +50,7 @@ def s3(monkeypatch):
 
 
 def seqs_in(s3):
-    """Return the seqs that a reader of every file gets, whatever the file's name."""
+    """Return the seqs seen by a program that reads every file, whatever its name."""
     s3.denies, s3.hides_missing = lambda *_: False, False
     found = s3.files.get_file_info(fs.FileSelector(f"bucket/{PREFIX}", recursive=True))
     tables = [pq.ParquetFile(s3.files.open_input_file(one.path)).read() for one in found if one.is_file]
@@ -67,7 +67,7 @@ async def test_next_export_leaves_no_duplicate_rows_of_an_interrupted_one(s3, di
     requests = []
 
     def is_dead(method, key, _):
-        """From one request on, none succeeds: the export cannot clean up, as if it was killed."""
+        """Deny every request from a certain point on, so that the export cannot clean up, as if it had been killed."""
         requests.append(method == dies_at[0] and dies_at[1] in key)
         return any(requests)
 

@@ -1,4 +1,4 @@
-"""`launch` inside a program that has initialised Ray: one system, found again from everywhere, refused to others."""
+"""`launch` in a program that has initialised Ray: repeated launches find the same system, and conflicting ones fail."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from trilogue.cluster.settings import open_data, settings_of
 from .conftest import PARTITIONS, run
 
 
-def test_a_message_is_on_three_stores_before_its_sender_hears_of_it_and_readers_see_it(system: Any) -> None:
-    """G1, G3, G7: through the Supervisor, which a process with Ray finds by itself."""
+def test_message_is_on_three_stores_before_it_is_acked_and_readers_see_it(system: Any) -> None:
+    """G1, G3, G7: the client connects through the Supervisor, which a process on Ray finds automatically."""
 
     async def talk() -> None:
         async with Client(sender="alice") as client:
@@ -51,12 +51,12 @@ def test_launching_again_returns_the_same_system_and_leaves_it_running(system: A
     {"partitions": PARTITIONS + 1}, {"copies": 2}, {"stores": 5}, {"min_copies": 2}, {"spare_sessions": 3},
     {"listen": "127.0.0.1:9"},
 ])  # fmt: skip
-def test_other_settings_than_those_of_the_running_system_are_refused(system: Any, change: dict[str, Any]) -> None:
+def test_settings_that_differ_from_the_running_system_are_refused(system: Any, change: dict[str, Any]) -> None:
     with pytest.raises(SettingsDiffer):
         launch(**{"data": system.data, **change})
 
 
-def test_two_systems_of_different_names_on_one_ray_do_not_touch_each_other(system: Any, tmp_path: Path) -> None:
+def test_two_named_systems_on_one_ray_are_isolated(system: Any, tmp_path: Path) -> None:
     with launch(name="second", data=tmp_path / "second", partitions=1, allow_tmpfs=True, timeout_s=300) as second:
         assert len({system.token, second.token}) == 2
         for one in (system, second):
@@ -69,7 +69,7 @@ def test_two_systems_of_different_names_on_one_ray_do_not_touch_each_other(syste
         assert [message.body for message in client.history("named")] == [system.data.name.encode()]
 
 
-def test_ray_reserves_what_is_asked_for_and_a_start_without_room_for_that_is_refused(system: Any, tmp_path: Path) -> None:
+def test_ray_reserves_the_requested_resources_and_a_start_without_enough_is_refused(system: Any, tmp_path: Path) -> None:
     import ray
 
     asked: dict[str, Any] = {"name": "roomy", "data": tmp_path / "roomy", "partitions": 1, "allow_tmpfs": True}
@@ -85,12 +85,12 @@ def test_another_data_directory_is_refused_on_the_same_ray_and_not_created(syste
     assert not (tmp_path / "other").exists()
 
 
-def test_another_ray_than_the_one_that_this_process_uses_is_refused(system: Any) -> None:
+def test_ray_address_other_than_the_connected_ray_is_refused(system: Any) -> None:
     with pytest.raises(LaunchError, match="connected to the Ray at"):
         launch(data=system.data, ray_address="127.0.0.1:1")
 
 
-def test_data_that_a_running_system_holds_is_refused_before_anything_is_started(system: Any) -> None:
+def test_data_in_use_by_a_running_system_is_refused_before_anything_starts(system: Any) -> None:
     from trilogue.cluster.starting import check_free
 
     with pytest.raises(DirectoryInUse, match="is in use by the running system"):
@@ -117,7 +117,7 @@ def test_a_task_of_the_same_ray_finds_the_system_and_sends_while_another_reads(s
     assert ray.get(reader, timeout=300) == [b"0", b"1", b"2"]
 
 
-def test_a_forked_child_opens_clients_and_neither_launches_nor_ends_a_system(system: Any) -> None:
+def test_forked_child_can_open_clients_but_cannot_launch_or_stop_a_system(system: Any) -> None:
     def use() -> int:
         with pytest.raises(LaunchError, match="forked"):
             launch()
@@ -129,19 +129,19 @@ def test_a_forked_child_opens_clients_and_neither_launches_nor_ends_a_system(sys
         try:
             os._exit(use() - 1)
         finally:
-            os._exit(2)  # it is the test that goes on, not its copy
+            os._exit(2)  # The child must never return into pytest.
     assert os.waitpid(pid, 0)[1] == 0
     with SyncClient(sender="parent") as client:
         assert client.send("from-a-child", b"2").seq == 2
 
 
-def test_the_handle_says_where_the_system_is_without_its_secret(system: Any) -> None:
+def test_cluster_handle_lists_all_addresses_and_its_repr_hides_the_token(system: Any) -> None:
     assert system.address in system.addresses
     assert system.token not in repr(system)
     assert len(system.addresses) == 4 + PARTITIONS + 1 + 1
 
 
-def test_the_status_keeps_its_shape_and_says_what_the_copies_protect_against(system: Any) -> None:
+def test_status_has_a_stable_shape_and_describes_the_survivable_losses(system: Any) -> None:
     status = system.status()
     assert [one["state"] for one in status["partitions"]] == ["open"] * PARTITIONS
     assert [one["name"] for one in status["stores"]] == ["store-1", "store-2", "store-3", "store-4"]
@@ -163,8 +163,10 @@ def test_the_status_keeps_its_shape_and_says_what_the_copies_protect_against(sys
     }  # fmt: skip
 
 
-def test_a_store_directory_of_another_cluster_stops_the_start_in_one_line(users_ray: None, system: Any, tmp_path: Path) -> None:
-    """A store refuses it, and the reason travels through Ray unharmed."""
+def test_store_directory_of_another_cluster_fails_the_start_with_a_one_line_error(
+    users_ray: None, system: Any, tmp_path: Path
+) -> None:
+    """The store refuses the directory, and its error passes through Ray intact."""
     import shutil
 
     import ray
@@ -185,8 +187,8 @@ def test_a_store_directory_of_another_cluster_stops_the_start_in_one_line(users_
     ray.kill(stranger)
 
 
-def test_joining_a_ray_without_its_token_says_at_once_what_is_missing(system: Any) -> None:
-    """Ray itself would try for 20 seconds, and say less."""
+def test_joining_a_ray_without_its_token_fails_fast_and_names_the_token(system: Any) -> None:
+    """Ray itself would retry for 20 seconds, and give a less helpful error."""
     import subprocess
     import sys
 
@@ -194,7 +196,7 @@ def test_joining_a_ray_without_its_token_says_at_once_what_is_missing(system: An
     environment = {"PATH": "/usr/bin", "HOME": "/nonexistent", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
     command = [sys.executable, "-c", program, _ray_address()]
     refused = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300)
-    assert "wants a token: set RAY_AUTH_MODE=token" in refused.stderr
+    assert "requires a token: set RAY_AUTH_MODE=token" in refused.stderr
 
 
 def _ray_address() -> str:
@@ -203,7 +205,7 @@ def _ray_address() -> str:
     return str(ray.get_runtime_context().gcs_address)
 
 
-def test_a_head_of_ours_takes_no_port_that_ray_keeps_for_another_of_its_parts() -> None:
+def test_head_ports_avoid_the_ports_that_ray_reserves_for_its_other_components() -> None:
     from ray._private import ray_constants
 
     from trilogue.cluster.ray_head import HEAD_PORTS
@@ -218,7 +220,7 @@ def test_a_head_of_ours_takes_no_port_that_ray_keeps_for_another_of_its_parts() 
     assert kept.isdisjoint(HEAD_PORTS)
 
 
-def test_every_actor_reserves_something_so_that_rays_autoscaler_leaves_its_node_alone(system: Any) -> None:
+def test_every_actor_reserves_resources_so_that_the_autoscaler_keeps_its_node(system: Any) -> None:
     import ray
 
     def reserved() -> float:

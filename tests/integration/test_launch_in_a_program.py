@@ -1,4 +1,4 @@
-"""`launch` in a plain program: it brings its own Ray, and leaves nothing behind, however it ends."""
+"""`launch` in a plain program starts its own Ray, and leaves nothing behind however the program exits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ with launch(partitions=1, copies=2, stores=int(sys.argv[2]), data=sys.argv[1], a
 
 @pytest.fixture
 def environment(tmp_path: Path) -> dict[str, str]:
-    """As a service has it: without a HOME where Ray could put its token, and with nothing of this process's Ray."""
+    """Return a service-like environment: no HOME for Ray's token, and none of this process's Ray settings."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "HOME"))}
     return {**kept, "XDG_STATE_HOME": str(tmp_path / "state"), "PYTHONOPTIMIZE": "1"}
 
@@ -53,13 +53,13 @@ def start(data: Path, environment: dict[str, str], stores: int, *texts: str) -> 
 
 
 def processes_of(data: Path) -> list[str]:
-    """Living processes that hold the locks of the stores."""
+    """Return the live processes that hold the stores' locks."""
     return [holder for store in data.glob("store-*") if (holder := holder_of(store)) != "another process"]
 
 
 @pytest.mark.long
-def test_a_killed_program_loses_nothing_and_the_next_one_goes_on(tmp_path: Path, environment: dict[str, str]) -> None:
-    """G2, G3: the program and its whole Ray die at once; the data is launched again, with a spare store that it had not."""
+def test_killed_program_loses_no_messages_and_the_next_launch_continues(tmp_path: Path, environment: dict[str, str]) -> None:
+    """G2, G3: the program and its whole Ray die at once. The data is then launched again with an added spare store."""
     data = tmp_path / "data"
     first = start(data, environment, 2, "one", "two")
     assert first.stdout is not None

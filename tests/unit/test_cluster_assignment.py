@@ -1,4 +1,4 @@
-"""The Supervisor's decisions: a partition comes back (G11) with one writer (G9), whatever becomes of the actors and itself."""
+"""Partition assignment: every partition recovers (G11) with one writer (G9), whichever actor or Supervisor fails."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ STORES = ("store-1", "store-2")
 
 
 class Story:
-    """A Supervisor's machine, `partitions` and their spares, and a clock that ticks as the Supervisor's does."""
+    """An `Assignment` for `partitions` partitions and their spares, with a simulated clock that ticks like the Supervisor's."""
 
     def __init__(self, partitions: int = 2, spares: int = 1) -> None:
         self.now_ms = 1_000
@@ -47,7 +47,7 @@ class Story:
         return [effect for effect in self.machine.handle(event) if isinstance(effect, Order)]
 
     def says(self, name: str, partition: int = NO_PARTITION, epoch: int = 0, state: str = "") -> list[Order]:
-        """The actor answers now, and says the same in every ping from now on."""
+        """Report this state for the actor now, and in every later ping."""
         self.pinging[name] = (partition, epoch, state or ("open" if epoch else "spare"))
         return self.orders(Answered(name, *self.pinging[name], self.now_ms))
 
@@ -65,7 +65,7 @@ class Story:
         return self.machine.handle(Refused(order.name, order.partition, "no", self.now_ms))
 
     def passes(self, ms: int) -> list[Order]:
-        """Time passes; who answers goes on answering."""
+        """Advance the clock by `ms` while the responsive actors keep responding."""
         given: list[Order] = []
         for _ in range(0, ms, STEP_MS):
             self.now_ms += STEP_MS
@@ -75,7 +75,7 @@ class Story:
         return given
 
     def all_spare(self, names: Iterable[str] | None = None) -> list[Order]:
-        """A cold start: every store and every actor is there, and nobody owns anything."""
+        """Simulate a cold start: every store and actor responds, and no partition has an owner."""
         given: list[Order] = []
         for store in STORES:
             given += self.heard(store, {})
@@ -84,7 +84,7 @@ class Story:
         return given
 
     def started(self) -> Story:
-        """Every partition is served by the actor of its number, in epoch 1."""
+        """Bring each partition into service in epoch 1, on the actor with the same number."""
         for order in self.all_spare():
             self.says(order.name, order.partition, 1)
         assert [one.owner for one in self.machine.serving()] == self.sessions[: self.partitions]
@@ -94,7 +94,7 @@ class Story:
 # ---------------------------------------------------------------------- starting
 
 
-def test_on_a_cold_start_each_partition_goes_to_the_actor_of_its_number_as_soon_as_all_were_heard() -> None:
+def test_cold_start_assigns_each_partition_to_the_same_numbered_actor_once_all_have_responded() -> None:
     """G11."""
     story = Story(3)
     assert story.all_spare(story.sessions[:-1]) == []
@@ -103,7 +103,7 @@ def test_on_a_cold_start_each_partition_goes_to_the_actor_of_its_number_as_soon_
     assert story.passes(TAKE_MS // 2) == []
 
 
-def test_an_actor_that_is_missing_is_waited_for_a_short_while_only_and_a_spare_serves_instead() -> None:
+def test_missing_actor_is_awaited_only_briefly_and_then_a_spare_serves_instead() -> None:
     """G11."""
     story = Story(3)
     assert story.all_spare(["session-0", "session-2", "session-3"]) == []
@@ -113,13 +113,13 @@ def test_an_actor_that_is_missing_is_waited_for_a_short_while_only_and_a_spare_s
     assert story.machine.spares() == ["session-1"]
 
 
-def test_nobody_is_ordered_while_not_even_one_actor_was_heard() -> None:
+def test_no_order_is_issued_before_any_actor_has_responded() -> None:
     story = Story()
     assert story.passes(3 * GRACE_MS) == []
 
 
-def test_a_supervisor_that_has_just_restarted_learns_who_owns_what_before_it_orders_anything() -> None:
-    """G9: the owner that answers last keeps its partition."""
+def test_restarted_supervisor_learns_the_owners_before_issuing_orders() -> None:
+    """G9: an owner keeps its partition even if it is the last to respond."""
     story = Story(2)
     for store in STORES:
         assert story.heard(store, {0: 4, 1: 5}) == []
@@ -133,7 +133,7 @@ def test_a_supervisor_that_has_just_restarted_learns_who_owns_what_before_it_ord
     ]
 
 
-def test_an_owner_that_died_while_the_supervisor_was_away_is_replaced_in_the_epoch_that_the_stores_know() -> None:
+def test_owner_that_died_while_the_supervisor_was_down_is_replaced_using_the_stores_epoch() -> None:
     """G11."""
     story = Story(1)
     story.heard("store-1", {0: 6})
@@ -142,7 +142,7 @@ def test_an_owner_that_died_while_the_supervisor_was_away_is_replaced_in_the_epo
     assert story.passes(GRACE_MS) == [Order("session-1", 0, 7)]
 
 
-def test_an_actor_that_a_former_supervisor_has_ordered_is_left_to_its_work() -> None:
+def test_takeover_ordered_by_a_previous_supervisor_is_not_interrupted() -> None:
     story = Story(1)
     story.all_spare([])
     assert story.says("session-1", 0, 0, "waiting: it asks the stores") == []
@@ -155,8 +155,8 @@ def test_an_actor_that_a_former_supervisor_has_ordered_is_left_to_its_work() -> 
 # ---------------------------------------------------------------------- replacing
 
 
-def test_a_lost_owner_is_replaced_at_once_by_the_spare_which_is_told_whom_it_replaces() -> None:
-    """G11: in the same step, without waiting for a tick."""
+def test_disconnected_owner_is_replaced_at_once_by_an_order_with_its_epoch() -> None:
+    """G11: the order is issued in the same step, without waiting for a tick."""
     story = Story(2).started()
     story.passes(5_000)
     assert story.lost("session-1") == [Order("session-2", 1, 1)]
@@ -167,7 +167,7 @@ def test_a_lost_owner_is_replaced_at_once_by_the_spare_which_is_told_whom_it_rep
     assert story.machine.spares() == ["session-1"]
 
 
-def test_an_owner_that_falls_silent_is_replaced_within_the_stated_bound() -> None:
+def test_unresponsive_owner_is_replaced_within_the_timeout() -> None:
     """G11: a paused process keeps its connections."""
     story = Story(1).started()
     del story.pinging["session-0"]
@@ -175,7 +175,7 @@ def test_an_owner_that_falls_silent_is_replaced_within_the_stated_bound() -> Non
     assert story.passes(STEP_MS) == [Order("session-1", 0, 1)]
 
 
-def test_a_paused_owner_that_goes_on_before_it_was_replaced_keeps_its_partition_and_its_time() -> None:
+def test_paused_owner_that_resumes_before_replacement_keeps_its_partition_and_start_time() -> None:
     story = Story(1).started()
     since_ms = story.machine.serving()[0].since_ms
     del story.pinging["session-0"]
@@ -188,8 +188,8 @@ def test_a_paused_owner_that_goes_on_before_it_was_replaced_keeps_its_partition_
     assert (serving.owner, serving.since_ms, serving.failovers) == ("session-0", since_ms, 0)
 
 
-def test_an_owner_that_answers_later_and_later_is_busy_and_keeps_its_partition_until_it_stops() -> None:
-    """G11: on a busy machine an answer takes longer, but it comes."""
+def test_increasingly_slow_owner_keeps_its_partition_until_it_stops_responding() -> None:
+    """G11: on a busy machine, responses are late but still arrive."""
     story = Story(1).started()
     del story.pinging["session-0"]
     for gap_ms in (600, 750, 1_200):
@@ -198,8 +198,8 @@ def test_an_owner_that_answers_later_and_later_is_busy_and_keeps_its_partition_u
     assert story.passes(DEFAULT_LIMITS.silence_longest_ms) == [Order("session-1", 0, 1)]
 
 
-def test_a_supervisor_that_gets_little_time_itself_replaces_nobody_for_that_reason() -> None:
-    """G11: it looks every 600 ms where it wanted to every 100."""
+def test_cpu_starved_supervisor_does_not_replace_healthy_owners() -> None:
+    """G11: the Supervisor ticks every 600 ms instead of every 100 ms."""
     story = Story(1).started()
     for _ in range(2):
         story.now_ms += 600
@@ -207,7 +207,7 @@ def test_a_supervisor_that_gets_little_time_itself_replaces_nobody_for_that_reas
     assert story.says("session-0", 0, 1) == []
 
 
-def test_of_two_owners_the_higher_epoch_counts_and_the_lower_one_never_comes_back() -> None:
+def test_owner_with_the_higher_epoch_wins_and_the_lower_is_never_restored() -> None:
     """G9."""
     story = Story(1, spares=2).started()
     del story.pinging["session-0"]
@@ -219,7 +219,7 @@ def test_of_two_owners_the_higher_epoch_counts_and_the_lower_one_never_comes_bac
     assert story.machine.serving()[0].owner == ""
 
 
-def test_a_spare_that_is_lost_or_silent_is_ordered_nothing_until_it_is_back() -> None:
+def test_disconnected_or_unresponsive_spare_gets_no_order_until_it_returns() -> None:
     story = Story(1, spares=2).started()
     story.lost("session-1")
     del story.pinging["session-2"]
@@ -229,7 +229,7 @@ def test_a_spare_that_is_lost_or_silent_is_ordered_nothing_until_it_is_back() ->
     assert story.says("session-1") == [Order("session-1", 0, 1)]
 
 
-def test_without_a_spare_the_killed_actor_itself_takes_its_partition_back_when_it_is_restarted() -> None:
+def test_without_a_spare_the_killed_actor_takes_its_partition_back_after_restarting() -> None:
     """G11."""
     story = Story(2, spares=0).started()
     assert story.lost("session-1") == []
@@ -237,15 +237,15 @@ def test_without_a_spare_the_killed_actor_itself_takes_its_partition_back_when_i
     assert story.says("session-1") == [Order("session-1", 1, 1)]
 
 
-def test_two_owners_lost_at_once_get_two_spares_and_the_third_waits_for_the_next_one() -> None:
+def test_simultaneously_lost_owners_use_both_spares_and_a_third_partition_waits() -> None:
     story = Story(3, spares=2).started()
     orders = story.lost("session-0") + story.lost("session-1") + story.lost("session-2")
     assert orders == [Order("session-3", 0, 1), Order("session-4", 1, 1)]
     assert story.says("session-1") == [Order("session-1", 2, 1)]
 
 
-def test_the_silence_that_a_supervisor_slept_through_is_nobodys() -> None:
-    """A stopped Supervisor that goes on replaces nobody: it has only not listened."""
+def test_supervisor_pause_does_not_count_towards_heartbeat_timeouts() -> None:
+    """A paused Supervisor replaces no owner when it resumes, because the missed heartbeats were its own fault."""
     story = Story(2).started()
     story.now_ms += 60_000
     assert story.orders(Tick(story.now_ms)) == []
@@ -255,18 +255,18 @@ def test_the_silence_that_a_supervisor_slept_through_is_nobodys() -> None:
     assert story.passes(2 * SILENT_MS) == []
 
 
-# ---------------------------------------------------------------------- orders that come to nothing
+# ---------------------------------------------------------------------- failed orders
 
 
-def test_a_refused_order_goes_to_another_spare_at_once_and_the_stores_are_asked() -> None:
+def test_refused_order_goes_to_another_spare_at_once_and_the_stores_are_queried() -> None:
     """G11."""
     story = Story(1, spares=2).started()
     (order,) = story.lost("session-0")
     assert story.refuses(order) == [AskStores(), Order("session-2", 0, 1)]
 
 
-def test_an_only_spare_that_refuses_is_ordered_again_after_a_while() -> None:
-    """G11: the stores may still have heard the old writer a moment ago."""
+def test_sole_spare_that_refuses_is_ordered_again_after_a_delay() -> None:
+    """G11: the spare may have refused because the stores had only just heard from the old writer."""
     story = Story(1).started()
     (order,) = story.lost("session-0")
     assert story.refuses(order) == [AskStores()]
@@ -275,26 +275,26 @@ def test_an_only_spare_that_refuses_is_ordered_again_after_a_while() -> None:
     assert story.passes(STEP_MS) == [order]
 
 
-def test_a_spare_that_begins_and_gives_up_between_two_pings_is_ordered_again_soon() -> None:
-    """G11: the stores still hear the old writer; a moment later they do not."""
+def test_spare_that_starts_and_gives_up_between_two_pings_is_ordered_again_soon() -> None:
+    """G11: the first takeover fails because the stores still hear from the old writer, but a later one can succeed."""
     story = Story(1).started()
     (order,) = story.lost("session-0")
     assert story.begins(order) == []
     assert story.passes(2 * STEP_MS + AGAIN_MS) == [order]
 
 
-def test_what_a_store_knows_raises_the_epoch_to_replace() -> None:
+def test_higher_epoch_reported_by_a_store_is_used_in_the_order() -> None:
     story = Story(1).started()
     story.heard("store-1", {0: 9, 7: 1})
     assert story.passes(STEP_MS) == []
     assert story.machine.serving()[0].epoch == 9
-    assert story.lost("session-0") == []  # already replaced: its claim was void
+    assert story.lost("session-0") == []  # Already replaced, because its epoch was stale.
     story.passes(TAKE_MS)
     assert story.machine.serving()[0].epoch == 9
 
 
-def test_a_spare_that_does_not_become_the_owner_in_time_is_not_trusted_with_it() -> None:
-    """G11: whether it keeps silent about it or only says that it tries."""
+def test_order_is_withdrawn_from_a_spare_that_does_not_take_over_in_time() -> None:
+    """G11: this holds whether the spare reports nothing or keeps reporting that it is trying."""
     story = Story(1, spares=2).started()
     assert story.lost("session-0") == [Order("session-1", 0, 1)]
     assert story.passes(TAKE_MS - STEP_MS) == []
@@ -305,7 +305,7 @@ def test_a_spare_that_does_not_become_the_owner_in_time_is_not_trusted_with_it()
     assert story.machine.serving()[0].owner == "session-2"
 
 
-def test_a_spare_that_is_lost_or_silent_or_gives_up_while_it_takes_over_is_followed_by_another() -> None:
+def test_another_spare_is_ordered_if_the_first_disconnects_hangs_or_gives_up() -> None:
     """G11."""
     story = Story(1, spares=4).started()
     assert story.lost("session-0") == [Order("session-1", 0, 1)]
@@ -316,14 +316,14 @@ def test_a_spare_that_is_lost_or_silent_or_gives_up_while_it_takes_over_is_follo
     assert story.passes(SILENT_MS) == [Order("session-4", 0, 1)]
 
 
-def test_an_answer_that_crossed_the_order_does_not_end_it() -> None:
+def test_report_sent_before_the_order_arrived_does_not_cancel_the_order() -> None:
     story = Story(1, spares=2).started()
     assert story.lost("session-0") == [Order("session-1", 0, 1)]
     assert story.says("session-1") == []
     assert story.machine.spares() == ["session-2"]
 
 
-def test_a_partition_waits_with_what_its_owner_says() -> None:
+def test_waiting_partition_shows_the_state_reported_by_its_owner() -> None:
     story = Story(1).started()
     story.says("session-0", 0, 1, "waiting: store-2 is lost, and no spare store is there")
     assert story.machine.serving()[0].state == "waiting: store-2 is lost, and no spare store is there"
@@ -343,14 +343,14 @@ def test_a_partition_waits_with_what_its_owner_says() -> None:
         Epochs("store-9", {99: 5, -1: 7}, 1_100),
     ],
 )
-def test_what_makes_no_sense_changes_nothing(event: Event) -> None:
+def test_invalid_events_are_ignored(event: Event) -> None:
     story = Story(1).started()
     before = story.machine.serving()
     assert [effect for effect in story.machine.handle(event) if isinstance(effect, Order)] == []
     assert story.machine.serving() == before
 
 
-# ---------------------------------------------------------------------- any course of events
+# ---------------------------------------------------------------------- random event sequences
 
 ACTORS = 5
 steps = st.one_of(
@@ -364,8 +364,8 @@ steps = st.one_of(
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(steps, max_size=40))
-def test_whatever_happens_no_spare_gets_two_partitions_and_all_are_served_in_the_end(course: list[tuple[str, int]]) -> None:
-    """G11, with actors that obey as soon as they are asked, die, pause, and come back as spares."""
+def test_no_spare_gets_two_partitions_and_all_partitions_are_eventually_served(course: list[tuple[str, int]]) -> None:
+    """G11, with actors that obey orders at once, die, pause, and return as spares."""
     story = Story(3, spares=2)
     epochs = [0, 0, 0]
     refusals = 0
@@ -376,7 +376,7 @@ def test_whatever_happens_no_spare_gets_two_partitions_and_all_are_served_in_the
         while orders:
             order = orders.pop(0)
             if order.name not in story.pinging:
-                continue  # it has just been paused: it does not answer
+                continue  # A paused actor does not respond.
             assert story.pinging[order.name][0] == NO_PARTITION, "an actor that owns a partition was ordered another"
             if refusals:
                 refusals -= 1
@@ -400,7 +400,7 @@ def test_whatever_happens_no_spare_gets_two_partitions_and_all_are_served_in_the
         elif what == "back":
             partition, epoch, _ = paused.pop(name, (NO_PARTITION, 0, ""))
             if partition != NO_PARTITION and epoch < epochs[partition]:
-                obey(story.lost(name))  # it finds out that it was replaced, and ends
+                obey(story.lost(name))  # The actor learns that it was replaced, and exits.
                 partition, epoch = NO_PARTITION, 0
             if name not in story.pinging:
                 obey(story.says(name, partition, epoch))
@@ -427,7 +427,7 @@ def ends(effects: list[Effect]) -> list[str]:
     return [effect.name for effect in effects if isinstance(effect, End)]
 
 
-def test_who_is_to_leave_is_ended_when_it_owns_nothing_and_one_after_the_other_when_a_spare_is_there_g11() -> None:
+def test_leaving_spares_stop_at_once_and_leaving_owners_one_by_one_while_a_spare_exists_g11() -> None:
     story = Story(2, spares=2).started()
     machine, wanted = story.machine, tuple(story.sessions)
     assert ends(machine.handle(Wanted(wanted, frozenset({"session-0", "session-1", "session-2"}), story.now_ms))) == [
@@ -439,11 +439,11 @@ def test_who_is_to_leave_is_ended_when_it_owns_nothing_and_one_after_the_other_w
     assert story.lost("session-0") == [Order("session-3", 0, 1)]
     story.says("session-3", 0, 2)
     assert ends(machine.handle(Tick(story.now_ms))) == [], "no spare is there for partition 1"
-    machine.handle(Wanted(wanted, frozenset({"session-1"}), story.now_ms))  # session-0 is back, elsewhere
+    machine.handle(Wanted(wanted, frozenset({"session-1"}), story.now_ms))  # session-0 is back, on another machine.
     assert ends(machine.handle(Answered("session-0", NO_PARTITION, 0, "spare", story.now_ms))) == ["session-1"]
 
 
-def test_more_actors_become_spares_and_those_that_are_not_wanted_any_more_end() -> None:
+def test_added_actors_become_spares_and_removed_actors_are_stopped() -> None:
     story = Story(1, spares=1).started()
     machine = story.machine
     machine.handle(Wanted(("session-0", "session-1", "session-2"), frozenset(), story.now_ms))

@@ -1,4 +1,4 @@
-"""What a task of a dataset gives: the same blocks each time that it runs, however long each is looked at (G3, G7)."""
+"""A dataset's read task yields the same blocks on every attempt, however slowly they are consumed (G3, G7)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SMALL = Limits(part_rows_max=100)
 
 @asynccontextmanager
 async def system(**sizes: int) -> AsyncIterator[FakeSessionActor]:
-    """A SessionActor whose sessions have so many messages."""
+    """Yield a fake SessionActor with the given number of messages in each session."""
     actor = FakeSessionActor(Cluster())
     for session, size in sizes.items():
         say(actor, session, size)
@@ -43,13 +43,13 @@ def say(actor: FakeSessionActor, session: str, count: int) -> None:
 
 
 async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) -> Part:
-    """What the one task is told to read."""
+    """Return the planned `Part` for the only read task."""
     [part], _ = await plan(sessions, actor.server.address, TOKEN)
     return part
 
 
 async def run(part: Part, *, is_again: bool = False) -> list[list[tuple[str, int]]]:
-    """What each block has, as a task finds it in another thread."""
+    """Run the read task in another thread, and return the (session, seq) rows of each block."""
     tables = await asyncio.to_thread(lambda: list(read(part, ["seq", "session"], is_again=is_again, limits=SMALL)))
     return [[(row["session"], row["seq"]) for row in table.to_pylist()] for table in tables]
 
@@ -59,7 +59,7 @@ def flat(found: list[list[tuple[str, int]]]) -> list[tuple[str, int]]:
 
 
 @in_loop
-async def test_task_that_is_run_again_gives_the_same_blocks_wherever_pages_end_and_whatever_came_since_G3() -> None:
+async def test_retried_task_yields_the_same_blocks_despite_other_page_sizes_and_new_messages_G3() -> None:
     async with system(a=250, b=130, c=7) as actor:
         part = await part_of(actor)
         actor.page_messages = 30
@@ -73,7 +73,7 @@ async def test_task_that_is_run_again_gives_the_same_blocks_wherever_pages_end_a
 
 
 @in_loop
-async def test_what_was_trimmed_before_a_dataset_was_made_is_not_in_it_whichever_way_it_is_asked_for() -> None:
+async def test_messages_trimmed_before_a_dataset_is_created_are_omitted_with_or_without_a_session_list() -> None:
     async with system(a=20, b=20, c=20) as actor:
         actor.cluster.trimmed |= {"b": 8, "c": 21}
         part = await part_of(actor, ["a", "b", "c", "none"])
@@ -84,17 +84,17 @@ async def test_what_was_trimmed_before_a_dataset_was_made_is_not_in_it_whichever
 
 
 @in_loop
-async def test_task_that_is_run_again_fails_when_something_of_it_is_gone_and_the_first_one_passes_over_it_G8() -> None:
+async def test_first_attempt_skips_trimmed_messages_but_a_retry_fails_G8() -> None:
     async with system(a=20, b=20) as actor:
         part = await part_of(actor)
         trim(actor, {"b": 8})
         assert flat(await run(part)) == [("a", seq) for seq in range(1, 21)] + [("b", seq) for seq in range(8, 21)]
-        with pytest.raises(TrilogueError, match=r"run again.*session 'b' begins with seq 8 by now.*read the dataset anew"):
+        with pytest.raises(TrilogueError, match=r"run again.*session 'b' begins with seq 8 by now.*create the dataset again"):
             await run(part, is_again=True)
 
 
 def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
-    """The messages of each session below that seq are gone in the stores."""
+    """Simulate trimming each session in `gone` below the given seq."""
     whole = actor.answer
 
     def without(connection: Any, say: int, items: list[Any]) -> Any:
@@ -109,7 +109,7 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
 
 
 @in_loop
-async def test_connections_live_while_a_block_is_looked_at() -> None:
+async def test_connections_stay_alive_while_a_block_is_being_consumed() -> None:
     async with system(a=2000) as actor:
         actor.page_messages = 50
         part = await part_of(actor)
@@ -121,7 +121,7 @@ async def test_connections_live_while_a_block_is_looked_at() -> None:
 
 
 @in_loop
-async def test_task_that_is_ended_early_leaves_no_thread_and_no_connection() -> None:
+async def test_task_closed_early_leaks_no_thread_or_connection() -> None:
     async with system(a=2000) as actor:
         actor.page_messages = 50
         part = await part_of(actor)
@@ -139,7 +139,7 @@ BODIES = st.lists(st.integers(0, 9), max_size=40)
 
 
 @given(BODIES, st.lists(st.integers(1, 7)), st.integers(1, 9), st.integers(1, 30))
-def test_blocks_end_where_messages_say_however_these_come_in_runs(
+def test_block_boundaries_depend_on_the_messages_and_not_on_the_runs(
     sizes: list[int], cuts: list[int], rows: int, size_bytes: int
 ) -> None:
     expected: list[list[int]] = [[]]
@@ -158,7 +158,7 @@ def test_blocks_end_where_messages_say_however_these_come_in_runs(
     assert [seq for table in tables for seq in table["seq"].to_pylist()] == [*range(1, len(sizes) + 1)]
 
 
-# ---------------------------------------------------------------------- which partition is read where
+# ---------------------------------------------------------------------- task placement
 
 
 def assigned(hosts: dict[int, list[str]], nodes: dict[str, str]) -> dict[str, list[int]]:
@@ -167,18 +167,18 @@ def assigned(hosts: dict[int, list[str]], nodes: dict[str, str]) -> dict[str, li
     return {host: [part.partition for part in parts] for host, parts in found.items()}
 
 
-def test_partitions_are_spread_over_the_nodes_that_have_a_store_of_them() -> None:
+def test_partitions_are_spread_over_the_nodes_with_their_stores() -> None:
     nodes = {"a": "1", "b": "2", "c": "3"}
     everywhere = {partition: ["a", "b", "c"] for partition in range(6)}
     assert assigned(everywhere, nodes) == {"a": [0, 3], "b": [1, 4], "c": [2, 5]}
     assert assigned({0: ["a"], 1: ["a", "b"], 2: ["c", "b", "a"]}, nodes) == {"a": [0], "b": [1], "c": [2]}
 
 
-def test_partition_that_no_node_has_is_read_wherever_there_is_room() -> None:
+def test_partition_without_a_store_on_any_node_is_read_on_any_node() -> None:
     assert assigned({0: ["x"], 1: [], 2: ["a"]}, {"a": "1"}) == {"": [0, 1], "a": [2]}
 
 
-def test_host_with_several_nodes_names_none_of_them() -> None:
+def test_host_with_several_nodes_maps_to_no_node() -> None:
     def node(host: str, name: str, alive: bool = True) -> dict[str, Any]:
         return {"NodeManagerAddress": host, "NodeID": name, "Alive": alive}
 

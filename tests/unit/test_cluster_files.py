@@ -1,4 +1,4 @@
-"""Run files, and finding the system by them."""
+"""Run files, and locating the system through them."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def run_file(data: Path, cluster: str = "c") -> RunFile:
     return RunFile(cluster, str(data), str(data / "token"), "up", ray, "/logs", {"store-1": ADDRESS}, {"store-1": 99})
 
 
-def test_a_run_file_comes_back_as_it_was_written_for_its_owner_alone(tmp_path: Path) -> None:
+def test_run_file_round_trips_and_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     run = run_file(tmp_path / "data")
     path = tmp_path / "run.json"
     run.write(path)
@@ -70,7 +70,7 @@ def test_a_run_file_comes_back_as_it_was_written_for_its_owner_alone(tmp_path: P
     assert "secret" not in path.read_text()
 
 
-def test_a_run_file_of_a_newer_version_or_a_damaged_one_is_an_error(tmp_path: Path) -> None:
+def test_newer_or_damaged_run_file_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "run.json"
     path.write_text('{"format": 2}')
     with pytest.raises(NewerFormat):
@@ -83,7 +83,7 @@ def test_a_run_file_of_a_newer_version_or_a_damaged_one_is_an_error(tmp_path: Pa
         read_run_file(path)
 
 
-def test_a_damaged_run_file_of_the_user_does_not_keep_a_system_from_being_ended(tmp_path: Path) -> None:
+def test_damaged_user_run_file_does_not_prevent_stopping_a_system(tmp_path: Path) -> None:
     one = run_file(tmp_path / "one", "one")
     one.write(tmp_path / "one" / "run.json")
     one.write(user_run_file())
@@ -105,7 +105,7 @@ def test_a_damaged_run_file_of_the_user_does_not_keep_a_system_from_being_ended(
         (None, "127.0.0.1:6401", False),
     ],
 )
-def test_a_running_system_that_is_not_the_one_asked_for_is_not_passed_off_as_it(
+def test_running_system_with_other_settings_is_not_accepted_as_the_requested_one(
     tmp_path: Path, listen: str | None, ray_address: str | None, is_it: bool
 ) -> None:
     run, asked = run_file(tmp_path / "data"), settings_of(data=tmp_path / "data", listen=listen)
@@ -117,7 +117,7 @@ def test_a_running_system_that_is_not_the_one_asked_for_is_not_passed_off_as_it(
         check_same(asked, run, ray_address)
 
 
-def test_a_system_that_is_open_to_the_network_is_found_by_the_option_that_opened_it(tmp_path: Path) -> None:
+def test_system_listening_on_the_network_matches_the_same_listen_option(tmp_path: Path) -> None:
     run = replace(run_file(tmp_path / "data"), actors={"store-1": "10.1.2.3:4321"})
     open_data(settings_of(data=tmp_path / "data"))
     check_same(settings_of(data=tmp_path / "data", listen="0.0.0.0:4321"), run, None)
@@ -125,7 +125,7 @@ def test_a_system_that_is_open_to_the_network_is_found_by_the_option_that_opened
         check_same(settings_of(data=tmp_path / "data", listen="127.0.0.1:4321"), run, None)
 
 
-def test_a_system_is_found_by_the_port_that_was_asked_for_also_while_its_first_store_is_away(tmp_path: Path) -> None:
+def test_system_matches_the_requested_port_even_while_its_first_store_is_down(tmp_path: Path) -> None:
     run = replace(run_file(tmp_path / "data"), actors={"store-2": "10.1.2.4:4322"})
     record, _ = open_data(settings_of(data=tmp_path / "data"))
     places = Places({"store-1": "10.1.2.3", "store-2": "10.1.2.4"}, {"store-1": 4321, "store-2": 4322})
@@ -135,7 +135,7 @@ def test_a_system_is_found_by_the_port_that_was_asked_for_also_while_its_first_s
         check_same(settings_of(data=tmp_path / "data", listen="0.0.0.0:4322"), run, None)
 
 
-def test_removing_a_systems_run_files_leaves_those_of_another_one(tmp_path: Path) -> None:
+def test_removing_run_files_leaves_those_of_other_systems(tmp_path: Path) -> None:
     one, other = run_file(tmp_path / "one", "one"), run_file(tmp_path / "other", "other")
     one.write(tmp_path / "one" / "run.json")
     other.write(user_run_file())
@@ -146,7 +146,7 @@ def test_removing_a_systems_run_files_leaves_those_of_another_one(tmp_path: Path
     assert find_run_file(None) is None
 
 
-def test_what_is_named_explicitly_is_never_overruled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicitly_given_location_takes_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = run_file(tmp_path / "one", "one"), run_file(tmp_path / "other", "other")
     one.write(tmp_path / "one" / "run.json")
     other.write(user_run_file())
@@ -159,7 +159,7 @@ def test_what_is_named_explicitly_is_never_overruled(tmp_path: Path, monkeypatch
     assert locate(None, None).run == other
 
 
-def test_a_system_that_a_program_launched_on_the_default_data_is_found(tmp_path: Path) -> None:
+def test_system_launched_by_a_program_on_the_default_data_directory_is_found(tmp_path: Path) -> None:
     data = tmp_path / "XDG_DATA_HOME" / "trilogue"
     data.parent.mkdir()
     run = run_file(data)
@@ -167,14 +167,14 @@ def test_a_system_that_a_program_launched_on_the_default_data_is_found(tmp_path:
     assert locate(None, None).run == run
 
 
-def test_where_nothing_runs_the_error_says_how_to_start_it(tmp_path: Path) -> None:
+def test_error_explains_how_to_start_a_system_when_none_is_running(tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match="start it with `trilogue up`"):
         locate(None, None)
     with pytest.raises(Unavailable, match="trilogue up --data"):
         locate(None, tmp_path)
 
 
-def test_an_address_needs_a_token_unless_the_run_file_knows_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_address_needs_a_token_unless_the_run_file_lists_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(NotAuthorized, match="TRILOGUE_TOKEN_FILE"):
         locate(ADDRESS, None)
     run_file(tmp_path / "data").write(user_run_file())
@@ -184,7 +184,7 @@ def test_an_address_needs_a_token_unless_the_run_file_knows_it(tmp_path: Path, m
         locate(ADDRESS, None)
 
 
-def test_a_write_that_fails_leaves_the_old_content_and_no_remains(tmp_path: Path) -> None:
+def test_failed_write_keeps_the_old_content_and_leaves_no_temporary_file(tmp_path: Path) -> None:
     path = tmp_path / "file"
     write_whole(path, b"old")
     with pytest.raises(DirectoryUnusable):
@@ -194,7 +194,7 @@ def test_a_write_that_fails_leaves_the_old_content_and_no_remains(tmp_path: Path
     assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
 
 
-def test_no_process_belongs_to_a_session_of_another_boot_or_of_another_living_leader() -> None:
+def test_session_id_from_another_boot_or_with_a_foreign_leader_matches_no_process() -> None:
     own = os.getsid(0)
     assert members(RayRun("", "/tmp/trilogue-1", own, "another boot")) == []
     assert members(RayRun("", "/tmp/trilogue-1", own, boot_mark())) == [] or not os.path.exists(f"/proc/{own}")
@@ -202,11 +202,11 @@ def test_no_process_belongs_to_a_session_of_another_boot_or_of_another_living_le
     assert members(RayRun("", "", 1, boot_mark())) == []
 
 
-def test_a_head_is_found_while_ray_start_is_still_at_work() -> None:
-    """Its leader lives then, and is told from another program's by the temporary directory in its command line."""
+def test_head_is_found_while_ray_start_is_still_running() -> None:
+    """The session leader is still alive, and is recognized by the temporary directory in its command line."""
     command = [sys.executable, "-c", "import sys; sys.stdin.read()", "--temp-dir=/tmp/trilogue-1a2b3c4d"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as leader:
-        while not Path(f"/proc/{leader.pid}/cmdline").read_bytes():  # for a moment after it was replaced by another program
+        while not Path(f"/proc/{leader.pid}/cmdline").read_bytes():  # The command line is briefly empty after exec.
             assert leader.poll() is None
         head = RayRun("", "/tmp/trilogue-1a2b3c4d", leader.pid, boot_mark())
         assert [one.pid for one in members(head)] == [leader.pid]
@@ -215,8 +215,8 @@ def test_a_head_is_found_while_ray_start_is_still_at_work() -> None:
         assert not alive(leader.pid)
 
 
-def test_ray_is_started_only_when_it_is_noted_how_to_find_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the note cannot be written, or this process ends before that, nothing has run."""
+def test_ray_starts_only_after_the_run_file_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the run file cannot be written, or this process exits first, Ray never runs."""
     ray_start = tmp_path / "ray-start"
     ray_start.write_text(f"#!/bin/sh\ntouch {tmp_path}/started\n")
     ray_start.chmod(0o755)
@@ -241,10 +241,10 @@ def test_ray_is_started_only_when_it_is_noted_how_to_find_it(tmp_path: Path, mon
 
 
 @pytest.mark.parametrize("home", [None, "", "relative", "/proc"])
-def test_a_user_without_a_home_that_can_be_written_has_no_run_file_and_data_is_found_by_its_name(
+def test_user_without_a_writable_home_has_no_run_file_and_finds_the_system_by_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, home: str | None
 ) -> None:
-    """As in a container with an unknown uid, under `env -i`, or in a service."""
+    """This happens in a container with an unknown uid, under `env -i`, or in a service."""
     monkeypatch.setenv("XDG_STATE_HOME", "relative/is/ignored")
     monkeypatch.delenv("XDG_DATA_HOME")
     monkeypatch.chdir(tmp_path)
@@ -252,7 +252,7 @@ def test_a_user_without_a_home_that_can_be_written_has_no_run_file_and_data_is_f
         monkeypatch.setattr(os.path, "expanduser", lambda path: path)
     else:
         monkeypatch.setenv("HOME", home)
-    if home != "":  # that is the root directory, which a test may be allowed to write
+    if home != "":  # An empty HOME means the root directory, which the test may be able to write.
         assert writable_user_run_file() is None
     known = run_file(tmp_path / "data")
     known.write(tmp_path / "data" / "run.json")
@@ -266,10 +266,10 @@ def test_a_user_without_a_home_that_can_be_written_has_no_run_file_and_data_is_f
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), LaunchError("partition 0 does not open")])
-def test_the_run_files_of_a_start_that_fails_go_when_its_processes_have_ended(
+def test_failed_start_removes_its_run_files_only_after_its_processes_have_exited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
-    """`timeout -k` kills an `up` that is cleaning up: `down` must still find the rest, also without --data."""
+    """If `timeout -k` kills an `up` during cleanup, `down` must still find the remaining processes, even without --data."""
     data = tmp_path / "data"
     head = RayRun("127.0.0.1:6400", "/tmp/trilogue-1a2b3c4d", 12, "boot", str(tmp_path / "ray_token"))
     ended: list[RayRun] = []
@@ -298,7 +298,7 @@ def test_the_run_files_of_a_start_that_fails_go_when_its_processes_have_ended(
     assert (find_run_file(data), find_run_file(None)) == (None, None)
 
 
-def test_down_with_another_systems_token_ends_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_down_with_another_systems_token_stops_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[str] = []
     monkeypatch.setattr(up_down, "end_head", lambda ray, data: ended.append(str(data)) or True)
     known = run_file(tmp_path / "data")
@@ -315,19 +315,19 @@ def test_down_with_another_systems_token_ends_nothing(tmp_path: Path, monkeypatc
     assert ended == [known.data]
 
 
-def test_a_session_whose_leader_has_ended_and_was_not_reaped_is_still_ours(tmp_path: Path) -> None:
+def test_session_with_a_zombie_leader_is_still_recognized_as_ours(tmp_path: Path) -> None:
     program = "import subprocess, sys; print(subprocess.Popen(['sleep', '60'], stdout=subprocess.DEVNULL).pid, flush=True)"
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, start_new_session=True) as leader:
         assert leader.stdout is not None
         sleeper = int(leader.stdout.readline())
         try:
-            os.waitid(os.P_PID, leader.pid, os.WEXITED | os.WNOWAIT)  # it has ended, and is not reaped
+            os.waitid(os.P_PID, leader.pid, os.WEXITED | os.WNOWAIT)  # The leader has exited, but is not reaped.
             assert [one.pid for one in members(RayRun("", "", leader.pid, boot_mark()))] == [sleeper]
         finally:
             os.kill(sleeper, signal.SIGKILL)
 
 
-def test_a_process_that_ends_while_it_is_looked_at_is_a_dead_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_that_exits_during_inspection_counts_as_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Ended:
         def name(self) -> str:
             raise psutil.NoSuchProcess(1)
@@ -341,7 +341,7 @@ def test_a_process_that_ends_while_it_is_looked_at_is_a_dead_one(tmp_path: Path,
 
 
 @pytest.mark.parametrize(("error", "raised"), [(KeyboardInterrupt(), KeyboardInterrupt), (OSError("full"), LaunchError)])
-def test_a_private_ray_that_is_interrupted_while_it_starts_leaves_no_directory(
+def test_private_ray_interrupted_during_startup_leaves_no_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException, raised: type[BaseException]
 ) -> None:
     ended: list[bool] = []

@@ -1,4 +1,4 @@
-"""Which machines get stores without anybody asking for them."""
+"""Which machines get new stores automatically."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ JOINED_MS, GONE_MS = DEFAULT_LIMITS.machine_joined_ms, DEFAULT_LIMITS.machine_go
 
 
 def system(stores: dict[str, int], *, asked: bool = False) -> ClusterRecord:
-    """Three copies, and so many stores on each machine."""
+    """Return a record with three copies and the given number of stores on each machine."""
     hosts = [machine for machine, count in stores.items() for _ in range(count)]
     places = Places({store_name(k): machine for k, machine in enumerate(hosts, 1)}, {})
     return ClusterRecord("c", 7, 4, 3, len(hosts), "now", 3, 3, 1, places=places, stores_asked=asked)
 
 
 def lived(record: ClusterRecord, *times: tuple[str, int]) -> ClusterRecord:
-    """The record when these machines have been there for so many ms, then those, and so on."""
+    """Return the record after a sequence of phases, each given as (live machines, duration in ms)."""
     growth, began_ms = Growth(DEFAULT_LIMITS), 0
     for machines, ms in times:
         for now_ms in range(began_ms, began_ms + ms + 1, 5_000):
@@ -36,32 +36,32 @@ def stores_of(record: ClusterRecord) -> dict[str, int]:
 
 
 def after(record: ClusterRecord, machines: str, ms: int) -> dict[str, int]:
-    """How many stores each machine has when these machines have been there for so long."""
+    """Return each machine's store count after `machines` have been up for `ms`."""
     return stores_of(lived(record, (machines, ms)))
 
 
-def test_a_machine_that_has_joined_gets_stores_when_it_stays_g2() -> None:
+def test_joined_machine_gets_stores_once_it_has_stayed_up_g2() -> None:
     two = system({"a": 2, "b": 2})
     assert after(two, "abc", JOINED_MS - 5_000) == {"a": 2, "b": 2}
     assert after(two, "abc", JOINED_MS) == {"a": 2, "b": 2, "c": 2}
     assert after(system({"a": 2, "b": 2, "c": 2}), "abcd", JOINED_MS) == {"a": 2, "b": 2, "c": 2, "d": 1}
 
 
-def test_further_machines_get_stores_only_when_they_are_asked_for() -> None:
+def test_further_machines_get_stores_only_on_request() -> None:
     four = system({"a": 1, "b": 1, "c": 1, "d": 1})
     assert after(four, "abcdefgh", 10 * JOINED_MS) == {"a": 1, "b": 1, "c": 1, "d": 1}
     assert after(system({"a": 2, "b": 2}, asked=True), "abc", 10 * JOINED_MS) == {"a": 2, "b": 2}
 
 
-def test_what_a_machine_that_is_gone_for_good_had_to_do_is_done_by_others_g2() -> None:
+def test_stores_of_a_permanently_lost_machine_are_replaced_on_other_machines_g2() -> None:
     four = system({"a": 1, "b": 1, "c": 1, "d": 1})
     assert after(four, "abc", GONE_MS - 5_000) == {"a": 1, "b": 1, "c": 1, "d": 1}
     assert after(four, "abc", GONE_MS) == {"a": 2, "b": 2, "c": 2, "d": 1}
     assert after(four, "abce", GONE_MS) == {"a": 1, "b": 1, "c": 1, "d": 1, "e": 1}, "a new one comes in its place"
 
 
-def test_machines_that_are_replaced_one_after_the_other_leave_a_system_that_may_lose_any_g2() -> None:
-    """Ray lists a lost machine for another minute. Each time another Supervisor leads, which knows only the record."""
+def test_after_replacing_machines_one_by_one_the_system_survives_the_loss_of_any_g2() -> None:
+    """Ray lists a lost machine for another minute. Each step has a new leading Supervisor, which knows only the record."""
     record = system({"a": 2, "b": 2, "c": 2})
     for listed, there in (("abcd", "bcd"), ("bcde", "cde"), ("cdef", "def")):
         record = lived(record, (listed, 60_000), (there, JOINED_MS - 60_000))
@@ -70,6 +70,6 @@ def test_machines_that_are_replaced_one_after_the_other_leave_a_system_that_may_
     assert lived(record, ("adef", 0)).gone == ("b", "c"), "one that comes back is not gone"
 
 
-def test_a_machine_that_only_restarts_is_not_replaced_by_one_that_was_always_there() -> None:
+def test_restarting_machine_is_not_replaced_by_an_existing_machine() -> None:
     four = system({"a": 1, "b": 1, "c": 1, "d": 1})
     assert lived(four, ("abcde", GONE_MS), ("abce", GONE_MS - 5_000)) == four

@@ -1,4 +1,4 @@
-"""Where stores go: back to their data, spread where there is room, and never quietly elsewhere."""
+"""Store placement: existing stores stay with their data, new stores are spread out, and none moves silently."""
 
 from __future__ import annotations
 
@@ -33,33 +33,33 @@ SIMULATED = [Node(name, "127.0.0.1") for name in ("n1", "n2", "n3")]
 
 
 def on(record: ClusterRecord, hosts: dict[str, str]) -> ClusterRecord:
-    """The same system, after a start with its stores there."""
+    """Return the record as it would be after a start with its stores on `hosts`."""
     return record._replace(stores=len(hosts), places=Places(hosts, {}))
 
 
-def test_on_one_machine_all_stores_are_there() -> None:
+def test_single_machine_gets_all_stores() -> None:
     assert plan(RECORD, [HERE], HERE, {}) == dict.fromkeys(store_names(RECORD), "10.0.0.1")
 
 
-def test_new_stores_go_round_the_machines_so_that_any_three_in_a_row_are_on_three_of_them() -> None:
-    """G2: partitions begin on stores whose numbers follow each other."""
+def test_new_stores_are_placed_round_robin_so_three_consecutive_stores_are_on_three_machines() -> None:
+    """G2: partitions begin on consecutively numbered stores."""
     hosts = plan(RECORD._replace(stores=6), MACHINES, HERE, {})
     assert [*hosts.values()] == ["10.0.0.1", "10.0.0.2", "10.0.0.3"] * 2
 
 
-def test_stores_of_a_machine_with_several_nodes_are_spread_over_them() -> None:
+def test_stores_of_a_machine_with_several_nodes_are_spread_over_its_nodes() -> None:
     hosts = plan(RECORD, SIMULATED, SIMULATED[0], {})
     assert {node_of(store, hosts, SIMULATED) for store in hosts} == {"n1", "n2", "n3"}
 
 
-def test_a_store_stays_where_its_directory_is_whatever_its_machine_is_called_today_g2() -> None:
+def test_store_follows_its_directory_when_the_machine_address_changes_g2() -> None:
     before = plan(RECORD, MACHINES, HERE, {})
     now = {name: host.replace("10.0.0", "10.7.7") for name, host in before.items()}
     nodes = [Node(f"new-{host}", host) for host in now.values()]
     assert plan(on(RECORD, before), nodes, nodes[2], now) == now
 
 
-def test_a_store_whose_machine_is_away_waits_for_it_and_the_others_start_without_it_g11() -> None:
+def test_store_waits_for_its_absent_machine_while_the_other_stores_start_g11() -> None:
     before = plan(RECORD, MACHINES, HERE, {})
     found = {name: host for name, host in before.items() if host != "10.0.0.3"}
     hosts = plan(on(RECORD, before), MACHINES[:2], HERE, found)
@@ -69,7 +69,7 @@ def test_a_store_whose_machine_is_away_waits_for_it_and_the_others_start_without
     assert node_of(lost, hosts, [HERE, Node("n9", "10.0.0.3")]) == "n9"
 
 
-def test_a_store_whose_directory_was_emptied_begins_anew_on_its_machine() -> None:
+def test_store_with_an_emptied_directory_restarts_on_the_same_machine() -> None:
     before = plan(RECORD._replace(stores=6), MACHINES, HERE, {})
     found = {name: "10.7.7.7" if host == "10.0.0.2" else host for name, host in before.items() if name != "store-2"}
     hosts = plan(on(RECORD, before), MACHINES, HERE, found)
@@ -78,13 +78,13 @@ def test_a_store_whose_directory_was_emptied_begins_anew_on_its_machine() -> Non
     assert set(alone.values()) == {"10.0.0.2"}, "all that there was on one machine is gone"
 
 
-def test_a_store_that_was_added_gets_the_machine_with_the_fewest_and_the_others_keep_theirs_g2() -> None:
+def test_added_store_goes_to_the_machine_with_the_fewest_and_other_stores_stay_g2() -> None:
     before = plan(RECORD, MACHINES, HERE, {})
     grown = plan(on(RECORD, before)._replace(stores=5), [*MACHINES, Node("n4", "10.0.0.4")], HERE, before)
     assert grown == {**before, "store-4": "10.0.0.4", "store-5": "10.0.0.1"}
 
 
-def test_stores_on_several_machines_listen_on_the_address_of_each() -> None:
+def test_stores_on_several_machines_listen_on_their_own_machines_address() -> None:
     assert listening(None, 1) == ("127.0.0.1", 0)
     assert listening(None, 3) == ("0.0.0.0", 0)
     assert listening("0.0.0.0:21000", 3) == ("0.0.0.0", 21_000)
@@ -102,7 +102,7 @@ def test_stores_on_several_machines_listen_on_the_address_of_each() -> None:
         ("a", 1, "one copy only"),
     ],
 )
-def test_what_the_copies_protect_against_is_said_plainly(hosts: str, copies: int, says: str) -> None:
+def test_protection_summary_describes_the_survivable_losses(hosts: str, copies: int, says: str) -> None:
     assert says in protection({f"store-{k}": host for k, host in enumerate(hosts)}, copies)
 
 
@@ -115,7 +115,7 @@ def test_actors_keep_their_ports_and_never_share_one() -> None:
     assert len(set(clash.values())) == 3
 
 
-def test_a_port_that_was_asked_for_and_is_taken_is_an_error() -> None:
+def test_requested_port_that_is_in_use_is_an_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         assert not is_free("127.0.0.1", port)
@@ -125,12 +125,12 @@ def test_a_port_that_was_asked_for_and_is_taken_is_an_error() -> None:
     assert other["store-1"] != port
 
 
-def test_ports_beyond_the_last_one_are_refused() -> None:
+def test_ports_above_65535_are_refused() -> None:
     with pytest.raises(LaunchError, match="choose a lower one"):
         choose_ports(["a", "b"], "127.0.0.1", 65_535, {})
 
 
-def test_a_host_that_is_not_this_machines_is_refused() -> None:
+def test_listening_on_another_machines_address_is_refused() -> None:
     check_host("127.0.0.1")
     for host in ("192.0.2.200", "no-such-host.invalid"):
         with pytest.raises(LaunchError, match="cannot listen on"):
@@ -145,7 +145,7 @@ def test_session_actors_of_neighbouring_numbers_are_on_different_nodes_G11() -> 
     assert spread_over(1, nodes, ["10.0.0.1", "10.0.0.2", "10.0.0.3"]) == "b"
 
 
-def test_a_node_that_has_not_free_what_is_to_be_reserved_there_is_named_in_one_line() -> None:
+def test_node_without_enough_free_resources_is_reported_in_one_line() -> None:
     wants = RECORD._replace(cpus=0.5, memory=1 << 30)
     free = {"n1": {"CPU": 1.0, "memory": 2.0 * (1 << 30)}, "n2": {"CPU": 0.5, "memory": 9.0 * (1 << 30)}}
     assert lacking(wants, {"n1": 2, "n2": 1, None: 1}, MACHINES, free) == ""
@@ -162,16 +162,16 @@ LABELLED = [Node(f"n{k}", f"10.0.0.{k}", frozenset({"CPU", *(["disk=ssd", "store
 
 
 @pytest.mark.parametrize("on", [("disk=ssd",), ("store",), ("disk=ssd", "store")])
-def test_new_stores_go_only_to_nodes_with_the_labels_and_resources_that_were_asked_for(on: tuple[str, ...]) -> None:
+def test_new_stores_go_only_to_nodes_with_the_requested_labels_and_resources(on: tuple[str, ...]) -> None:
     hosts = plan(RECORD._replace(stores=4, on=on), LABELLED, LABELLED[0], {})
     assert [*hosts.values()] == ["10.0.0.3", "10.0.0.4", "10.0.0.5", "10.0.0.3"]
 
 
-def test_a_wish_for_nodes_that_leaves_too_few_disks_is_refused_in_one_line_g2() -> None:
+def test_node_selection_that_leaves_too_few_disks_is_refused_in_one_line_g2() -> None:
     before = plan(RECORD._replace(stores=5), LABELLED, LABELLED[0], {})
     wished = on(RECORD, before)._replace(on=("disk=ssd",))
     check_on(wished, before, LABELLED)
-    check_on(wished, before, LABELLED[:4])  # a machine that is away may have it, and come back
+    check_on(wished, before, LABELLED[:4])  # An absent machine may match and come back.
     with pytest.raises(InvalidSettings, match=r"only 2 disks would be on nodes with disk=ssd, .* needs 3: .* --stores 6$"):
         check_on(wished._replace(drained=("10.0.0.5",)), before, LABELLED)
     grown = wished._replace(drained=("10.0.0.5",), stores=6)
@@ -180,12 +180,12 @@ def test_a_wish_for_nodes_that_leaves_too_few_disks_is_refused_in_one_line_g2() 
         check_on(wished._replace(on=("disk=hdd", "store")), before, LABELLED)
 
 
-def test_nothing_new_goes_to_a_drained_machine() -> None:
+def test_drained_machine_gets_no_new_stores() -> None:
     hosts = plan(RECORD._replace(stores=4, drained=("10.0.0.1",)), MACHINES, HERE, {})
     assert set(hosts.values()) == {"10.0.0.2", "10.0.0.3"}
 
 
-def test_a_machine_may_go_only_if_enough_disks_are_left_g2() -> None:
+def test_machine_can_be_drained_only_if_enough_disks_remain_g2() -> None:
     stores = {"store-1": "10.0.0.1", "store-2": "10.0.0.2", "store-3": "10.0.0.3", "store-4": "10.0.0.3"}
     record = drained(RECORD, "10.0.0.1", stores)
     assert record.drained == ("10.0.0.1",)
@@ -196,7 +196,7 @@ def test_a_machine_may_go_only_if_enough_disks_are_left_g2() -> None:
     assert undrained(record, "10.0.0.1") == RECORD
 
 
-def test_two_supervisors_are_apart_where_they_can_be() -> None:
+def test_two_supervisors_run_on_different_machines_if_possible() -> None:
     assert apart_from(["10.0.0.1"], MACHINES) == "n2"
     assert apart_from(["10.0.0.1"], MACHINES[:1]) == "n1"
     assert apart_from([], []) is None
@@ -209,5 +209,5 @@ def test_two_supervisors_are_apart_where_they_can_be() -> None:
         ("ab", "abc", "a", ["supervisor"]), ("ab", "abc", "ab", ["supervisor-2"]),
     ],
 )  # fmt: skip
-def test_one_supervisor_moves_at_a_time_whichever_is_asked(at: str, homes: str, drained: str, moves: list[str]) -> None:
+def test_both_supervisors_pick_the_same_single_supervisor_to_move(at: str, homes: str, drained: str, moves: list[str]) -> None:
     assert misplaced_supervisor({"supervisor": at[0], "supervisor-2": at[1]}, homes, drained) == moves

@@ -1,4 +1,4 @@
-"""When a store of the register's charter is replaced, and by whom (G11): at once, after a while, or not at all."""
+"""When a voter of the register is replaced (at once, after a timeout, or never), and by which store (G11)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ GONE_MS = DEFAULT_LIMITS.register_gone_ms
 
 
 def without(*names: str) -> dict[str, str]:
-    """What the others answer."""
+    """Return the acceptor ids of all stores except `names`."""
     return {name: one for name, one in IDS.items() if name not in names}
 
 
@@ -25,32 +25,32 @@ def watch(stores: tuple[str, ...] = STORES) -> CharterWatch:
 
 
 def after(one: CharterWatch, acceptors: dict[str, str], until_ms: int, charter: Charter = CHARTER) -> tuple[str, ...] | None:
-    """What is decided when the stores answer so from the first second on, until then."""
+    """Poll with the same responses from the first second until `until_ms`, and return the decision."""
     decided = None
     for now_ms in range(STEP_MS, until_ms + 1, STEP_MS):
         decided = one.look(charter, acceptors, now_ms)
     return decided
 
 
-def test_g11_nothing_is_changed_while_all_answer() -> None:
+def test_g11_voter_set_is_unchanged_while_all_voters_respond() -> None:
     one = watch()
     assert after(one, IDS, 60_000) is None
     assert one.health is not None
     assert (one.health.may_lose, one.health.gone, one.health.lost) == (1, {}, False)
 
 
-def test_g11_an_emptied_store_is_taken_in_again_at_once_as_the_acceptor_that_it_is_now() -> None:
+def test_g11_emptied_store_is_readmitted_at_once_with_its_new_acceptor_id() -> None:
     one = watch()
     assert one.look(CHARTER, IDS | {"store-2": "another"}, STEP_MS) == ("store-1", "store-2", "store-3")
 
 
-def test_g11_a_silent_store_is_replaced_by_a_spare_one_after_the_bound_and_not_before() -> None:
+def test_g11_unresponsive_voter_is_replaced_by_a_spare_only_after_the_timeout() -> None:
     one = watch()
     assert after(one, without("store-2"), GONE_MS - STEP_MS) is None
     assert one.look(CHARTER, without("store-2"), GONE_MS) == ("store-1", "store-4", "store-3")
 
 
-def test_a_store_that_is_to_be_emptied_gives_its_vote_to_another_one_and_gets_none() -> None:
+def test_evacuated_store_is_replaced_as_a_voter_and_never_chosen_as_one() -> None:
     one = watch()
     one.change(STORES, frozenset({"store-2"}))
     assert one.look(CHARTER, IDS, STEP_MS) == ("store-1", "store-4", "store-3")
@@ -58,13 +58,13 @@ def test_a_store_that_is_to_be_emptied_gives_its_vote_to_another_one_and_gets_no
     assert after(one, without("store-2"), GONE_MS) is None
 
 
-def test_a_store_that_restarts_again_and_again_changes_nothing() -> None:
+def test_repeatedly_restarting_voter_is_not_replaced() -> None:
     one = watch()
     for now_ms in range(STEP_MS, 100_000, STEP_MS):
         assert one.look(CHARTER, IDS if now_ms % 5_000 == 0 else without("store-2"), now_ms) is None
 
 
-def test_without_another_store_the_charter_stays_and_says_who_is_gone() -> None:
+def test_without_a_spare_the_voter_set_is_unchanged_and_the_lost_voter_is_reported() -> None:
     one = watch(STORES[:3])
     answers = {name: IDS[name] for name in STORES[:2]}
     assert after(one, answers, 60_000) is None
@@ -74,7 +74,7 @@ def test_without_another_store_the_charter_stays_and_says_who_is_gone() -> None:
 
 
 @pytest.mark.parametrize("emptied", [True, False])
-def test_without_a_majority_nothing_is_decided_and_it_is_lost(emptied: bool) -> None:
+def test_without_a_majority_nothing_changes_and_the_quorum_is_reported_lost(emptied: bool) -> None:
     one = watch()
     answers = without("store-2", "store-3") | ({"store-2": "new 2", "store-3": "new 3"} if emptied else {})
     assert after(one, answers, GONE_MS) is None
@@ -83,28 +83,28 @@ def test_without_a_majority_nothing_is_decided_and_it_is_lost(emptied: bool) -> 
     assert one.health.may_lose == -1
 
 
-def test_two_silent_ones_are_not_lost_before_the_bound() -> None:
+def test_two_unresponsive_voters_do_not_count_as_lost_before_the_timeout() -> None:
     one = watch()
     assert after(one, without("store-2", "store-3"), GONE_MS - STEP_MS) is None
     assert one.health is not None
     assert not one.health.lost
 
 
-def test_a_charter_of_one_store_grows_to_three_as_stores_come() -> None:
+def test_single_voter_set_grows_to_three_as_stores_are_added() -> None:
     one = watch()
     alone = Charter(1 << 20, {"store-3": IDS["store-3"]})
     assert one.look(alone, {"store-3": IDS["store-3"]}, STEP_MS) is None
     assert one.look(alone, IDS, 2 * STEP_MS) == ("store-3", "store-1", "store-2")
 
 
-def test_time_that_the_supervisor_slept_through_is_nobodys_silence() -> None:
+def test_supervisor_pause_does_not_count_towards_voter_timeouts() -> None:
     one = watch()
     assert one.look(CHARTER, IDS, STEP_MS) is None
     assert one.look(CHARTER, without("store-2"), STEP_MS + 3 * GONE_MS) is None
     assert after(one, IDS, STEP_MS) is None
 
 
-def test_of_two_lost_of_five_both_are_replaced_as_far_as_there_are_stores() -> None:
+def test_two_lost_voters_of_five_are_replaced_as_far_as_spares_allow() -> None:
     five = Charter(3, {f"store-{k}": f"id {k}" for k in range(1, 6)})
     one = CharterWatch([f"store-{k}" for k in range(1, 7)], DEFAULT_LIMITS, 0)
     answers = {"store-1": "id 1", "store-3": "id 3", "store-4": "id 4", "store-6": "id 6"}
@@ -115,7 +115,7 @@ def test_of_two_lost_of_five_both_are_replaced_as_far_as_there_are_stores() -> N
 MACHINES = {"store-1": "1", "store-2": "2", "store-3": "3", "store-4": "1", "store-5": "2", "store-6": "3"}
 
 
-def test_g11_votes_are_on_different_machines_where_they_can_be() -> None:
+def test_g11_voters_are_on_different_machines_if_possible() -> None:
     stores = tuple(MACHINES)
     ids = {name: f"id of {name}" for name in stores}
     one = CharterWatch(stores, DEFAULT_LIMITS, 0)
@@ -132,7 +132,7 @@ def test_g11_votes_are_on_different_machines_where_they_can_be() -> None:
     assert {MACHINES[name] for name in spread} == {"1", "2", "3"}
 
 
-def test_a_lost_vote_goes_to_a_machine_that_has_none() -> None:
+def test_lost_voter_is_replaced_on_a_machine_without_a_voter() -> None:
     stores = tuple(MACHINES)
     ids = {name: f"id of {name}" for name in stores}
     at = {**MACHINES, "store-4": "1", "store-5": "4"}

@@ -1,4 +1,4 @@
-"""Settings and the data directory: bad ones are refused in one line, and what data was created with is kept."""
+"""Settings and the data directory: invalid settings get a one-line error, and existing data keeps its settings."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ REDIS = "redis://10.0.0.5:6379/2"
 
 
 def start(settings: Settings, nodes: int = 1) -> ClusterRecord:
-    """What a start does with the data directory."""
+    """Open and update the data directory as a start would, and return the record."""
     record, _ = open_data(settings, nodes)
     record = record._replace(places=Places(plan(record, [HERE], HERE, {}), {}))
     write_record(settings.data, record)
@@ -57,12 +57,12 @@ def start(settings: Settings, nodes: int = 1) -> ClusterRecord:
 
 
 def running(settings: Settings, record: ClusterRecord) -> None:
-    """The system of `record` runs, and this is asked for."""
+    """Check `settings` against a running system that has `record`."""
     check_running(settings, record, "127.0.0.1:4321")
 
 
 def config_of(record: ClusterRecord) -> SessionConfig:
-    """What a SessionActor of the system is told."""
+    """Return the configuration that a SessionActor of this system gets."""
     stores = store_names(record)
     return SessionConfig(
         "session-0", record.partitions, record.cluster, record.log_id, stores, record.copies, record.min_copies, "", "",
@@ -91,20 +91,20 @@ def config_of(record: ClusterRecord) -> SessionConfig:
         ({"keep_for": "0"}, "--keep-for 0: write how long, as in 30d, 12h, 90m or 45s (1s to 36500d), or forever"),
         ({"on": ["disk = ssd"]}, "--on 'disk = ssd': write KEY=VALUE for a label, NAME for a resource, or only `--on any`"),
         ({"on": ["any", "store"]}, "--on 'any'"),
-        ({"cpus": 1.5}, "--cpus 1.5: Ray reserves a part of one"),
+        ({"cpus": 1.5}, "--cpus 1.5: Ray reserves a fraction of one"),
         ({"cpus": -1}, "--cpus -1"),
         ({"memory": "all"}, "--memory all: write how much, as in 50GiB, 500MB or 1000000"),
         ({"keep_bytes": "0"}, "--keep-bytes 0: write how much, as in 50GiB, 500MB or 1000000, or all"),
     ],
 )
-def test_settings_that_make_no_sense_are_refused_in_one_line(tmp_path: Path, values: dict[str, Any], named: str) -> None:
+def test_invalid_settings_are_refused_in_one_line(tmp_path: Path, values: dict[str, Any], named: str) -> None:
     with pytest.raises(InvalidSettings) as refusal:
         settings_of(**{"data": tmp_path, **values})
     assert named in str(refusal.value)
     assert "\n" not in str(refusal.value)
 
 
-def test_a_directory_whose_name_no_file_system_takes_is_unusable() -> None:
+def test_directory_with_an_invalid_name_is_unusable() -> None:
     with pytest.raises(TrilogueError):
         open_data(settings_of(data="/proc/self/" + "x" * 300))
 
@@ -119,7 +119,7 @@ def test_a_directory_whose_name_no_file_system_takes_is_unusable() -> None:
         ("0.0.0.0:65535", ("0.0.0.0", 65535)),
     ],
 )
-def test_a_listen_address_is_a_host_and_perhaps_a_port(listen: str, expected: tuple[str, int]) -> None:
+def test_listen_address_is_a_host_with_an_optional_port(listen: str, expected: tuple[str, int]) -> None:
     assert split_listen(listen) == expected
 
 
@@ -135,11 +135,11 @@ def test_data_is_created_once_and_keeps_its_settings(tmp_path: Path) -> None:
     ("machines", "cores", "partitions"),
     [(0, 0, 4), (1, 96, 4), (2, 16, 4), (3, 24, 6), (3, 3, 4), (10, 80, 20), (10, 10, 10), (32, 256, 64), (100, 800, 64)],
 )
-def test_the_default_partitions_grow_with_the_cluster_up_to_a_bound(machines: int, cores: int, partitions: int) -> None:
+def test_default_partition_count_grows_with_the_cluster_up_to_a_limit(machines: int, cores: int, partitions: int) -> None:
     assert partitions_for(machines, cores) == partitions
 
 
-def test_only_new_data_is_sized_for_the_machines_that_it_may_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_new_data_is_sized_for_the_usable_machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = [Node(f"n{k}", f"10.0.0.{k // 2}", frozenset(["disk=ssd"] * (k < 8)), cpus=4) for k in range(20)]
     monkeypatch.setattr(starting, "living_nodes", lambda: nodes)
 
@@ -162,21 +162,21 @@ def test_two_data_directories_are_two_clusters(tmp_path: Path) -> None:
     assert one[1] != other[1]
 
 
-def test_the_token_is_for_its_owner_alone(tmp_path: Path) -> None:
+def test_token_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     open_data(settings_of(data=tmp_path / "data"))
     assert stat.S_IMODE((tmp_path / "data" / "token").stat().st_mode) == 0o600
 
 
 @pytest.mark.parametrize("change", [{"partitions": 5}, {"name": "shop"}, {"stores": 3}])
-def test_other_settings_than_the_data_was_created_with_are_refused(tmp_path: Path, change: dict[str, int]) -> None:
+def test_settings_that_conflict_with_existing_data_are_refused(tmp_path: Path, change: dict[str, int]) -> None:
     start(settings_of(data=tmp_path))
     with pytest.raises(SettingsDiffer, match="does not exist yet"):
         open_data(settings_of(data=tmp_path, **change))
 
 
 @pytest.mark.parametrize("min_copies", [1, 4])
-def test_as_few_or_as_many_copies_as_make_no_sense_are_refused_and_nothing_is_created(tmp_path: Path, min_copies: int) -> None:
-    """G1: what is on one store only is not called stored, unless all of it is on one from the start."""
+def test_out_of_range_min_copies_is_refused_and_nothing_is_created(tmp_path: Path, min_copies: int) -> None:
+    """G1: a message on a single store does not count as stored, unless the data was created with one copy."""
     with pytest.raises(InvalidSettings, match=f"--min-copies {min_copies}: with 3 copies give a whole number from 2 to 3"):
         open_data(settings_of(data=tmp_path, min_copies=min_copies))
     assert not (tmp_path / "cluster.json").exists()
@@ -184,8 +184,8 @@ def test_as_few_or_as_many_copies_as_make_no_sense_are_refused_and_nothing_is_cr
     assert (record.stores, record.min_copies) == (2, 1)
 
 
-def test_stores_become_more_at_a_start_and_never_fewer_and_partitions_stay_founded_where_they_were(tmp_path: Path) -> None:
-    """G2: whoever founds a partition late still looks where its first writers have looked."""
+def test_start_can_add_but_not_remove_stores_and_keeps_the_partitions_initial_stores(tmp_path: Path) -> None:
+    """G2: a writer that initializes a partition late must use the same initial stores as earlier writers."""
     record = start(settings_of(data=tmp_path, stores=3))
     founded = [config_of(record).ensemble(partition) for partition in range(4)]
     grown = start(settings_of(data=tmp_path, stores=5))
@@ -197,7 +197,7 @@ def test_stores_become_more_at_a_start_and_never_fewer_and_partitions_stay_found
         open_data(settings_of(data=tmp_path, stores=4))
 
 
-def test_what_is_asked_for_otherwise_is_kept_only_when_a_start_was_found_possible(tmp_path: Path) -> None:
+def test_changed_settings_are_saved_only_after_the_start_checks_pass(tmp_path: Path) -> None:
     start(settings_of(data=tmp_path))
     before = (tmp_path / "cluster.json").read_text()
     asked, _ = open_data(settings_of(data=tmp_path, stores=6, min_copies=2, spare_sessions=3))
@@ -209,18 +209,18 @@ def test_what_is_asked_for_otherwise_is_kept_only_when_a_start_was_found_possibl
     assert start(settings_of(data=tmp_path, min_copies=3, spare_sessions=2)).min_copies == 3
 
 
-def test_new_data_gets_as_many_stores_a_node_that_any_node_may_be_lost_G11(tmp_path: Path) -> None:
+def test_new_data_gets_enough_stores_per_node_to_survive_the_loss_of_any_node_G11(tmp_path: Path) -> None:
     assert start(settings_of(data=tmp_path / "one"), nodes=1).stores == 4
     assert start(settings_of(data=tmp_path / "two"), nodes=2).stores == 4, "a spare one: a lost node can take a majority along"
     assert start(settings_of(data=tmp_path / "three"), nodes=3).stores == 6
     assert start(settings_of(data=tmp_path / "four"), nodes=4).stores == 4
     assert start(settings_of(data=tmp_path / "five copies", copies=5), nodes=4).stores == 8
     assert start(settings_of(data=tmp_path / "five"), nodes=5).stores == 5
-    assert start(settings_of(data=tmp_path / "five"), nodes=9).stores == 5, "more nodes add no store by themselves"
+    assert start(settings_of(data=tmp_path / "five"), nodes=9).stores == 5, "more nodes alone add no store"
     assert start(settings_of(data=tmp_path / "asked", stores=6), nodes=9).stores == 6
 
 
-def test_what_is_kept_may_be_said_anew_at_each_start_and_stays_in_force_until_then(tmp_path: Path) -> None:
+def test_retention_can_change_at_each_start_and_otherwise_persists(tmp_path: Path) -> None:
     first = start(settings_of(data=tmp_path))
     assert (first.keep_s, first.keep_bytes) == (0, 0), "everything"
     asked, _ = open_data(settings_of(data=tmp_path, keep_for="30d", keep_bytes="50GiB"))
@@ -232,7 +232,7 @@ def test_what_is_kept_may_be_said_anew_at_each_start_and_stays_in_force_until_th
     assert start(settings_of(data=tmp_path, keep_bytes="all"))[9:11] == (0, 0)
 
 
-def test_what_a_running_system_can_be_told_to_change_is_no_reason_to_refuse_it(tmp_path: Path) -> None:
+def test_settings_changeable_at_runtime_do_not_conflict_with_a_running_system(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path, stores=3))
     asked = settings_of(data=tmp_path, stores=4, min_copies=2, spare_sessions=2, keep_for="30d", keep_bytes="all")
     running(asked, record)
@@ -245,8 +245,8 @@ def test_what_a_running_system_can_be_told_to_change_is_no_reason_to_refuse_it(t
     ]  # fmt: skip
 
 
-def test_more_copies_get_as_many_stores_as_they_need_and_the_least_number_of_copies_stays_g2(tmp_path: Path) -> None:
-    """What is on fewer stores than `min_copies` never was called stored: `rescue` counts on it."""
+def test_raising_copies_adds_the_needed_stores_and_keeps_min_copies_g2(tmp_path: Path) -> None:
+    """`rescue` relies on every acked message having been on at least `min_copies` stores."""
     record = start(settings_of(data=tmp_path))
     founded = [set(config_of(record).ensemble(partition)) for partition in range(4)]
     more = changed(record, {"copies": 5})
@@ -260,7 +260,7 @@ def test_more_copies_get_as_many_stores_as_they_need_and_the_least_number_of_cop
         changed(more, {"copies": 1})
 
 
-def test_which_nodes_are_used_may_be_said_anew_and_stays_in_force_until_then(tmp_path: Path) -> None:
+def test_node_selection_can_change_and_otherwise_persists(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path))
     asked = changes(settings_of(data=tmp_path, on=["store", "disk=ssd", "store"]))
     changed_to = changed(record, json.loads(json.dumps(asked)))
@@ -271,7 +271,7 @@ def test_which_nodes_are_used_may_be_said_anew_and_stays_in_force_until_then(tmp
     assert [option_text("on", value) for value in (changed_to.on, ())] == ["--on disk=ssd --on store", "--on any"]
 
 
-def test_what_ray_reserves_may_be_another_at_the_next_start_and_is_the_same_until_then(tmp_path: Path) -> None:
+def test_ray_reservations_can_change_at_a_start_and_otherwise_persist(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path, cpus=0.5, memory="1GiB"))
     assert (record.cpus, record.memory) == (0.5, 1 << 30)
     assert start(settings_of(data=tmp_path)) == record
@@ -282,19 +282,19 @@ def test_what_ray_reserves_may_be_another_at_the_next_start_and_is_the_same_unti
 
 
 @pytest.mark.parametrize("asked", [{"min_copies": 4}, {"stores": 2}, {"copies": 1}, {"keep_s": "30d"}, {"on": 3}])
-def test_a_running_system_refuses_what_it_cannot_become(tmp_path: Path, asked: dict[str, Any]) -> None:
+def test_running_system_refuses_invalid_changes(tmp_path: Path, asked: dict[str, Any]) -> None:
     with pytest.raises((UsageError, SettingsDiffer)):
         changed(start(settings_of(data=tmp_path, stores=3)), asked)
 
 
-def test_what_never_changes_is_refused_also_by_a_running_system(tmp_path: Path) -> None:
+def test_running_system_refuses_changes_to_immutable_settings(tmp_path: Path) -> None:
     record = start(settings_of(data=tmp_path, stores=3))
     with pytest.raises(SettingsDiffer, match="leave it out"):
         running(settings_of(data=tmp_path, partitions=2), record)
 
 
 @pytest.mark.parametrize("content", ["", "[]", "5", "{}", '{"format": 3}', '{"format": 5}', '{"format": 7, "more": 1}'])
-def test_a_cluster_file_that_cannot_be_used_is_left_as_it_is(tmp_path: Path, content: str) -> None:
+def test_unusable_cluster_file_is_left_unchanged(tmp_path: Path, content: str) -> None:
     path = tmp_path / "cluster.json"
     path.write_text(content)
     with pytest.raises(NewerFormat if "7," in content else DirectoryUnusable, match=r"cluster\.json") as refusal:
@@ -311,7 +311,7 @@ def test_a_cluster_file_that_cannot_be_used_is_left_as_it_is(tmp_path: Path, con
         {"urls": [None, "", ""]}, {"urls": None}, {"places": {}}, {"places": 7},
     ],
 )  # fmt: skip
-def test_a_damaged_record_is_never_believed(tmp_path: Path, damage: dict[str, Any]) -> None:
+def test_damaged_record_is_refused(tmp_path: Path, damage: dict[str, Any]) -> None:
     start(settings_of(data=tmp_path, stores=3))
     path = tmp_path / "cluster.json"
     path.write_text(json.dumps(json.loads(path.read_bytes()) | damage))
@@ -319,8 +319,8 @@ def test_a_damaged_record_is_never_believed(tmp_path: Path, damage: dict[str, An
         read_record(tmp_path)
 
 
-def test_a_record_out_of_an_old_backup_must_not_send_stores_to_empty_directories(tmp_path: Path) -> None:
-    """G2: its places know more stores than it."""
+def test_record_from_an_old_backup_must_not_send_stores_to_empty_directories(tmp_path: Path) -> None:
+    """G2: the record's `places` list more stores than the record itself."""
     record = start(settings_of(data=tmp_path, stores=4))
     write_record(tmp_path, record._replace(stores=3, first_stores=3))
     with pytest.raises(DirectoryUnusable, match="is damaged: restore it"):
@@ -341,12 +341,12 @@ def test_a_data_directory_under_a_file_is_unusable(tmp_path: Path) -> None:
         open_data(settings_of(data=tmp_path / "file" / "data"))
 
 
-def test_a_data_directory_that_takes_no_files_is_unusable() -> None:
+def test_unwritable_data_directory_is_unusable() -> None:
     with pytest.raises(DirectoryUnusable):
         open_data(settings_of(data="/proc/self/fdinfo"))
 
 
-def test_an_empty_token_file_is_never_taken_for_a_token(tmp_path: Path) -> None:
+def test_empty_token_file_is_refused(tmp_path: Path) -> None:
     open_data(settings_of(data=tmp_path))
     (tmp_path / "token").write_text("\n")
     with pytest.raises(DirectoryUnusable, match="is empty"):
@@ -362,11 +362,11 @@ def test_each_partition_has_as_many_stores_as_copies_and_all_stores_share_the_lo
     assert session_names(record)[-1] == "session-4", "the spare one"
 
 
-# ---------------------------------------------------------------------- where the stores are
+# ---------------------------------------------------------------------- store URLs
 
 
 def start_with(data: Path, stores: int | list[str] | None = None) -> ClusterRecord:
-    """What a start with these stores does with the data directory."""
+    """Open and update the data directory as a start with `stores` would, and return the record."""
     return start(settings_of(data=data, stores=stores))
 
 
@@ -389,7 +389,7 @@ def in_files(data: Path, *numbers: int) -> list[str]:
         ("rediss://h/0?ca_file=/a%26b%23c%3F%40.pem", RedisPlace("h", 6379, 0, True, 0, "/a&b#c?@.pem")),
     ],
 )
-def test_a_redis_url_names_a_place_and_is_written_in_one_way(url: str, place: RedisPlace) -> None:
+def test_redis_url_is_parsed_and_normalized(url: str, place: RedisPlace) -> None:
     assert parse_place(url) == place
     assert parse_place(place.url) == place
 
@@ -427,7 +427,7 @@ def test_a_redis_url_names_a_place_and_is_written_in_one_way(url: str, place: Re
         ("file://", "write file://DIR"),
     ],
 )
-def test_a_url_that_makes_no_sense_is_refused_in_one_line_without_a_password(tmp_path: Path, url: str, says: str) -> None:
+def test_invalid_url_is_refused_in_one_line_without_showing_its_password(tmp_path: Path, url: str, says: str) -> None:
     with pytest.raises(InvalidSettings) as caught:
         settings_of(data=tmp_path, stores=[url, *in_files(tmp_path, 2, 3)])
     assert says in str(caught.value)
@@ -435,7 +435,7 @@ def test_a_url_that_makes_no_sense_is_refused_in_one_line_without_a_password(tmp
     assert "\n" not in str(caught.value)
 
 
-def test_as_many_stores_as_are_named_and_no_place_twice(tmp_path: Path) -> None:
+def test_urls_set_the_store_count_and_must_be_unique(tmp_path: Path) -> None:
     with pytest.raises(InvalidSettings, match="named twice"):
         settings_of(data=tmp_path, stores=[REDIS, REDIS, *in_files(tmp_path, 3)])
     with pytest.raises(InvalidSettings, match="3 copies need as many stores: give --store 3 times at least"):
@@ -445,11 +445,11 @@ def test_as_many_stores_as_are_named_and_no_place_twice(tmp_path: Path) -> None:
     assert [record.url_of(f"store-{k}") for k in (1, 2, 3)] == ["", "", REDIS]
 
 
-def test_two_urls_are_two_copies(tmp_path: Path) -> None:
+def test_two_store_urls_default_to_two_copies(tmp_path: Path) -> None:
     assert start_with(tmp_path, [REDIS, "redis://10.0.0.6/0"]).copies == 2
 
 
-def test_the_places_are_kept_and_stores_are_added_behind_them(tmp_path: Path) -> None:
+def test_store_urls_persist_and_new_stores_are_appended(tmp_path: Path) -> None:
     start_with(tmp_path, [REDIS, *in_files(tmp_path, 2, 3)])
     assert start_with(tmp_path).urls == (REDIS, "", "")
     assert start_with(tmp_path, 4).url_of("store-4") == ""
@@ -458,13 +458,14 @@ def test_the_places_are_kept_and_stores_are_added_behind_them(tmp_path: Path) ->
     assert record.url_of("store-5") == "redis://10.0.0.6:6379/0"
 
 
-def test_a_redis_store_is_added_to_data_of_files_alone(tmp_path: Path) -> None:
+def test_redis_store_can_be_added_to_data_with_only_file_stores(tmp_path: Path) -> None:
     start_with(tmp_path, 4)
     assert start_with(tmp_path, [*in_files(tmp_path, 1, 2, 3, 4), REDIS]).url_of("store-5") == REDIS
 
 
-def test_a_store_is_never_moved_or_taken_away(tmp_path: Path) -> None:
-    open_data(settings_of(data=tmp_path, stores=[REDIS, *in_files(tmp_path, 2, 3)]))  # a first try: nothing is there
+def test_store_cannot_be_moved_or_removed(tmp_path: Path) -> None:
+    # An earlier attempt that created no store.
+    open_data(settings_of(data=tmp_path, stores=[REDIS, *in_files(tmp_path, 2, 3)]))
     record = start_with(tmp_path, ["redis://10.0.0.6/0", *in_files(tmp_path, 2, 3)])
     assert record.urls[0] == "redis://10.0.0.6:6379/0"
     with pytest.raises(SettingsDiffer, match=r"store-1 of .* is at redis://10.0.0.6:6379/0, not at redis://10.0.0.5:6379/2"):
@@ -479,13 +480,13 @@ def test_a_store_is_never_moved_or_taken_away(tmp_path: Path) -> None:
         running(settings_of(data=tmp_path, stores=[*same, *in_files(tmp_path, 4)]), record)
 
 
-def test_directories_are_those_of_the_urls_and_a_redis_store_keeps_its_own(tmp_path: Path) -> None:
+def test_store_directories_follow_the_urls_and_a_redis_store_has_a_local_directory(tmp_path: Path) -> None:
     record = start_with(tmp_path, ["file:///mnt/disk/one", REDIS, *in_files(tmp_path, 3)])
     wanted = {"store-1": "/mnt/disk/one", "store-2": str(tmp_path / "store-2"), "store-3": str(tmp_path / "store-3")}
     assert {name: own_directory(record, name, tmp_path) for name in wanted} == wanted
 
 
-def test_what_the_copies_protect_against_counts_the_servers_machine() -> None:
+def test_protection_summary_counts_the_redis_servers_machine() -> None:
     hosts = dict.fromkeys(("store-1", "store-2", "store-3"), "127.0.0.1")
     assert "3 copies on 2 machines" in protection(hosts, 3, {"store-3": REDIS})
     assert protection(hosts, 3, {"store-3": REDIS}).endswith(f"store-3 is on {REDIS}")
@@ -517,8 +518,8 @@ def test_credentials_come_from_the_environment_or_a_file_and_are_not_shown(
         redis_credentials()
 
 
-def test_a_new_stores_server_is_looked_at_first_and_one_that_has_data_is_waited_for(tmp_path: Path) -> None:
-    """A system is not kept from starting by one server that is away: its store says so, and the others go on."""
+def test_redis_server_is_checked_for_a_new_store_and_awaited_for_an_existing_store(tmp_path: Path) -> None:
+    """One unreachable server does not block startup: its store reports the error, and the other stores continue."""
     data = tmp_path / "data"
     settings = settings_of(data=data, stores=["redis://127.0.0.1:1/0", *in_files(data, 2, 3)], allow_tmpfs=True)
     with pytest.raises(ServerUnusable, match=r"redis://127.0.0.1:1/0 cannot be reached \(.*refused\): start it, or give"):
@@ -531,7 +532,7 @@ def test_a_new_stores_server_is_looked_at_first_and_one_that_has_data_is_waited_
     check_free(settings)
 
 
-# ---------------------------------------------------------------------- how much is kept
+# ---------------------------------------------------------------------- retention
 
 
 @pytest.mark.parametrize(
@@ -542,7 +543,7 @@ def test_a_new_stores_server_is_looked_at_first_and_one_that_has_data_is_waited_
     ],
 )  # fmt: skip
 @pytest.mark.filterwarnings("ignore:.*has no unit")
-def test_a_time_is_a_text_with_a_unit_a_timedelta_or_seconds_rounded_up(asked: Any, seconds: int) -> None:
+def test_duration_accepts_a_string_with_a_unit_a_timedelta_or_seconds_and_rounds_up(asked: Any, seconds: int) -> None:
     assert seconds_of(asked) == seconds
 
 
@@ -553,8 +554,8 @@ def test_a_time_is_a_text_with_a_unit_a_timedelta_or_seconds_rounded_up(asked: A
         float("nan"), float("inf"), timedelta(0), [30],
     ],
 )  # fmt: skip
-def test_a_time_that_cannot_be_meant_is_refused_in_one_line_that_shows_what_can(asked: Any) -> None:
-    """G8: "keep for 0" could as well mean "keep nothing", and what is gone is gone."""
+def test_invalid_duration_is_refused_in_one_line_with_examples(asked: Any) -> None:
+    """G8: "keep for 0" could also mean "keep nothing", and deletion is permanent."""
     with pytest.raises(InvalidSettings, match=r"as in 30d, 12h, 90m or 45s .* or forever") as refused:
         seconds_of(asked)
     assert "\n" not in str(refused.value)
@@ -568,25 +569,25 @@ def test_a_time_that_cannot_be_meant_is_refused_in_one_line_that_shows_what_can(
     ],
 )  # fmt: skip
 @pytest.mark.filterwarnings("ignore:.*has no unit")
-def test_a_size_is_a_number_with_a_unit_or_of_bytes(asked: Any, size: int) -> None:
+def test_size_accepts_a_number_with_a_unit_or_plain_bytes(asked: Any, size: int) -> None:
     assert bytes_of(asked) == size
 
 
 @pytest.mark.parametrize("asked", ["0", "", "GiB", "-5MB", "5 gigs", "0.1B", "forever", "9" * 30, 0, -1, True, 1.5])
-def test_a_size_that_cannot_be_meant_is_refused_in_one_line_that_shows_what_can(asked: Any) -> None:
+def test_invalid_size_is_refused_in_one_line_with_examples(asked: Any) -> None:
     with pytest.raises(InvalidSettings, match=r"as in 50GiB, 500MB or 1000000, or all"):
         bytes_of(asked)
 
 
 @given(seconds=st.integers(0, KEEP_S_MAX), size=st.integers(0, 10**14) | st.sampled_from([KEEP_BYTES_MAX, 3 << 40]))
-def test_what_is_shown_can_be_typed_again(seconds: int, size: int) -> None:
+def test_formatted_durations_and_sizes_parse_back_to_the_same_value(seconds: int, size: int) -> None:
     assert seconds_of(time_text(seconds)) == seconds
     assert bytes_of(bytes_text(size)) == size
 
 
-def test_what_is_let_go_is_said_kept_in_words() -> None:
+def test_retention_is_described_in_words() -> None:
     assert kept_in_words(0, 0) == "keeps everything"
-    assert kept_in_words(86_400, 0) == "lets go messages older than 1d"
-    assert kept_in_words(0, 1 << 30) == "lets go the oldest of more than 1GiB in a partition"
-    both = "lets go messages older than 36h and the oldest of more than 500MB in a partition"
+    assert kept_in_words(86_400, 0) == "deletes messages older than 1d"
+    assert kept_in_words(0, 1 << 30) == "deletes the oldest of more than 1GiB in a partition"
+    both = "deletes messages older than 36h and the oldest of more than 500MB in a partition"
     assert kept_in_words(129_600, 500_000_000) == both

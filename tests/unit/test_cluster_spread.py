@@ -18,7 +18,7 @@ HERE = NODES[1]
 
 
 def start(data: Path, nodes: list[Node], **options) -> ClusterRecord:
-    """Place the stores as a start does, and return the record that it writes."""
+    """Place the stores as a start would, and return the resulting record."""
     settings = settings_of(data=data, **options)
     places = open_data(settings)[0].places
     record, _ = open_data(settings, len(nodes))

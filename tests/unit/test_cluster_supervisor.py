@@ -1,4 +1,4 @@
-"""The Supervisor keeps what is desired, and is believed in nothing that it does not pass on from a store."""
+"""The Supervisor maintains the desired state, and only forwards routing information that comes from a store."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DEADLINE_S = 600.0
 
 
 class Actor:
-    """Something that answers as the actor `name`."""
+    """A fake actor that responds to requests under `name`."""
 
     def __init__(self, name: str, pid: int = 4711) -> None:
         info = {"name": name, "role": "store", "cluster": CLUSTER, "pid": pid}
@@ -66,9 +66,9 @@ class Actor:
 
 
 class World:
-    """A directory of actors, and the power to create and end them: what Ray is to the Supervisor.
+    """A fake Ray for the Supervisor: it resolves, creates and kills actors.
 
-    A store is on its machine, and a SessionActor on the first machine of `free` that is not drained.
+    A store runs on its own machine, and a SessionActor on the first machine of `free` that is not drained.
     """
 
     def __init__(self, desired: Desired) -> None:
@@ -94,7 +94,7 @@ class World:
         del self.addresses[name]
         await self.actors.pop(name).server.close()
 
-    # What is called in a thread, as through Ray.
+    # The Supervisor calls the following methods in a thread, as it does with Ray.
 
     def create(self, name: str, others: Sequence[str], *, is_needed: bool) -> str | None:
         self.created.append(name)
@@ -108,7 +108,7 @@ class World:
         return name
 
     def end(self, name: str) -> None:
-        if name in self.actors:  # the Supervisors are the test's own
+        if name in self.actors:  # The test creates the Supervisors itself.
             asyncio.run_coroutine_threadsafe(self.lose(name), self._loop).result(DEADLINE_S)
 
     def change(self, record: ClusterRecord, token: str = "") -> Desired:
@@ -132,7 +132,7 @@ class World:
 
 @pytest.fixture(autouse=True)
 def _unsettled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What an actor's process does once when it starts would last as long as the tests do."""
+    """Disable an actor's process-wide startup tuning, which would otherwise persist for the whole test run."""
     monkeypatch.setattr("trilogue.cluster.supervisor.settle_process", lambda: None)
 
 
@@ -155,8 +155,8 @@ def in_world(
 
 
 async def until(condition: Callable[[dict[str, Any]], bool], supervisor: Supervisor) -> dict[str, Any]:
-    """The Supervisor's status, as soon as it fulfils `condition`."""
-    while not condition(status := await supervisor.status()):  # noqa: ASYNC110  (it sets no event for tests)
+    """Wait until the Supervisor's status satisfies `condition`, and return it."""
+    while not condition(status := await supervisor.status()):  # noqa: ASYNC110  (there is no event to wait for)
         await asyncio.sleep(0.001)
     return status
 
@@ -165,7 +165,7 @@ def all_connected(status: dict[str, Any]) -> bool:
     return set(status["watched"].values()) == {"connected"}
 
 
-def test_whatever_is_missing_is_created_by_its_name() -> None:
+def test_missing_actors_are_created_by_name() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         assert sorted(set(world.created)) == ["session-0", "session-1", "store-1", "store-2"]
@@ -180,7 +180,7 @@ def served_by(name: str | None) -> Callable[[dict[str, Any]], bool]:
     return lambda status: status["partitions"][0]["actor"] == name
 
 
-def test_a_partition_is_given_away_when_all_is_there_and_to_the_spare_when_its_owner_is_lost() -> None:
+def test_partition_is_assigned_once_all_actors_are_up_and_goes_to_the_spare_when_its_owner_is_lost() -> None:
     """G11."""
 
     async def test(world: World, supervisor: Supervisor) -> None:
@@ -201,8 +201,8 @@ def test_a_partition_is_given_away_when_all_is_there_and_to_the_spare_when_its_o
     in_world(test)
 
 
-def test_an_owner_that_does_not_answer_is_replaced_and_a_spare_that_cannot_yet_is_ordered_again() -> None:
-    """G11: its connections stay, as those of a stopped process do."""
+def test_unresponsive_owner_is_replaced_and_a_spare_that_refuses_is_ordered_again() -> None:
+    """G11: the owner's connections stay open, like those of a paused process."""
 
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(served_by("session-0"), supervisor)
@@ -215,7 +215,7 @@ def test_an_owner_that_does_not_answer_is_replaced_and_a_spare_that_cannot_yet_i
     in_world(test)
 
 
-def test_a_lost_actor_is_looked_up_again_and_only_then_created() -> None:
+def test_lost_actor_is_looked_up_again_before_it_is_recreated() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         world.created.clear()
@@ -231,11 +231,11 @@ def test_a_lost_actor_is_looked_up_again_and_only_then_created() -> None:
     in_world(test)
 
 
-def test_whoever_answers_under_another_name_is_not_taken_for_the_actor() -> None:
+def test_peer_that_responds_under_another_name_is_not_accepted_as_the_actor() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         await world.lose("store-1")
-        world.create = lambda name, others, **_: name  # type: ignore[method-assign]  # Ray's answer is stale
+        world.create = lambda name, others, **_: name  # type: ignore[method-assign]  # Ray's address is stale
         world.addresses["store-1"] = world.addresses["store-2"]
         status = await until(lambda status: "is not store-1" in status["watched"]["store-1"], supervisor)
         assert status["watched"]["store-2"] == "connected"
@@ -243,7 +243,7 @@ def test_whoever_answers_under_another_name_is_not_taken_for_the_actor() -> None
     in_world(test)
 
 
-def test_what_keeps_an_actor_from_being_created_is_shown_in_one_line_and_tried_again() -> None:
+def test_actor_creation_failure_is_reported_in_one_line_and_retried() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         world.fails = True
         shown = "cannot be created: Ray says no, at length"
@@ -254,7 +254,7 @@ def test_what_keeps_an_actor_from_being_created_is_shown_in_one_line_and_tried_a
     in_world(test)
 
 
-def test_the_question_where_is_answered_by_a_store_and_no_message_is_kept() -> None:
+def test_where_request_is_forwarded_to_a_store_and_the_supervisor_keeps_no_messages() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         async with connection_to(await supervisor.ready(), TOKEN) as connection:
@@ -270,7 +270,7 @@ def test_the_question_where_is_answered_by_a_store_and_no_message_is_kept() -> N
     in_world(test)
 
 
-def test_without_a_store_it_says_whom_else_to_ask_and_guesses_no_writer() -> None:
+def test_without_a_store_the_where_response_lists_other_addresses_and_no_writer() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(served_by("session-0"), supervisor)
         world.fails = True
@@ -284,7 +284,7 @@ def test_without_a_store_it_says_whom_else_to_ask_and_guesses_no_writer() -> Non
     in_world(test)
 
 
-def test_stores_are_told_where_everybody_is_also_when_somebody_has_moved() -> None:
+def test_stores_are_sent_all_actor_addresses_again_after_an_actor_moves() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         own = {"supervisor": await supervisor.ready()}
         await until(all_connected, supervisor)
@@ -296,7 +296,7 @@ def test_stores_are_told_where_everybody_is_also_when_somebody_has_moved() -> No
     in_world(test)
 
 
-def test_the_run_file_follows_actors_that_move_and_one_of_another_system_is_left_alone(tmp_path: Path) -> None:
+def test_run_file_tracks_moved_actors_and_another_systems_file_is_untouched(tmp_path: Path) -> None:
     own, foreign = tmp_path / "own.json", tmp_path / "foreign.json"
     ray = RayRun("127.0.0.1:6400")
     RunFile(CLUSTER, "/data", "/data/token", "up", ray, "", {"store-1": "127.0.0.1:1"}, {"store-1": 1}).write(own)
@@ -320,7 +320,7 @@ async def ask(supervisor: Supervisor, say: Say, *items: Any) -> Any:
         return await connection.request(say, *items)
 
 
-def test_a_running_system_is_changed_and_its_session_actors_hear_of_it() -> None:
+def test_changing_a_running_system_notifies_its_session_actors() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         changed = await ask(supervisor, Say.CHANGE, {"stores": 3, "spare_sessions": 2, "keep_s": 60})
@@ -342,7 +342,7 @@ def test_a_running_system_is_changed_and_its_session_actors_hear_of_it() -> None
     in_world(test)
 
 
-def test_a_restarted_supervisor_knows_what_was_changed_before_it_creates_anything() -> None:
+def test_restarted_supervisor_loads_the_changed_record_before_creating_actors() -> None:
     async def test(world: World, _: Supervisor) -> None:
         world.written = replace(world.written, record=world.written.record._replace(stores=3, changes=7))
         again = Supervisor(desired(), world, world)
@@ -352,8 +352,8 @@ def test_a_restarted_supervisor_knows_what_was_changed_before_it_creates_anythin
     in_world(test)
 
 
-def test_a_machine_is_emptied_while_the_system_runs_and_used_again_when_that_is_asked_for() -> None:
-    """The partition goes to the spare; the store ends when nobody needs it."""
+def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
+    """The partition moves to the spare, and the store is stopped once no partition needs it."""
     one, other, third = "127.0.0.2", "127.0.0.3", "127.0.0.4"
     places = Places({"store-1": one, "store-2": other, "store-3": third}, {})
     told = replace(desired(), record=desired().record._replace(stores=3, places=places))
@@ -386,7 +386,7 @@ def test_a_machine_is_emptied_while_the_system_runs_and_used_again_when_that_is_
     in_world(test, told=told)
 
 
-def test_a_machine_that_ray_will_end_is_drained_by_itself() -> None:
+def test_machine_that_ray_is_draining_is_evacuated_automatically() -> None:
     one, other = "127.0.0.2", "127.0.0.3"
     record = desired().record._replace(places=Places({"store-1": one, "store-2": other}, {}), stores_asked=True)
     told = replace(desired(), record=record, host="127.0.0.4")
@@ -404,7 +404,7 @@ def test_a_machine_that_ray_will_end_is_drained_by_itself() -> None:
     in_world(test, told=told)
 
 
-def test_session_actors_that_have_gathered_on_one_machine_spread_again_and_the_spare_moves_g11() -> None:
+def test_session_actors_crowded_on_one_machine_are_rebalanced_by_moving_the_spare_g11() -> None:
     one, other = "127.0.0.2", "127.0.0.3"
     record = desired().record._replace(places=Places({"store-1": one, "store-2": other}, {}), stores_asked=True)
 
@@ -421,8 +421,8 @@ def test_session_actors_that_have_gathered_on_one_machine_spread_again_and_the_s
     in_world(test, told=replace(desired(), record=record, host="127.0.0.4"))
 
 
-def test_a_store_on_a_drained_machine_comes_back_as_long_as_a_partition_needs_it_g2_g11() -> None:
-    """The power fails in the middle of a drain, say."""
+def test_store_on_a_drained_machine_is_restarted_while_a_partition_needs_it_g2_g11() -> None:
+    """This happens, for example, after a power failure in the middle of a drain."""
     one, other = "127.0.0.2", "127.0.0.3"
     places = Places({"store-1": one, "store-2": other}, {})
     told = replace(desired(), record=desired().record._replace(places=places, drained=(one,)))
@@ -442,7 +442,7 @@ def test_a_store_on_a_drained_machine_comes_back_as_long_as_a_partition_needs_it
     in_world(test, told=told)
 
 
-def test_of_two_supervisors_one_leads_and_the_other_one_takes_over_when_it_is_silent_g11() -> None:
+def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive_g11() -> None:
     machines = Places({"store-1": "127.0.0.2", "store-2": "127.0.0.3"}, {})
     told = replace(desired(), record=desired().record._replace(places=machines))
 
@@ -462,7 +462,7 @@ def test_of_two_supervisors_one_leads_and_the_other_one_takes_over_when_it_is_si
 
         await until(all_connected, second)
         world.created.clear()
-        await first.rest()  # and says so
+        await first.rest()  # The first Supervisor reports that it is resting.
         await until(lambda status: status["leads"], second)
         await world.lose("session-1")
         await until(served_by("session-0"), second)
@@ -472,7 +472,7 @@ def test_of_two_supervisors_one_leads_and_the_other_one_takes_over_when_it_is_si
 
 
 @pytest.mark.parametrize("given", [actor_classes.StoreActor, actor_classes.SessionActor, actor_classes.Supervisor])
-def test_ray_gets_no_method_that_is_in_the_way_of_a_message(given: type) -> None:
-    """Ray wraps each method of a class: a wrapped one costs more than many of ours do."""
+def test_ray_actor_classes_have_no_methods_on_the_message_path(given: type) -> None:
+    """Ray wraps every method of an actor class, and the wrapper costs more than many of our methods."""
     called_through_ray = {"__init__", "ready", "place", "status", "where", "desired", "rest"}
     assert {name for name, _ in inspect.getmembers(given, inspect.isfunction)} <= called_through_ray

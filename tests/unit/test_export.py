@@ -1,4 +1,4 @@
-"""An export: whole files, each message once, only what is new the next time, and a comparison that notices what is wrong."""
+"""Exports write complete files, hold each message once and resume incrementally, and verification detects damage."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def silent(_: str) -> None:
 
 @asynccontextmanager
 async def system(sizes: dict[str, int]) -> AsyncIterator[tuple[Known, FakeSessionActor]]:
-    """A system whose sessions have so many messages."""
+    """Yield a fake system with the given number of messages in each session."""
     actor = FakeSessionActor(Cluster())
     for session, size in sizes.items():
         say_more(actor, session, size)
@@ -77,7 +77,7 @@ def say_more(actor: FakeSessionActor, session: str, count: int) -> None:
 
 
 def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
-    """The messages of each session below that seq are gone."""
+    """Simulate trimming each session in `gone` below the given seq."""
     whole = actor.answer
 
     def without(connection: Any, say: int, items: list[Any]) -> Any:
@@ -95,7 +95,7 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
 
 
 def rows(directory: Path) -> list[tuple[str, int, bytes]]:
-    """What a stranger reads there."""
+    """Return the rows that an external program reads from the directory."""
     if not list(directory.glob("partition=*/part-*.parquet")):
         return []
     return duckdb.sql(
@@ -115,7 +115,7 @@ READERS: dict[str, Callable[[str], Any]] = {
 
 
 @pytest.mark.parametrize("reader", READERS)
-def test_other_programs_read_the_whole_directory_also_while_an_export_runs(reader: str, tmp_path: Path) -> None:
+def test_other_programs_can_read_the_whole_directory_even_during_an_export(reader: str, tmp_path: Path) -> None:
     @in_loop
     async def read() -> None:
         async with system({f"s{k}": 30 for k in range(4)}) as (known, actor):
@@ -143,7 +143,7 @@ def expected(actor: FakeSessionActor) -> list[tuple[str, int, bytes]]:
 
 
 @in_loop
-async def test_export_has_each_message_once_sorted_with_statistics_and_a_second_run_adds_what_is_new(tmp_path: Path) -> None:
+async def test_export_has_each_message_once_sorted_with_statistics_and_a_second_run_adds_new_messages(tmp_path: Path) -> None:
     async with system({"b": 70, "a": 30, "ü": 5}) as (known, actor):
         actor.page_messages = 25
         report = await export(known, str(tmp_path), EVERYTHING, silent)
@@ -168,7 +168,7 @@ async def test_export_has_each_message_once_sorted_with_statistics_and_a_second_
 
 
 @in_loop
-async def test_export_that_is_cut_short_anywhere_leaves_whole_files_only_and_goes_on(tmp_path: Path) -> None:
+async def test_export_interrupted_at_any_point_leaves_only_complete_files_and_resumes(tmp_path: Path) -> None:
     async with system({f"s{k}": 30 for k in range(6)}) as (known, actor):
         actor.page_messages = 10
         for cut in range(1, 6):
@@ -192,7 +192,7 @@ async def test_export_that_is_cut_short_anywhere_leaves_whole_files_only_and_goe
 
 
 @in_loop
-async def test_rest_of_an_export_that_was_killed_is_removed_and_exported_again(tmp_path: Path) -> None:
+async def test_leftovers_of_a_killed_export_are_removed_and_exported_again(tmp_path: Path) -> None:
     async with system({"s": 90}) as (known, actor):
         actor.page_messages = 10
         await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
@@ -200,19 +200,19 @@ async def test_rest_of_an_export_that_was_killed_is_removed_and_exported_again(t
         assert manifest is not None
         assert len(manifest.files) > 1
         fewer = Manifest(manifest.cluster, manifest.partitions, manifest.run, manifest.files[:-1])
-        Target.open(str(tmp_path)).write(MANIFEST, fewer.as_json())  # killed before it named its last file
+        Target.open(str(tmp_path)).write(MANIFEST, fewer.as_json())  # as if killed before listing its last file
         (tmp_path / "partition=00000/_writing-part.parquet").write_bytes(b"half")
         report = await compare(known, str(tmp_path), NoBars())
         assert [(problem["kind"], problem["where"]) for problem in report["problems"]] == [("unnamed", manifest.files[-1].path)]
         assert "the next export removes it" in report["problems"][0]["text"]
-        assert any("2 files of an export that was cut short" in note for note in report["notes"])
+        assert any("2 files of an interrupted export" in note for note in report["notes"])
         await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
         assert rows(tmp_path) == expected(actor)
         assert not list(tmp_path.glob("**/_writing-*"))
 
 
 @in_loop
-async def test_chosen_sessions_and_partitions_alone_are_exported(tmp_path: Path) -> None:
+async def test_only_the_chosen_sessions_and_partitions_are_exported(tmp_path: Path) -> None:
     async with system({"a": 9, "b": 9, "c": 9}) as (known, actor):
         report = await export(known, str(tmp_path), Chosen(["b", "none", "b"], None, 4), silent)
         assert (report["messages"], report["sessions"]) == (5, 1)
@@ -227,7 +227,7 @@ async def test_chosen_sessions_and_partitions_alone_are_exported(tmp_path: Path)
 
 
 @in_loop
-async def test_what_is_trimmed_is_passed_over_and_no_damage_afterwards(tmp_path: Path) -> None:
+async def test_trimmed_messages_are_skipped_and_not_reported_as_damage(tmp_path: Path) -> None:
     async with system({"a": 20, "b": 20, "c": 20}) as (known, actor):
         trim(actor, {"b": 8, "c": 21})
         await export(known, str(tmp_path), EVERYTHING, silent)
@@ -267,7 +267,7 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_comparison_notices(damage: str, tmp_path: Path) -> None:
+def test_comparison_detects_damage(damage: str, tmp_path: Path) -> None:
     harm, kind, text = DAMAGES[damage]
 
     @in_loop
@@ -285,7 +285,7 @@ def test_comparison_notices(damage: str, tmp_path: Path) -> None:
 
 
 @in_loop
-async def test_messages_that_two_files_have_are_noticed(tmp_path: Path) -> None:
+async def test_messages_duplicated_across_two_files_are_detected(tmp_path: Path) -> None:
     async with system({"s": 20}) as (known, _):
         target = Target.open(str(tmp_path))
         await export(known, str(tmp_path), EVERYTHING, silent)
@@ -298,7 +298,7 @@ async def test_messages_that_two_files_have_are_noticed(tmp_path: Path) -> None:
 
 
 @in_loop
-async def test_place_of_another_system_or_of_something_else_is_refused_and_not_changed(tmp_path: Path) -> None:
+async def test_destination_with_another_systems_export_or_foreign_content_is_refused_unchanged(tmp_path: Path) -> None:
     async with system({"s": 2}) as (known, _):
         other, foreign, strange = tmp_path / "other", tmp_path / "foreign", tmp_path / "strange"
         Target.open(str(other)).write(MANIFEST, Manifest("another", 1, 1).as_json())
@@ -321,7 +321,7 @@ async def test_place_of_another_system_or_of_something_else_is_refused_and_not_c
 
 
 @in_loop
-async def test_second_export_at_the_same_time_ends_the_first_and_spoils_nothing(tmp_path: Path) -> None:
+async def test_concurrent_second_export_stops_the_first_without_corrupting_the_result(tmp_path: Path) -> None:
     async with system({"s": 90}) as (known, actor):
         target = Target.open(str(tmp_path))
 
@@ -336,7 +336,7 @@ async def test_second_export_at_the_same_time_ends_the_first_and_spoils_nothing(
         assert rows(tmp_path) == expected(actor)
 
 
-def test_file_that_is_not_finished_is_never_under_its_name_wherever_it_is_written(tmp_path: Path) -> None:
+def test_unfinished_file_never_appears_under_its_final_name_on_any_file_system(tmp_path: Path) -> None:
     (tmp_path / "bucket").mkdir()
     bucket = fs.SubTreeFileSystem(str(tmp_path / "bucket"), fs.LocalFileSystem())
     for target in (Target.open(str(tmp_path / "directory")), Target(bucket, "export", "a bucket")):
@@ -364,7 +364,7 @@ RANGE_LISTS = st.lists(st.tuples(st.sampled_from("abcü"), st.integers(1, 9), st
 
 
 @given(RANGE_LISTS, RANGE_LISTS)
-def test_end_of_what_is_exported_is_the_highest_seq_of_all_ranges(
+def test_last_exported_seq_is_the_highest_of_all_ranges(
     former: list[tuple[str, int, int]], later: list[tuple[str, int, int]]
 ) -> None:
     runs = (former, later)
@@ -391,7 +391,7 @@ def runs() -> Iterator[Run]:
         yield Run(RUN, session, f"ann/{'0' * 32}", 1, first, 1, [1] * count, [b""] * count)
 
 
-def test_ranges_follow_sessions_and_what_was_trimmed_between() -> None:
+def test_ranges_split_at_session_boundaries_and_trimmed_gaps() -> None:
     ranges = Ranges()
     for run in runs():
         ranges.take([run])
@@ -399,14 +399,14 @@ def test_ranges_follow_sessions_and_what_was_trimmed_between() -> None:
     assert ranges.sessions == 2
 
 
-def test_manifest_is_read_as_it_was_written_and_a_newer_one_is_refused() -> None:
+def test_manifest_round_trips_and_a_newer_format_is_refused() -> None:
     manifest = Manifest("c", 4, 7, (DataFile("p", "r", 3, 5, 9, 1, "a", "ü"),))
     assert Manifest.of_json(manifest.as_json(), "here") == manifest
     with pytest.raises(NewerFormat, match="upgrade"):
         Manifest.of_json(b'{"trilogue_export": 99}', "here")
 
 
-def test_only_names_of_an_export_are_its_own() -> None:
+def test_only_export_file_names_are_recognized_as_ours() -> None:
     assert is_ours("partition=00001/part-000001-00000.parquet")
     assert is_ours("partition=00001/part-000001-0123abcd-00000.parquet")
     assert is_ours("partition=00001/_part-000001-00000.parquet")
@@ -424,7 +424,7 @@ def test_only_names_of_an_export_are_its_own() -> None:
 
 
 @in_loop
-async def test_what_is_trimmed_while_it_is_compared_is_no_damage_and_what_differs_still_is(
+async def test_concurrent_trim_is_not_reported_as_damage_but_real_differences_are(
     tmp_path: Path,
 ) -> None:
     async with system({"a": 2000, "b": 20}) as (known, actor):
@@ -435,7 +435,7 @@ async def test_what_is_trimmed_while_it_is_compared_is_no_damage_and_what_differ
         answered = actor.answer
 
         def trimmed_then(connection: Any, say: int, items: list[Any]) -> Any:
-            """The stores have just told which messages they have, and let some go."""
+            """Trim messages just after the stores have listed them."""
             answer = answered(connection, say, items)
             if say == Say.SESSIONS and later:
                 gone["a"] = later.pop(0)
@@ -452,7 +452,7 @@ async def test_what_is_trimmed_while_it_is_compared_is_no_damage_and_what_differ
 
 
 @in_loop
-async def test_file_that_doubles_rows_for_who_reads_the_directory_is_a_problem(tmp_path: Path) -> None:
+async def test_unlisted_file_that_duplicates_rows_for_directory_readers_is_a_problem(tmp_path: Path) -> None:
     async with system({"s": 20}) as (known, _):
         await export(known, str(tmp_path), EVERYTHING, silent)
         whole = next(tmp_path.glob("partition=00000/part-*.parquet"))
@@ -465,19 +465,19 @@ async def test_file_that_doubles_rows_for_who_reads_the_directory_is_a_problem(t
             assert copy.resolve() == tmp_path.resolve() / problem["where"]
             assert ("the next export removes it" if "000002" in name else "move it elsewhere") in problem["text"]
             await export(known, str(tmp_path), EVERYTHING, silent)
-            assert copy.exists() != ("000002" in name)  # what no export has written is never removed
+            assert copy.exists() != ("000002" in name)  # Files that no export wrote are never removed.
             copy.unlink(missing_ok=True)
 
 
 def as_plain(table: pa.Table) -> pa.Table:
-    """As other software writes it: names without dictionaries, large binaries, nothing that says what it was."""
+    """Re-encode as other software would: plain strings, large binaries, and no schema metadata."""
     columns = {name: table[name] for name in table.schema.names}
     columns |= {name: table[name].cast(pa.string()) for name in ("session", "sender", "sender_id")}
     return pa.table(columns | {"body": table["body"].cast(pa.large_binary())})
 
 
 @in_loop
-async def test_file_that_other_software_wrote_anew_is_the_same_also_when_some_is_trimmed(tmp_path: Path) -> None:
+async def test_file_rewritten_by_other_software_compares_equal_even_after_a_trim(tmp_path: Path) -> None:
     async with system({"s": 20, "t": 20}) as (known, actor):
         await export(known, str(tmp_path), EVERYTHING, silent)
         change(next(tmp_path.glob("partition=00000/part-*.parquet")), as_plain)
@@ -506,7 +506,7 @@ ODD = {
 
 @pytest.mark.parametrize("trimmed", [1, 3])
 @pytest.mark.parametrize("damage", ODD)
-def test_comparison_says_what_is_odd_about_columns(damage: str, trimmed: int, tmp_path: Path) -> None:
+def test_comparison_describes_unexpected_columns(damage: str, trimmed: int, tmp_path: Path) -> None:
     harm, text = ODD[damage]
 
     @in_loop
@@ -523,7 +523,7 @@ def test_comparison_says_what_is_odd_about_columns(damage: str, trimmed: int, tm
 
 
 @in_loop
-async def test_comparison_never_breaks_off_whichever_byte_of_a_file_is_another_one(tmp_path: Path) -> None:
+async def test_comparison_completes_whichever_byte_of_a_file_is_corrupted(tmp_path: Path) -> None:
     async with system({"s": 20}) as (known, _):
         await export(known, str(tmp_path), EVERYTHING, silent)
         for path in (*tmp_path.glob("partition=00000/part-*.parquet"), *tmp_path.glob("partition=00000/_part-*.parquet")):
@@ -533,7 +533,7 @@ async def test_comparison_never_breaks_off_whichever_byte_of_a_file_is_another_o
                 path.write_bytes(whole[:at] + bytes([whole[at] ^ 0x21]) + whole[at + 1 :])
                 noticed += not (await compare(known, str(tmp_path), NoBars()))["ok"]
             path.write_bytes(whole)
-            assert noticed > len(places) / 4  # the others lie where no reader looks, in statistics, or in padding
+            assert noticed > len(places) / 4  # The other bytes are unused, statistics or padding.
 
 
 @in_loop
@@ -543,13 +543,13 @@ async def test_second_export_into_a_directory_is_refused_while_the_first_one_run
             assert is_alone
             with pytest.raises(DirectoryInUse, match="another export writes to"):
                 await export(known, str(tmp_path), EVERYTHING, silent)
-            with pytest.raises(UsageError):  # it is no export yet: nothing was written
+            with pytest.raises(UsageError):  # Nothing was written, so it is not an export yet.
                 await compare(known, str(tmp_path), NoBars())
         assert (await export(known, str(tmp_path), EVERYTHING, silent))["messages"] == 90
 
 
 @in_loop
-async def test_two_exports_where_no_lock_can_be_had_remove_nothing_of_each_other(
+async def test_concurrent_exports_without_locks_do_not_remove_each_others_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_locks(*_: Any) -> None:
@@ -560,7 +560,7 @@ async def test_two_exports_where_no_lock_can_be_had_remove_nothing_of_each_other
         once, reads = exporting.read_manifest, 0
 
         def between(target: Target) -> Any:
-            """Another export begins when the first one has looked whether it is alone, and will name its file at once."""
+            """Start another export between the first one's ownership check and its manifest write."""
             nonlocal reads
             manifest, reads = once(target), reads + 1
             if reads == 3:
@@ -579,7 +579,7 @@ async def test_two_exports_where_no_lock_can_be_had_remove_nothing_of_each_other
 
 
 @in_loop
-async def test_export_whose_file_a_later_one_removes_does_not_keep_it_in_the_manifest(tmp_path, monkeypatch):
+async def test_file_removed_by_a_later_export_is_dropped_from_the_manifest(tmp_path, monkeypatch):
     write = Target.write
 
     def write_late(target, path, data):
@@ -608,7 +608,7 @@ async def test_files_of_two_runs_that_began_with_the_same_manifest_have_differen
 
 
 @in_loop
-async def test_first_export_that_was_killed_while_it_wrote_its_manifest_is_made_again(tmp_path: Path) -> None:
+async def test_first_export_killed_while_writing_its_manifest_can_be_rerun(tmp_path: Path) -> None:
     half = tmp_path / "partition=00000/_writing-_trilogue.parquet"
     half.parent.mkdir()
     half.write_bytes(b"{")
@@ -618,7 +618,7 @@ async def test_first_export_that_was_killed_while_it_wrote_its_manifest_is_made_
         assert not half.exists()
 
 
-def test_only_the_folders_of_an_export_are_looked_into(tmp_path: Path) -> None:
+def test_only_the_exports_own_folders_are_listed(tmp_path: Path) -> None:
     for folder in ("lost+found", "partition=00000", "other"):
         (tmp_path / folder / "partition=00000").mkdir(parents=True)
         (tmp_path / folder / "part-000001-00000.parquet").touch()
@@ -627,7 +627,7 @@ def test_only_the_folders_of_an_export_are_looked_into(tmp_path: Path) -> None:
     assert found == {f"partition=00000/{name}part-000001-00000.parquet" for name in ("", "partition=00000/")}
 
 
-def test_places_and_manifests_that_make_no_sense_are_refused_in_a_line(tmp_path: Path) -> None:
+def test_invalid_destinations_and_manifests_are_refused_in_one_line(tmp_path: Path) -> None:
     for nowhere in ("/", "file:///", "s3://", "gs://", "nothing://there", "\udcff", str(tmp_path / "\udcff"), "file:///\udcff"):
         with pytest.raises(UsageError) as error:
             Target.open(nowhere)
@@ -644,7 +644,7 @@ def test_places_and_manifests_that_make_no_sense_are_refused_in_a_line(tmp_path:
 
 
 @in_loop
-async def test_what_after_left_out_is_a_note_and_what_is_missing_between_files_is_a_problem(tmp_path: Path) -> None:
+async def test_messages_skipped_by_after_are_a_note_but_gaps_between_files_are_a_problem(tmp_path: Path) -> None:
     async with system({"a": 30, "b": 5}) as (known, actor):
         await export(known, str(tmp_path), Chosen([], None, 20), silent)
         await export(known, str(tmp_path), EVERYTHING, silent)

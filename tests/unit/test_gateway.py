@@ -1,4 +1,4 @@
-"""The gateway on a whole system in one event loop: what the conformance suite does not ask."""
+"""Gateway behaviour that the conformance suite does not cover, tested on a whole system in one event loop."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ SSE = "stream/s?offset=-1&live=sse"
 
 @contextlib.asynccontextmanager
 async def serving(system: System, *, has_key: bool = False, **options: Any) -> AsyncIterator[Callable[..., Asked]]:
-    """Gives the function that asks a gateway. It has the session `s`."""
+    """Yield a function that sends requests to a gateway, on which the session `s` exists."""
     with tempfile.NamedTemporaryFile("w") as key:
         print(SECRET, file=key, flush=True)
         gateway = Gateway(client=system.new_client, keys=[key.name] * has_key, **options)
@@ -83,7 +83,7 @@ def test_json_is_read_as_it_was_posted_with_arrays_flattened_once(posted: list[A
 
 
 @given(st.lists(st.binary() | st.sampled_from([b'1]},{"sender":"bob","values":[2', b"NaN", b" ", b"[" * 5000, b"1],[2"])))
-def test_no_body_breaks_a_read_or_speaks_for_another_sender(bodies: list[bytes]) -> None:
+def test_no_body_can_break_a_read_or_forge_another_sender(bodies: list[bytes]) -> None:
     assert [one["sender"] for one in read_back(bodies, "messages")] == ["ann"] * len(bodies)
     assert isinstance(read_back(bodies, ""), list)
 
@@ -101,7 +101,7 @@ async def test_a_retry_through_another_gateway_is_stored_once_and_another_body_i
 
 
 @in_system
-async def test_of_many_with_one_if_match_one_succeeds_and_its_retry_is_no_conflict_g5_g8(system: System) -> None:
+async def test_one_of_many_posts_with_the_same_if_match_succeeds_and_its_retry_is_no_conflict_g5_g8(system: System) -> None:
     async with serving(system) as ask:
         post = partial(ask, "POST", "stream/s", if_match=f'"{0:016}"', **producer(0))
         statuses = [one.status for one in await asyncio.gather(*(post(k, trilogue_sender=k) for k in range(9)))]
@@ -111,7 +111,7 @@ async def test_of_many_with_one_if_match_one_succeeds_and_its_retry_is_no_confli
 
 
 @in_system
-async def test_a_session_of_python_exists_and_refuses_python_while_it_is_closed_g8(system: System) -> None:
+async def test_session_written_by_python_is_visible_and_refuses_python_sends_while_closed_g8(system: System) -> None:
     client = system.client
     await client.send("p", b"plain")
     async with serving(system) as ask:
@@ -134,7 +134,7 @@ async def test_a_session_of_python_exists_and_refuses_python_while_it_is_closed_
 
 
 @in_system
-async def test_a_number_that_an_epoch_has_jumped_over_is_refused_on_the_other_port_and_ends_no_actor(system: System) -> None:
+async def test_number_skipped_by_a_new_epoch_is_refused_on_the_native_port_without_crashing_an_actor(system: System) -> None:
     async with serving(system) as ask:
         await ask("POST", "stream/s", 1, **producer(0, epoch=3))
     [message] = await system.client.history("s")
@@ -144,7 +144,7 @@ async def test_a_number_that_an_epoch_has_jumped_over_is_refused_on_the_other_po
 
 
 @in_system
-async def test_bodies_beyond_the_bound_wait_unread_and_are_all_stored(system: System) -> None:
+async def test_bodies_beyond_the_memory_limit_wait_unread_and_are_all_stored(system: System) -> None:
     async with serving(system, limits=Limits(http_bodies_bytes_max=4000)) as ask:
         await ask("PUT", "stream/b", content_type="a/b")
         post = partial(ask, "POST", "stream/b", content_type="a/b", content_length=1000)
@@ -185,8 +185,8 @@ async def test_bodies_above_one_mib_are_refused_until_the_writer_and_its_stores_
 
 
 @in_system
-async def test_no_refusal_makes_an_official_producer_repeat_at_once(system: System) -> None:
-    """Those producers repeat after any 403, and after a 409 whose Producer-Expected-Seq (default 0) is below their seq."""
+async def test_no_refusal_makes_an_official_producer_retry_at_once(system: System) -> None:
+    """The official producers retry after any 403, and after a 409 whose Producer-Expected-Seq (default 0) is below theirs."""
     ann, clock = bearer("ann", trim=["*"]), asyncio.get_running_loop().time
     async with serving(system, has_key=True) as ask:
         post = partial(ask, "POST", "stream/s")
@@ -219,7 +219,7 @@ async def test_a_charset_is_kept_and_events_are_utf8(system: System) -> None:
 
 
 @in_system
-async def test_a_content_encoding_is_undone_or_refused(system: System) -> None:
+async def test_content_encoding_is_decoded_or_refused(system: System) -> None:
     async with serving(system) as ask:
         for encoding, body, status in (
             ("GZIP", gzip.compress(b"[1,") + gzip.compress(b"2]"), 204), ("deflate", zlib.compress(b"3"), 204),
@@ -240,7 +240,7 @@ async def test_the_reserved_routes_are_refused(system: System) -> None:
 
 
 @in_system
-async def test_a_body_that_another_server_has_dropped_closes_nothing(system: System) -> None:
+async def test_body_dropped_by_the_host_server_does_not_close_the_session(system: System) -> None:
     async with serving(system) as ask:
         assert (await ask("POST", "stream/s", stream_closed="true", upgrade="h2c", content_length=1)).status == 400
         assert "stream-closed" not in (await ask("HEAD", "stream/s")).headers
@@ -265,11 +265,11 @@ async def test_a_mounted_gateway_opens_at_its_first_request_and_a_signal_ends_it
         await gateway.close()
 
 
-# ---------------------------------------------------------------------- following
+# ---------------------------------------------------------------------- live reads
 
 
 @in_system
-async def test_readers_share_one_subscription_and_a_slow_one_misses_nothing_and_holds_nobody_up_g7(system: System) -> None:
+async def test_readers_share_one_subscription_and_a_slow_reader_misses_nothing_and_delays_no_other_g7(system: System) -> None:
     async with serving(system) as ask:
         slow, *others = readers = [ask("GET", SSE) for _ in range(20)]
         await asyncio.sleep(1)
@@ -289,7 +289,7 @@ async def test_readers_share_one_subscription_and_a_slow_one_misses_nothing_and_
 
 
 @in_system
-async def test_a_reader_hears_of_an_erasure_and_one_that_is_behind_never_gets_the_body(system: System) -> None:
+async def test_live_reader_is_notified_of_an_erasure_and_a_lagging_reader_never_gets_the_body(system: System) -> None:
     async with serving(system) as ask:
         quick, slow = ask("GET", SSE), ask("GET", SSE)
         await asyncio.sleep(1)
@@ -309,7 +309,7 @@ async def test_a_reader_hears_of_an_erasure_and_one_that_is_behind_never_gets_th
 
 
 @in_system
-async def test_readers_end_with_their_session_and_get_nothing_of_its_next_life(system: System) -> None:
+async def test_readers_end_when_their_session_is_deleted_and_get_nothing_from_its_recreation(system: System) -> None:
     async with serving(system) as ask, serving(system) as other:
         events, poll = ask("GET", SSE), ask("GET", "stream/s?offset=now&live=long-poll")
         await asyncio.sleep(1)
@@ -317,11 +317,11 @@ async def test_readers_end_with_their_session_and_get_nothing_of_its_next_life(s
         assert ((await events).values, (await poll).status) == ([], 404)
 
 
-# ---------------------------------------------------------------------- who may what
+# ---------------------------------------------------------------------- rights and limits
 
 
 @in_system
-async def test_a_member_may_do_only_what_its_token_says(system: System) -> None:
+async def test_member_may_do_only_what_its_token_allows(system: System) -> None:
     ann, eve = bearer("ann"), bearer("eve", read=["s", "~*"], write=["s", "~*"])
     async with serving(system, has_key=True) as ask:
         await ask("POST", "stream/s", {"sender": "bob"}, **ann)
@@ -353,14 +353,14 @@ async def test_only_the_creator_of_a_stream_closes_it_without_the_right_to_trim(
         assert (await close("stream/a", **ann)).status == 403
         assert (await close("stream/a", 2, **producer(0), **bob)).status == 200
         assert (await ask("PUT", "stream/whole", 1, stream_closed="true", **ann)).status == 201
-        # Giving a type to a session that has messages does not create it.
+        # Setting the content type of a session that already has messages does not make the member its creator.
         assert (await ask("PUT", "stream/python", stream_closed="true", **ann)).status == 403
         assert (await ask("PUT", "stream/python", **ann)).status == 201
         assert [(await close("stream/python", **who)).status for who in (ann, admin)] == [403, 204]
 
 
 @in_system
-async def test_a_member_above_its_rates_is_slowed_down_alone(system: System) -> None:
+async def test_member_above_its_rate_limits_is_throttled_without_affecting_others(system: System) -> None:
     clock = asyncio.get_running_loop().time
     async with serving(system, has_key=True) as ask:
         eve, began_s = bearer("eve", requests_per_s=10, connections_max=4), clock()
@@ -368,7 +368,7 @@ async def test_a_member_above_its_rates_is_slowed_down_alone(system: System) -> 
         assert (await ask("GET", "me", **bearer("bob"))).status == 200
         assert not posts[-1].task.done()
         assert {one.status for one in await asyncio.gather(*posts)} == {204}
-        assert clock() - began_s > 9  # five seconds' worth may come at once
+        assert clock() - began_s > 9  # The burst allowance is five seconds.
         for path, value, limit in (
             ("stream/s", "x" * 5000, "bytes_per_s"),
             ("read", dict.fromkeys(range(10_000)), "requests_per_s"),
@@ -395,7 +395,7 @@ async def test_extra_readers_queue_within_a_bound_and_do_not_block_writes(system
         assert (await ask("POST", "stream/s", 1, **bob)).status == 204
         assert (second.status, third.status) == (0, 0)
         await first.leave()
-        assert [(await one).status for one in (second, third)] == [200, 200]  # they end with their token
+        assert [(await one).status for one in (second, third)] == [200, 200]  # They end when their token expires.
         assert second.values == [1]
 
 
@@ -410,7 +410,7 @@ async def test_without_a_key_no_other_machine_and_no_other_web_page_is_served(sy
         assert (answer.json, answer.headers["access-control-allow-origin"]) == ([], "https://friend.example")
 
 
-def test_only_whole_tokens_of_the_keys_are_believed_and_only_until_they_expire(tmp_path: Path) -> None:
+def test_only_complete_tokens_signed_by_a_configured_key_are_accepted_until_they_expire(tmp_path: Path) -> None:
     private, now_s = Ed25519PrivateKey.generate(), time.time()
     public = private.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     (tmp_path / "public").write_bytes(public)

@@ -1,4 +1,4 @@
-"""A connection names its peer's machine as Ray does, so that the Supervisor finds the actors on a drained machine."""
+"""A connection spells its peer's address as Ray does, so that the Supervisor can find the actors on a drained machine."""
 
 from types import SimpleNamespace
 

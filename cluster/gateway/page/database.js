@@ -1,8 +1,8 @@
-// One member's IndexedDB: sessions, the messages seen so far, and the outbox. All tabs share it and show only what is in it.
+// One member's IndexedDB: sessions, received messages and the outbox. All tabs share it, and render only its contents.
 //
-// - A message and its number enter the outbox in one transaction. It leaves when the gateway has it, or the member discards it.
-// - Messages are kept under their seq, so twice is once. There may be holes, which are filled when somebody looks.
-// - An edit is kept even if its message is not here yet, so a slow answer cannot bring an erased text back.
+// - A message and its number enter the outbox in one transaction. It is removed once it is acked or the member discards it.
+// - Messages are keyed by seq, so duplicates are harmless. Gaps are fetched when they scroll into view.
+// - An edit is stored even before its message arrives, so a late response cannot restore erased text.
 
 import { HOME, me } from "./network.js"
 
@@ -22,13 +22,13 @@ const result = request => new Promise((resolve, reject) => {
 
 const newSession = name => ({
   name, listed: false, unread: 0,
-  problem: "",                    // why it cannot be followed
-  first: 1, last: 0,              // the seqs that the gateway has
-  revision: null,                 // the edits up to here are applied
-  read: 0, readSent: 0,           // the member's position
-  receipt: 0, receiptSent: 0,     // the last message of others that the member has read
-  seen: 0,                        // the last message that somebody else has read
-  producer: newId(), next: 0,     // the number for the next message
+  problem: "",                    // why the session cannot be followed
+  first: 1, last: 0,              // the range of seqs available at the gateway
+  revision: null,                 // edits up to this revision have been applied
+  read: 0, readSent: 0,           // the member's read position
+  receipt: 0, receiptSent: 0,     // the last message from others that the member has read
+  seen: 0,                        // the last message that another member has read
+  producer: newId(), next: 0,     // producer id and number of the next message
 })
 
 export async function open() {
@@ -51,7 +51,7 @@ export const session = async (name, stores = reading()) => await result(stores.s
 export const messages = async (name, from, to, stores = reading()) =>
   from > to ? [] : (await result(stores.messages.getAll(between(name, from, to)))).filter(message => "sender" in message)
 
-/** A session, its outbox, and its messages in `range(session)`, all of the same moment. */
+/** Returns a consistent snapshot of a session, its outbox, and its messages in `range(session)`. */
 export async function snapshot(name, range) {
   const stores = reading(), found = await session(name, stores), [from, to] = range(found)
   return { session: found, from, to, messages: await messages(name, from, to, stores), outbox: await outboxOf(stores, name) }
@@ -92,7 +92,7 @@ export const keepUnread = counts => write(async stores => {
   const known = new Map((await result(stores.sessions.getAll())).map(session => [session.name, session]))
   for (const name of new Set([...known.keys(), ...counts.keys()])) {
     const session = known.get(name) ?? newSession(name), listed = counts.has(name), unread = counts.get(name) ?? 0
-    if (session.read > session.readSent) continue  // this browser knows more than the gateway
+    if (session.read > session.readSent) continue  // the local read position is ahead of the gateway's
     if (listed !== session.listed || unread !== session.unread) stores.sessions.put({ ...session, listed, unread })
     if (session.listed && !listed) stores.messages.delete(between(name, 0, Infinity))
   }
@@ -108,13 +108,13 @@ async function keepOne(session, stores, message) {
 
 export const keep = (name, messages) => change(name, async (session, stores) => {
   await Promise.all(messages.map(message => keepOne(session, stores, message)))
-  // A message that comes back before its ack is as good as the ack.
+  // Receiving one of our own messages counts as its ack.
   const mine = new Set(messages.filter(message => message.sender === me).map(message => message.values[0]?.id))
   for (const entry of await outboxOf(stores, name)) if (mine.has(entry.value.id)) stores.outbox.delete(entry.key)
 })
 
 export const keepEdits = (name, edits, fromRevision, toRevision) => change(name, async (session, stores) => {
-  if (session.revision !== fromRevision) return  // another tab was faster
+  if (session.revision !== fromRevision) return  // another tab has already applied these edits
   for (const edit of edits) {
     stores.messages.put({ ...await result(stores.messages.get([name, edit.seq])), ...edit, session: name })
   }
@@ -126,7 +126,7 @@ export const trim = (name, first) => change(name, (session, stores) => {
   session.first = first
 })
 
-/** For a session that has got shorter: another system now runs at this address. The outbox stays. */
+/** Resets a session that became shorter, which means that another system now runs at this address. Keeps the outbox. */
 export const startOver = name => change(name, (session, stores) => {
   stores.messages.delete(between(name, 0, Infinity))
   Object.assign(session, newSession(name), { listed: true, readSent: -1 })
@@ -141,7 +141,7 @@ export const enqueue = (name, text) => change(name, (session, stores) => {
   stores.outbox.add({ session: name, producer: session.producer, n: session.next++, at: Date.now(), value })
 }, "strict")
 
-/** Does nothing if the entry has left the outbox or got another number meanwhile. */
+/** Does nothing if the entry has since left the outbox or been renumbered. */
 const changeEntry = (entry, work) => change(entry.session, async (session, stores) => {
   if ((await result(stores.outbox.get(entry.key)))?.producer === entry.producer) await work(session, stores)
 }, "strict")
@@ -153,7 +153,7 @@ export const acked = (entry, seq) => changeEntry(entry, (session, stores) => {
   return keepOne(session, stores, { seq, sender: me, at: Date.now(), values: [entry.value] })
 })
 
-/** Gives the producer's waiting entries to a new producer, from number 0. None of them may be stored already. */
+/** Moves the producer's pending entries to a new producer, numbered from 0. None of them may be stored already. */
 async function startAnew(session, stores, oldProducer) {
   const entries = (await outboxOf(stores, session.name)).filter(entry => entry.producer === oldProducer && !entry.refused)
   Object.assign(session, { producer: newId(), next: 0 })
@@ -162,7 +162,7 @@ async function startAnew(session, stores, oldProducer) {
 
 export const renumber = entry => changeEntry(entry, (session, stores) => startAnew(session, stores, entry.producer))
 
-// A refused entry keeps its number: an earlier try may have been stored, and then "Try again" must not store it twice.
+// A refused entry keeps its number: an earlier attempt may have been stored, and "Try again" must not duplicate it.
 export const refuse = (entry, why) => changeEntry(entry, (session, stores) => {
   stores.outbox.put({ ...entry, refused: why })
   return startAnew(session, stores, entry.producer)

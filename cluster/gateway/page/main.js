@@ -1,4 +1,4 @@
-// What the member does: sign in, open a session, scroll, write and edit.
+// User interaction: signing in, opening a session, scrolling, writing and editing.
 
 import * as db from "./database.js"
 import { ask, backOff, connection, credentials, me, signIn, signOut, tolerate } from "./network.js"
@@ -18,9 +18,9 @@ const CONNECTION_WORDS = {
 const drafts = new Map()
 const fragment = () => new URLSearchParams(location.hash.slice(1))
 const below = () => $("scroller").scrollHeight - $("scroller").scrollTop - $("scroller").clientHeight
-const focusChat = () => $(matchMedia("(pointer: coarse)").matches ? "scroller" : "text").focus()  // opens no touch keyboard
+const focusChat = () => $(matchMedia("(pointer: coarse)").matches ? "scroller" : "text").focus()  // avoids the touch keyboard
 let chat = null       // the open session, and which part of it is shown
-let following = null  // ends its stream
+let following = null  // aborts the open session's stream
 
 function onSubmit(id, work) {
   $(id).onsubmit = event => {
@@ -29,7 +29,7 @@ function onSubmit(id, work) {
   }
 }
 
-/** Makes `work` run once at a time. Calls that come meanwhile lead to one more run. */
+/** Serializes calls to `work`. Calls made during a run are coalesced into one more run. */
 function serial(work) {
   let running = false, due = false
   return async () => {
@@ -51,7 +51,7 @@ async function enter(tokens, text) {
     const { json } = await ask("GET", "v1/me", { as: credentials(text, token) })
     signIn(json.name, token)
     if (json.name === me) $("sign-in").close()
-    else await new Promise(() => location.reload())  // nothing more is done in the old name
+    else await new Promise(() => location.reload())  // never resolves, so nothing more runs as the old member
   } catch (error) {
     askWho(tokens)
     $("sign-in-text").value = text
@@ -69,7 +69,7 @@ function askWho(tokens) {
   $("sign-in").showModal()
 }
 
-/** Signs in with the token in the address, if there is one. */
+/** Signs in with the token in the URL, if there is one. */
 function takeToken() {
   const rest = fragment(), token = rest.get("token")
   if (!token) return null
@@ -91,7 +91,7 @@ function openSession() {
   if (name && name === chat?.name) return
   if (chat) drafts.set(chat.name, $("text").value)
   const link = document.querySelector("[aria-current]")
-  // It shows `count` messages up to the seq `end`. With no `end` it stays with the newest.
+  // The view shows `count` messages up to seq `end`. If `end` is null, it follows the newest messages.
   chat = name ? { name, end: null, count: sync.PAGE_MESSAGES, shown: null, newAfter: null, problem: "" } : null
   $("chat").hidden = !chat
   $("text").value = drafts.get(name) ?? ""
@@ -158,7 +158,7 @@ function noteScrolling() {
   if (chat.end !== before) render()
 }
 
-/** Fills holes in what is shown, and moves on by a page when the member comes near one of its ends. */
+/** Fetches gaps in the visible messages, and shifts the view by a page when the member scrolls near either end. */
 const loadMore = serial(async () => {
   const open = chat
   if (!open?.shown) return
@@ -174,7 +174,7 @@ const loadMore = serial(async () => {
   } else return
   await sync.fill(open.name, from, to).catch(async error => {
     tolerate(error)
-    // Without a connection, go back as far as the database reaches.
+    // While offline, scroll back only as far as the database has messages.
     const here = new Set((await db.messages(open.name, from, to)).map(message => message.seq))
     if (from < shown.from) for (from = shown.from; here.has(from - 1);) from--
     if (from === shown.from && to <= shown.to) throw error

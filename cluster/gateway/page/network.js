@@ -1,10 +1,10 @@
-// Requests to the gateway, who makes them, and the state of the connection.
+// Requests to the gateway, the member's credentials, and the connection state.
 
 const SILENCE_MAX_MS = 25_000  // the gateway sends a comment every 15 s
 const RETRY_AFTER_MS = [1000, 3000, 5000]
 
 export const HOME = `trilogue ${new URL(".", import.meta.url).pathname}`
-// A tab keeps its member. A new tab starts with the one who signed in last.
+// Each tab keeps its own member. A new tab starts as the member who signed in last.
 export const me = sessionStorage.getItem(HOME) ?? localStorage.getItem(HOME)
 if (me) sessionStorage.setItem(HOME, me)
 
@@ -29,7 +29,7 @@ function report(state) {
   connection.dispatchEvent(new Event("change"))
 }
 
-/** A request that failed. Its status is 0 if there was no answer. It is `refused` if trying again will not help. */
+/** A failed request. `status` is 0 if there was no response. `refused` means that retrying will not help. */
 export class Failure extends Error {
   constructor(message, { status = 0, headers = new Headers() } = {}) {
     super(message)
@@ -37,7 +37,7 @@ export class Failure extends Error {
   }
 }
 
-/** Yields the answer's headers, then its text in parts. */
+/** Yields the response's headers, then its text in chunks. */
 async function* exchange(method, path, { json, headers, signal, as } = {}) {
   const end = new AbortController()
   async function heard(promise) {
@@ -56,7 +56,7 @@ async function* exchange(method, path, { json, headers, signal, as } = {}) {
     method,
     headers: { "content-type": "application/json", ...as, ...headers },
     body: JSON.stringify(json),
-    cache: "no-store",  // an erased text must not stay in the HTTP cache
+    cache: "no-store",  // erased text must not stay in the HTTP cache
     signal: signal ? AbortSignal.any([signal, end.signal]) : end.signal,
   }))
   report(answer.status === 401 ? "unauthorized" : answer.status === 429 || answer.status >= 500 ? "busy" : "online")
@@ -80,7 +80,7 @@ export async function ask(method, path, options) {
   return { headers, json: text ? JSON.parse(text) : null }
 }
 
-/** Yields [name, data] for each server-sent event. EventSource could send no token, and would not notice silence. */
+/** Yields [name, data] for each server-sent event. EventSource can neither send a token nor detect a dead connection. */
 export async function* events(path, signal) {
   const parts = exchange("GET", path, { signal })
   await parts.next()
@@ -106,7 +106,7 @@ export function pause(ms, ...wakers) {
 
 export const backOff = (failures, ...wakers) => pause(RETRY_AFTER_MS[failures] ?? RETRY_AFTER_MS.at(-1), ...wakers)
 
-/** For `catch`: failed requests are expected, and the connection's state tells of them. Anything else is a bug. */
+/** For `catch`: ignores failed requests, which the connection state already shows. Any other error is a bug. */
 export function tolerate(error) {
   if (!(error instanceof Failure) && error.name !== "AbortError") reportError(error)
 }

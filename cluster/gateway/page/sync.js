@@ -1,4 +1,4 @@
-// Keeps the database and the gateway in step: sends the outbox, follows the open session, and polls for the rest.
+// Synchronizes the database with the gateway: sends the outbox, follows the open session, and polls the others.
 
 import * as db from "./database.js"
 import { ask, backOff, events, Failure, me, pause, tolerate } from "./network.js"
@@ -12,7 +12,7 @@ const nextOffset = answer => Number(answer.headers.get("stream-next-offset"))
 const revisionOf = answer => Number(answer.headers.get("stream-revision"))
 const ignoreRefusal = error => { if (!error.refused) throw error }
 
-// Plain HTTP has no locks, except on loopback. Then every tab does the work, and the numbers keep that safe.
+// Web Locks need HTTPS or loopback. Without them every tab does the work, and producer numbers prevent duplicates.
 const inOneTab = (what, options, work) => navigator.locks?.request(`${db.NAME} ${what}`, options, work) ?? work()
 
 async function creating(name, request) {
@@ -43,7 +43,7 @@ async function send(entry) {
   }
 }
 
-/** Sends each session's entries in order, one at a time. Returns whether the outbox got empty. */
+/** Sends each session's entries in order, one at a time. Returns whether the outbox is now empty. */
 async function sendWaiting() {
   const failed = new Set()
   for (let entry; (entry = (await waiting()).find(entry => !failed.has(entry.session)));) {
@@ -67,12 +67,12 @@ export async function deliver() {
 
 // Reading
 
-/** A page of messages. If those behind `after` are trimmed, it begins with the oldest that is left. */
+/** Fetches a page of messages after `after`. If those were trimmed, it starts at the oldest retained message. */
 const history = (name, after, limit) => ask("GET", `${stream(name)}?view=messages&offset=${offset(after)}&limit=${limit}`)
   .catch(error => error.status === 410 && after > 0 ? history(name, 0, limit) : Promise.reject(error))
 const firstOf = page => page.json[0]?.seq ?? nextOffset(page) + 1
 
-/** Fetches those of the messages `from` to `to` that the database lacks. */
+/** Fetches the messages between seqs `from` and `to` that the database lacks. */
 export async function fill(name, from, to) {
   const here = new Set((await db.messages(name, from, to)).map(message => message.seq))
   from = Math.max(from, (await db.session(name)).first)
@@ -98,7 +98,7 @@ async function fetchEdits(name) {
 
 async function listen(name, signal, onEvent) {
   const { revision, last } = await db.session(name), askOldest = () => history(name, 0, 1)
-  const oldest = await (revision === null ? creating(name, askOldest) : askOldest())  // looking does not undo a deletion
+  const oldest = await (revision === null ? creating(name, askOldest) : askOldest())  // do not recreate a deleted session
   await db.keepEdits(name, [], null, revisionOf(oldest))
   await db.trim(name, firstOf(oldest))
   for await (const [event, data] of events(`${stream(name)}?view=messages&offset=now&live=sse`, signal)) {
@@ -114,7 +114,7 @@ async function listen(name, signal, onEvent) {
   }
 }
 
-/** Follows a session until `signal`. Tabs that show the same session share one stream. */
+/** Follows a session until `signal` aborts. Tabs that show the same session share one stream. */
 export const follow = (name, signal) => inOneTab(`follow ${name}`, { signal }, async () => {
   for (let failures = 0; !signal.aborted;) {
     try {
@@ -134,7 +134,7 @@ export async function edit({ session, seq }, json) {
   await fetchEdits(session).catch(tolerate)
 }
 
-// Positions are private, so members tell each other what they have read by receipts in a side session.
+// Read positions are private, so members exchange read receipts through a side session.
 
 const receipts = name => `${name}/seen`
 const withoutReceipts = new Set()
@@ -176,7 +176,7 @@ export async function poll(openSession) {
       if (!document.hidden) {
         await fetchUnread()
         if (openSession()) await fetchReceipts(openSession())
-        // One more session in each round, so that erased texts also leave those that are not opened again.
+        // Check one other session per round, so that erased text also disappears from sessions that are never reopened.
         const others = (await db.sessions()).filter(session => session.listed && session.last && session.name !== openSession())
         if (others.length) await fetchEdits(others[round % others.length].name)
       }

@@ -1,4 +1,4 @@
-// Turns sessions and messages into elements. What others wrote only ever becomes a text node.
+// Renders sessions and messages as elements. Text from other members is only ever inserted as text nodes.
 
 import { me } from "./network.js"
 
@@ -13,7 +13,7 @@ export const linkTo = name => `#${new URLSearchParams({ session: name })}`
 export const textOf = values =>
   values.map(value => [value, value?.text].find(text => typeof text === "string") ?? JSON.stringify(value)).join("\n")
 
-/** Screen readers repeat a text that is set again, so set it only if it differs. */
+/** Sets the text only if it changed, because screen readers announce every assignment. */
 export function say(id, text) {
   if ($(id).textContent !== text) $(id).textContent = text
 }
@@ -34,7 +34,7 @@ function avatar(name) {
   return tinted(name, element("span", "avatar", [initial.toUpperCase()], { ariaHidden: "true" }))
 }
 
-/** Makes `list` show `rows`. Unchanged rows are left alone, so that focus and selection stay. */
+/** Updates `list` to show `rows`. Unchanged rows are not touched, which preserves focus and selection. */
 function update(list, rows, draw) {
   const keys = new Set(rows.map(row => row.key))
   for (const item of [...list.children]) if (!keys.has(item.row.key)) item.remove()
@@ -85,7 +85,7 @@ function drawMessage(item, { seq, sender, at, values, edit, state, entry, day, l
   if (day) item.prepend(element("h3", "day", [day]))
 }
 
-/** Shows the messages, and keeps the one that the member looks at in its place. */
+/** Renders the messages, keeping the scroll position anchored to the message in view. */
 export function showMessages(messages, outbox, seen) {
   const rows = [
     ...messages.map(message => ({ ...message, key: message.seq, state: stateOf(message, seen) })),
@@ -106,7 +106,7 @@ export function showMessages(messages, outbox, seen) {
 
 const stateOf = ({ sender, seq }, seen) => sender === me && seq <= seen ? "read" : "stored"
 
-/** For screen readers. The list itself is no live region: it would read out every older page. */
+/** Announces messages to screen readers. The list is not a live region, or every older page would be read out. */
 export function announce(messages) {
   update($("news"), messages.slice(-NEWS_MAX_MESSAGES).map(({ seq, sender, values }) => ({ key: seq, sender, values })),
     (item, { sender, values }) => item.textContent = `${sender}: ${textOf(values)}`)

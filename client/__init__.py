@@ -1,12 +1,12 @@
-"""Send to sessions and read them. ::
+"""The client library: send messages to sessions and read them. ::
 
     async with Client(sender="alice", outbox="alice.db") as client:
         ack = await client.send("room-42", b"hello")
         async for message in client.subscribe("room-42"):
             ...
 
-`SyncClient` is the same for code without an event loop. Importing this does not import Ray. All errors are re-exported
-here; their tree stands in ``trilogue.actors.protocol.errors``.
+`SyncClient` offers the same calls to code without an event loop. Importing this package does not import Ray. All errors are
+re-exported here; ``trilogue.actors.protocol.errors`` shows their hierarchy.
 """
 
 from trilogue.actors.protocol.errors import (

@@ -1,4 +1,4 @@
-"""Checks network addresses as people type them. An error never quotes what may be a password."""
+"""Validates network addresses that users type. Error messages never quote text that could be a password."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ URL_ADVICE = "write HOST:PORT of an actor, as `trilogue status` shows it; a gate
 
 
 def split_addresses(named: str, source: str) -> list[str]:
-    """Return the addresses in "host:port,host:port". Raises `UsageError`, which names the `source` and the cause."""
+    """Split "host:port,host:port" into addresses. Raises `UsageError` with the `source` of the text and the cause."""
     if not isinstance(named, str):
         raise UsageError(f"{source} is a {type(named).__name__}, not a str: {ADVICE}, with commas between several")
     addresses = [part.strip() for part in named.split(",") if part.strip()]
@@ -22,14 +22,14 @@ def split_addresses(named: str, source: str) -> list[str]:
             problem = "it needs a host and a port from 1 to 65535"
         if problem:
             shown, advice = shown_address(named if "@" in named else address), URL_ADVICE if "://" in address else ADVICE
-            raise UsageError(f"{source} names {shown}, which is no address ({problem}): {advice}")
+            raise UsageError(f"{source} names {shown}, which is not a valid address ({problem}): {advice}")
     if not addresses:
         raise UsageError(f"{source} is empty: {ADVICE}")
     return addresses
 
 
 def host_problem(host: str, address: str) -> str:
-    """Say why `host`, which is a part of `address`, cannot be a host name or an IP address. Empty if it can."""
+    """Return why the `host` part of `address` is not a valid host name or IP address, or "" if it is valid."""
     if "://" in address:
         return "it is a URL"
     if not host:
@@ -39,7 +39,7 @@ def host_problem(host: str, address: str) -> str:
     if host.count(":") == 1:
         return "it has two ports"
     try:
-        host.encode("idna")  # The socket module does the same, and raises no `OSError` if it fails.
+        host.encode("idna")  # The socket module also encodes the host, and its failure is not an `OSError`.
     except UnicodeError:
         return "its host is not a valid name"
     return ""

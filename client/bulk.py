@@ -1,22 +1,22 @@
-"""Reads much at once, from the stores: for tables, exports and handlers.
+"""Bulk reads directly from the stores, for tables, exports and handlers.
 
-Pages come from a store, not through the partition's SessionActor: so reading a million messages holds up no writer. A *span* is
-a part of a session's history that is wanted. Rules:
+Pages bypass the partition's SessionActor, so a large read does not delay writers. A *span* is a requested range of a session's
+history. Rules:
 
 *What is read*
-1. Each wanted message comes once, in the order of the spans, and of seqs within each (G7).
-2. A few requests are under way at the same time. Only their answers are in memory here. A long span is cut into *windows*. The
-   answer for a window has the runs that *begin* in it: nobody knows beforehand where runs begin.
-3. If a page ends early, or has a hole, the rest is asked for again from there; what came after the hole is not used. If some
-   messages were trimmed meanwhile, that is an error, or they are passed over, as the caller wishes.
+1. Each requested message is returned once, in span order and then in seq order (G7).
+2. A few requests are in flight at a time, and only their responses are held in memory. A long span is split into *windows*. The
+   response for a window has the runs that *begin* in it, because run boundaries are not known in advance.
+3. If a page ends early or has a gap, the data after that point is discarded and requested again. Messages that were trimmed in
+   the meantime either raise an error or are skipped, as the caller chooses.
 
-*Which store is asked*
-4. The partition's SessionActor says which stores hold the partition, and up to which frame it is committed: at the beginning,
-   and again when none of these stores was of use. Nothing above that frame is asked for.
-5. If a store was lost, refuses, or gives a useless answer, the next one is asked. When all have failed, all are tried again,
-   until the request's deadline.
-6. If a store has sent nothing at all for `hedge_ms` after the question, the next one is asked, too. The silent store is then
-   asked last for `request_timeout_ms`, by all reads of the client. One that is sending a large answer is not silent.
+*Which store is queried*
+4. The partition's SessionActor reports which stores hold the partition and its last committed frame. It is queried at the
+   start, and again when all those stores have failed. No later frame is requested.
+5. If a store is unreachable, refuses or sends an unusable response, the next store is tried. When all have failed, all are
+   retried until the request's deadline.
+6. If a store sends nothing for `hedge_ms` after a request, the request also goes to the next store. For `request_timeout_ms`,
+   all reads of the client then try the unresponsive store last. A store that is sending a large response is responsive.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ from trilogue.client.links import Links, Read, Result
 
 PAGES_AHEAD = 4
 PAGE_SHARE = 4
-"""A request asks for a quarter of what a page may hold: so few answers end early."""
+"""A request aims at a quarter of the maximum page size, so that few responses are truncated."""
 BYTES_EACH_FIRST = 128
-"""The size that messages are assumed to have before the first page has come."""
+"""The assumed message size until the first page has arrived."""
 
 
-# ---------------------------------------------------------------------- what is asked for, and what came
+# ---------------------------------------------------------------------- requests and responses
 
 
 class Span(NamedTuple):
-    """A session's messages after the seq `after`, up to `upto`."""
+    """The messages of a session with `after` < seq <= `upto`."""
 
     session: str
     after: int
@@ -57,33 +57,30 @@ class Span(NamedTuple):
 
 
 class Window(NamedTuple):
-    """A piece of a span, and where the whole span ends."""
+    """A piece of a span, with the last seq of the whole span."""
 
     piece: Piece
     upto: int
 
 
 class Page(NamedTuple):
-    """An answer to a request."""
+    """The response to one RECORDS request."""
 
     runs: list[Run]
     size_bytes: int
-    gone: tuple[str, int] | None  # the run after these was trimmed: its session, and the first seq that is there
+    gone: tuple[str, int] | None  # Set if the next run was trimmed: its session and the first available seq.
 
 
 class Windows:
-    """Decides which windows are asked for together, and which runs of the answers are handed on. Pure.
-
-    Each answer should have about `page_bytes`.
-    """
+    """Groups windows into requests of about `page_bytes` each, and selects the runs to return from the responses. Pure."""
 
     def __init__(self, page_bytes: int, sessions_max: int, *, passes_over_gone: bool = False) -> None:
         self._page_bytes, self._sessions_max, self._passes_over_gone = page_bytes, sessions_max, passes_over_gone
         self._spans: deque[Span] = deque()
-        self._wanted = 0  # how many messages the spans have
-        self._begun = False  # whether a window of the first span was asked for already
+        self._wanted = 0  # Total number of messages in the spans.
+        self._begun = False  # True if a window of the first span has been requested.
         self._bytes_each = float(BYTES_EACH_FIRST)
-        self._next_seq = 0  # the seq that is handed on next, in the span whose answers come now
+        self._next_seq = 0  # The next seq to return from the span whose responses are being processed.
 
     @property
     def wants_more(self) -> bool:
@@ -95,13 +92,13 @@ class Windows:
         return max(1, int(self._page_bytes / self._bytes_each))
 
     def add(self, span: Span) -> None:
-        """Read this span, too, after all others. An empty one is ignored."""
+        """Append a span to the read plan. Empty spans are ignored."""
         if span.upto > span.after:
             self._spans.append(span)
             self._wanted += span.upto - span.after
 
     def next(self) -> list[Window]:
-        """The windows to ask for next; none when all were asked for."""
+        """Return the windows of the next request, or an empty list if all have been requested."""
         room, asked = self._page_messages, list[Window]()
         while self._spans and len(asked) < self._sessions_max:
             session, after, upto = self._spans[0]
@@ -120,9 +117,9 @@ class Windows:
         return asked
 
     def match(self, asked: list[Window], page: Page) -> tuple[list[Run], list[Window]]:
-        """The runs of an answer that are handed on, and the windows that must be asked for again, before any others.
+        """Return the usable runs of a response, and the windows that must be requested again before any others.
 
-        Call it with the answers in the order of the requests. Raises `HistoryTrimmed`, unless it passes over what is gone.
+        Pass responses in request order. Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
         """
         runs = page.runs
         if messages := sum(len(run.bodies) for run in runs):
@@ -154,17 +151,17 @@ class Windows:
 
 
 def page_in(answer: object) -> Page:
-    """Take an answer to RECORDS apart. Raises `ProtocolError` for an unknown shape."""
+    """Parse a RECORDS response. Raises `ProtocolError` if it is malformed."""
     match answer:
         case [bytes(records), None]:
             return Page(runs_in(records), len(records), None)
         case [bytes(records), [str(session), int(first_available)]]:
             return Page(runs_in(records), len(records), (session, first_available))
-    raise ProtocolError("RECORDS was answered in an unknown shape")
+    raise ProtocolError("the response to RECORDS is malformed")
 
 
 def runs_in(records: bytes) -> list[Run]:
-    """Unpack runs that lie one behind the other. Raises `ProtocolError` if there is anything else."""
+    """Unpack concatenated runs. Raises `ProtocolError` if the data contains anything else."""
     unpacker = msgpack.Unpacker(raw=False, max_buffer_size=max(len(records), 1), strict_map_key=True)
     unpacker.feed(records)
     try:
@@ -173,20 +170,20 @@ def runs_in(records: bytes) -> list[Run]:
         raise ProtocolError(f"a record is not msgpack: {error}") from None
     for run in runs:
         if not isinstance(run, Run):
-            raise ProtocolError("RECORDS was answered with what is no run")
+            raise ProtocolError("the response to RECORDS has a record that is not a run")
     return runs  # type: ignore[return-value]
 
 
 def problem_of(asked: list[Window], page: Page) -> str | None:
-    """Why the answer is useless, and another store should be asked: it does not begin where it should. None if it is fine."""
+    """Return an error text if the page does not start at the requested seq, or None if the page is usable."""
     piece = asked[0].piece
     if not piece.inside:
-        return None  # no run may begin in it
+        return None  # It is possible that no run begins in this window.
     first = page.runs[0] if page.runs else None
     if first is None and page.gone is not None and page.gone[0] == piece.session and page.gone[1] > piece.after + 1:
         return None
     if first is None or first.session != piece.session or not 0 <= piece.after + 1 - first.first_seq < len(first.bodies):
-        return f"no record of session {piece.session!r} after {piece.after} came, though there are some up to {piece.last}"
+        return f"no record of session {piece.session!r} after {piece.after} was returned, though it reaches seq {piece.last}"
     return None
 
 
@@ -194,11 +191,11 @@ def problem_of(asked: list[Window], page: Page) -> str | None:
 
 
 class PartitionStores:
-    """Asks the stores that hold the whole partition; those on `host` first, if there are any."""
+    """Sends requests to the stores that hold the whole partition, preferring those on `host`."""
 
     def __init__(self, links: Links, partition: int, host: str | None, silent_until: dict[str, float]) -> None:
-        """`silent_until` is shared by all reads of the client: until when a silent store is asked last."""
-        self.serving = ""  # the address of the store that answered last
+        """`silent_until` maps each unresponsive store to the time until which it is tried last. All reads share it."""
+        self.serving = ""  # Address of the store that responded last.
         self._links, self._partition, self._host, self._silent_until = links, partition, host, silent_until
         self._patience_s, self._silence_s = links.limits.hedge_ms / 1000, links.limits.request_timeout_ms / 1000
         self._clock = asyncio.get_running_loop().time
@@ -207,13 +204,13 @@ class PartitionStores:
         self._naming = asyncio.Lock()
 
     async def ask(self, read: Read[Result], say: Say, *items: Any) -> Result:
-        """Ask until `read` can use the answer; return its result. Raises `Unavailable` at the deadline."""
+        """Retry a request until `read` accepts the response, and return its result. Raises `Unavailable` at the deadline."""
 
         async def once() -> Result:
             named = None
             try:
                 named = await self._known()
-                upto = () if say == Say.FRAMES else named[:1]  # that request names its last frame itself
+                upto = () if say == Say.FRAMES else named[:1]  # A FRAMES request carries its own upper bound.
                 self.serving, answer = await self._first_answer(named[1], say, self._partition, *upto, *items)
                 try:
                     return read(answer)
@@ -221,7 +218,7 @@ class PartitionStores:
                     self._failed.add(self.serving)
                     raise
             except Refused as refused:
-                if is_final(refused.code) and refused.code != Code.CORRUPT:  # another store may have it whole
+                if is_final(refused.code) and refused.code != Code.CORRUPT:  # Another store may have an intact copy.
                     raise error_of(refused.code, refused.text) from None
                 self._ask_who_holds_it(named)
                 raise Unavailable(refused.text) from None
@@ -235,20 +232,20 @@ class PartitionStores:
             raise Unavailable(f"{say.name} of partition {self._partition} failed: {error}; try again later") from None
 
     async def committed(self) -> int:
-        """The last frame that they are asked for."""
+        """Return the last committed frame, which is the upper bound of all requests."""
         return (await self._known())[0]
 
     async def addresses(self) -> list[str]:
-        """The addresses of these stores. Raises `Unavailable` when there has been none for a while."""
+        """Return the addresses of the stores. Raises `Unavailable` if no store holds the partition by the deadline."""
         return (await self._known())[1]
 
     def _ask_who_holds_it(self, named: tuple[int, list[str]] | None) -> None:
-        """Ask again which stores hold the partition: those in `named` were of no use. Several requests may find that out."""
+        """Invalidate the cached store list, unless a concurrent request has already replaced `named`."""
         if named is self._named_last:
             self._named_last = None
 
     async def _known(self) -> tuple[int, list[str]]:
-        """Up to which frame the partition is committed, and the stores that hold it."""
+        """Return the last committed frame of the partition and the stores that hold it."""
 
         def read(answer: Any) -> tuple[int, list[str]]:
             match answer:
@@ -256,7 +253,7 @@ class PartitionStores:
                     if not named:
                         raise Unavailable(f"no store holds all of partition {self._partition} now")
                     return committed, [*dict.fromkeys(named)]
-            raise ProtocolError("HOLDERS was answered in an unknown shape")
+            raise ProtocolError("the response to HOLDERS is malformed")
 
         async with self._naming:
             if self._named_last is None:
@@ -264,13 +261,13 @@ class PartitionStores:
             return self._named_last
 
     async def _first_answer(self, addresses: list[str], *question: Any) -> tuple[str, Any]:
-        """The first answer, with the address it came from. Raises `Unavailable` or `Refused` when all fail."""
+        """Return the first response and the store's address. Raises `Unavailable` or `Refused` if all stores fail."""
         routes = self._links.routes
-        heard: dict[str, int] = {}  # how often each of the asked stores had sent something when it was asked
+        heard: dict[str, int] = {}  # Each store's receive counter at the time of its request.
 
         async def ask(address: str) -> tuple[str, Any]:
             before = dict(heard)
-            while any(before.get(one) != routes.heard(one) for one in heard):  # an answer is on its way
+            while any(before.get(one) != routes.heard(one) for one in heard):  # A response is in flight.
                 before = {one: routes.heard(one) for one in heard}
                 await asyncio.sleep(self._patience_s)
             heard[address] = routes.heard(address)
@@ -285,12 +282,13 @@ class PartitionStores:
             self._failed.clear()
         asks = [partial(ask, address) for address in sorted(addresses, key=self._rank)]
         address, answer = await first_answer(asks, self._patience_s)
-        for silent in list(heard)[: list(heard).index(address)]:  # asked earlier, without an answer or a failure
+        # These stores were tried earlier and have neither responded nor failed.
+        for silent in list(heard)[: list(heard).index(address)]:
             self._silent_until[silent] = self._clock() + self._silence_s
         return address, answer
 
     def _rank(self, address: str) -> tuple[bool, bool, bool]:
-        """The order in which the stores are asked."""
+        """Return the sort key that decides which store is tried first."""
         is_elsewhere = self._host is not None and address.rpartition(":")[0].strip("[]") != self._host
         return address in self._failed, self._silent_until.get(address, 0.0) > self._clock(), is_elsewhere
 
@@ -299,7 +297,7 @@ class PartitionStores:
 
 
 class Stretch(NamedTuple):
-    """A session, the first of its messages that can be read, and the last one."""
+    """A session with the seqs of its first readable message and its last message."""
 
     session: str
     first_seq: int
@@ -307,40 +305,40 @@ class Stretch(NamedTuple):
 
 
 class Bulk:
-    """Reads from the stores for one client."""
+    """The bulk reader of one client."""
 
     def __init__(self, history: History) -> None:
         self._history, self._links = history, history.links
         self._silent_until: dict[str, float] = {}
 
     async def partitions(self) -> int:
-        """How many partitions there are."""
+        """Return the number of partitions."""
         return await self._links.partitions()
 
     @property
     def cluster(self) -> str:
-        """The system's id; known once `partitions` has returned."""
+        """The system's id, which is known after `partitions` has returned."""
         return self._links.routes.cluster or ""
 
     @property
     def may_read_all(self) -> bool:
-        """Whether its token may ask about all sessions of a partition."""
+        """Whether the client's token may read all sessions."""
         return (rights := self._links.routes.trust.rights) is None or "*" in rights.read
 
     async def heads(self, sessions: list[str]) -> dict[str, int]:
-        """As `Client.heads`."""
+        """See `Client.heads`."""
         return await self._history.heads(sessions)
 
     def stores_of(self, partition: int, host: str | None = None) -> PartitionStores:
-        """The partition's stores, to read from: all that is committed when they are asked for the first time."""
+        """Return a reader of the partition's stores. It sees everything that is committed before its first request."""
         return PartitionStores(self._links, partition, host, self._silent_until)
 
     async def sessions(
         self, stores: PartitionStores, above: str = "", *, reserved: bool = False
     ) -> AsyncGenerator[Stretch, None]:
-        """The sessions of a partition that have messages, in the order of their names, after the name `above`.
+        """Yield the non-empty sessions of a partition whose names sort after `above`, in name order.
 
-        Sessions that begin meanwhile may be missing. Those of handlers are left out, unless `reserved` asks for them.
+        Sessions that are created during the scan may be missing. Reserved sessions are included only if `reserved` is set.
         """
 
         def read(answer: Any) -> tuple[list[Stretch], str]:
@@ -348,7 +346,7 @@ class Bulk:
                 case [list(items), str(next_above)] if not next_above or next_above > above:
                     if all(type(item) is list and [*map(type, item)] == [str, int, int] for item in items):
                         return [Stretch(*item) for item in items], next_above
-            raise ProtocolError("SESSIONS was answered in an unknown shape")
+            raise ProtocolError("the response to SESSIONS is malformed")
 
         while True:
             page, above = await stores.ask(read, Say.SESSIONS, above)
@@ -363,9 +361,9 @@ class Bulk:
     async def edits(
         self, stores: PartitionStores, after: tuple[str, int], above: int | None = None
     ) -> tuple[list[Edit], tuple[str, int] | None]:
-        """Some edits in force after this (session, revision), and the next `after`; None: these are all.
+        """Return a page of current edits after the (session, revision) `after`, and the next cursor or None at the end.
 
-        They are of that session; with `above`, also of all later ones, but only in frames above that one.
+        Without `above`, only that session is read. With `above`, later sessions are read too, but only frames after `above`.
         """
 
         def read(answer: Any) -> tuple[list[Edit], tuple[str, int] | None]:
@@ -373,12 +371,12 @@ class Bulk:
                 case [list(items), None | [str(), int()] as more]:
                     edits = [edit for edit in map(unpack_record, items) if isinstance(edit, Edit)]
                     return edits, (more[0], more[1]) if more else None
-            raise ProtocolError("EDITS was answered in an unknown shape")
+            raise ProtocolError("the response to EDITS is malformed")
 
         return await stores.ask(read, Say.EDITS, *after, above)
 
     async def all_edits(self, stores: PartitionStores, after: tuple[str, int], above: int | None = None) -> AsyncIterator[Edit]:
-        """As `edits`, to their end."""
+        """Yield the edits of all pages that `edits` returns."""
         more: tuple[str, int] | None = after
         while more is not None:
             edits, more = await self.edits(stores, more, above)
@@ -388,9 +386,9 @@ class Bulk:
     async def runs(
         self, stores: PartitionStores, spans: AsyncIterator[Span], *, passes_over_gone: bool = False
     ) -> AsyncGenerator[list[Run], None]:
-        """The runs of all spans, in order, about a page at a time. All sessions belong to the partition of `stores`.
+        """Yield the runs of all spans in order, about a page at a time. All sessions must be in the partition of `stores`.
 
-        Raises `HistoryTrimmed` when some are gone, unless it passes over them.
+        Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
         """
         limits = self._links.limits
         page_bytes = limits.history_bytes_max // PAGE_SHARE
@@ -414,7 +412,7 @@ class Bulk:
                 taken, rest = plan.match(windows, await answer)
                 if rest:
                     asked.appendleft((rest, _ask(stores, rest)))
-                ahead = PAGES_AHEAD  # the size of messages is known now
+                ahead = PAGES_AHEAD  # The message size is now known, so read ahead.
                 if taken:
                     yield taken
         finally:
@@ -434,6 +432,6 @@ def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[Page]:
 
 
 async def each(spans: Iterable[Span]) -> AsyncIterator[Span]:
-    """Spans that are known beforehand, for `Bulk.runs`."""
+    """Wrap an iterable of spans as the async iterator that `Bulk.runs` takes."""
     for span in spans:
         yield span

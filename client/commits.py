@@ -1,18 +1,17 @@
-"""The outbox in a file: which messages go into which commit, and when they may be deleted there. Pure.
+"""The durable outbox: decides which messages go into which commit, and when they can be deleted from the file. Pure.
 
-`start` is given a commit to carry out, and `committed` is called when that has returned. Messages that are committed together
-are a *batch*. Rules:
+The shell executes each commit that is passed to `start`, and then calls `committed`. Messages that are committed together form
+a *batch*. A `Lane` is the queue of one sender in one session. Rules:
 
-1. A message is submitted only after its commit has returned: after a crash, no number is used for another body (G5).
-2. One commit is under way at a time; messages that are handed over meanwhile go into the next one. There is no timer.
-3. A batch is deleted once all its messages have their outcome, in the transaction that writes down its lanes' numbers, or in a
-   later one. Deletes are part of the next commit; when nothing is to be saved, they get one of their own after a moment.
-4. A number that was given up is written in the commit that holds its message, or in a later one, before its waiter gets the
-   error.
-5. When a lane is renumbered, one commit has all its messages and the end of the old numbering.
-6. A commit that finds the disk full is tried again until there is room, and its messages wait. From the fourth failure on, all
-   messages that are not in the file are refused: no copy of them is stored, and their numbers are free (G8).
-7. A reader's cursor never goes back: of two confirmations, the higher one is written.
+1. A message is submitted only after its commit has returned, so a number is never reused for another body after a crash (G5).
+2. One commit is in flight at a time. Messages that are enqueued meanwhile go into the next commit. There is no timer.
+3. A batch is deleted once all its messages are settled, in or after the transaction that records the numbers of its queues.
+   Deletes join the next commit. If there is nothing to save, they get their own commit after a short delay.
+4. A number that was given up is recorded in or after the commit of its message, and before its waiter gets the error.
+5. When a queue is renumbered, a single commit has all its messages and the end of the old numbering.
+6. A commit that finds the disk full is retried until there is space, and its messages wait. From the fourth failure on, all
+   messages that are not in the file are refused: no copy of them is stored, and their numbers can be reused (G8).
+7. A reader's cursor never moves backwards: the higher of two confirmations is written.
 """
 
 from __future__ import annotations
@@ -31,35 +30,35 @@ LaneRow = tuple[str, str, str, int, int]  # session, sender, outbox_id, next_n, 
 NumberRow = tuple[str, str, str, int]  # session, sender, outbox_id, n
 CursorRow = tuple[str, str, int]  # name, session, the last confirmed seq
 StoredRun = list[Any]
-"""[session, sender, outbox_id, first_n, [sent_at_us …], [body …]], and [key or None …] if any has one."""
+"""[session, sender, outbox_id, first_n, [sent_at_us …], [body …]], followed by [key or None …] if any message has a key."""
 
 
 class Commit(NamedTuple):
-    """One transaction of the outbox's file."""
+    """One transaction on the outbox file."""
 
-    batch_id: int  # of `runs`; 0: there are none
+    batch_id: int  # The id under which `runs` is stored, or 0 if there are no runs.
     runs: list[StoredRun]
     lanes: list[LaneRow]
     delete: list[int]
-    outbox_id: str | None  # a new one for new lanes; None: it stays
-    forget_retired: bool  # whether to delete the rows of retired lanes: no batch can hold a message of them any more
+    outbox_id: str | None  # The outbox id for new sender queues, or None to keep the current id.
+    forget_retired: bool  # Delete the rows of retired sender queues, because no batch refers to them any more.
     cursors: tuple[CursorRow, ...] = ()
     given_up: tuple[NumberRow, ...] = ()
-    settled: tuple[NumberRow, ...] = ()  # rows in `given_up` below these numbers can be deleted
+    settled: tuple[NumberRow, ...] = ()  # Rows of `given_up` below these numbers can be deleted.
 
 
 class Stored(NamedTuple):
-    """All that a file held when it was opened."""
+    """The contents of an outbox file at the time it was opened."""
 
     outbox_id: str
     lanes: list[LaneRow]
-    batches: list[tuple[int, list[StoredRun]]]  # in the order in which they were committed
+    batches: list[tuple[int, list[StoredRun]]]  # In commit order.
     given_up: tuple[NumberRow, ...] = ()
-    log_is_lost: bool = False  # the last commits may be missing
+    log_is_lost: bool = False  # True if the WAL file was lost, so the last commits may be missing.
 
 
 class FileBatch:
-    """A batch in the file. `unsettled` counts its lanes with messages in it that have no outcome yet."""
+    """A batch in the file. `unsettled` counts the sender queues that still have a pending message in it."""
 
     __slots__ = ("bytes", "id", "lanes", "messages", "unsettled")
 
@@ -70,7 +69,7 @@ class FileBatch:
         self.messages = self.bytes = 0
 
     def add(self, lane: Lane, last_n: int, messages: int, size: int) -> None:
-        """It holds `messages` of this lane, the last of which is `last_n`."""
+        """Record that the batch holds `messages` messages of this sender queue, up to number `last_n`."""
         self.unsettled += 1
         self.lanes.append(lane)
         self.messages += messages
@@ -81,7 +80,7 @@ class FileBatch:
 
 
 class Saving(NamedTuple):
-    """A lane's messages in the commit that is under way."""
+    """The messages of one sender queue in the commit that is in flight."""
 
     lane: Lane
     outbox_id: str
@@ -90,36 +89,36 @@ class Saving(NamedTuple):
 
 
 class GivenUpNumbers:
-    """The numbers that were given up: which are to be written, and which may be deleted from the file."""
+    """Tracks which given-up message numbers must be written to the file, and which can be deleted from it."""
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[Lane, int, OnDurable]] = []  # with the place: a lane may be renumbered
+        self._waiting: list[tuple[Lane, int, OnDurable]] = []  # Holds `n + lane.shift`, which survives renumbering.
         self._under_way: list[tuple[Lane, int, OnDurable]] = []
-        self._in_file: dict[tuple[str, str, str], int] = {}  # the highest number of each lane
+        self._in_file: dict[tuple[str, str, str], int] = {}  # The highest given-up number of each sender queue.
 
     @property
     def due(self) -> bool:
-        """Whether there is something to write."""
+        """Whether any number is waiting to be written."""
         return bool(self._waiting)
 
     def add(self, lane: Lane, n: int, tell: OnDurable) -> None:
-        """Write this number with one of the next commits, and call `tell` then."""
+        """Schedule this number for a later commit, and call `tell` when it is durable."""
         self._waiting.append((lane, n + lane.shift, tell))
 
     def found(self, rows: Iterable[NumberRow]) -> None:
-        """These numbers were found in the file."""
+        """Record that these numbers are in the file."""
         for session, sender, outbox_id, n in rows:
             key = (session, sender, outbox_id)
             self._in_file[key] = max(n, self._in_file.get(key, 0))
 
     def take(self, saving: Mapping[Lane, int]) -> tuple[NumberRow, ...]:
-        """The rows for the commit that begins now. `saving` is how many messages of each lane that commit saves."""
+        """Return the rows for the next commit. `saving` maps each sender queue to its number of messages in that commit."""
         rows: list[NumberRow] = []
         waiting, self._waiting = self._waiting, []
         for lane, place, tell in waiting:
             n = place - lane.shift
             if n < lane.first_n:
-                continue  # its waiter has the outcome
+                continue  # The message is already settled.
             if n < lane.first_n + lane.saved + saving.get(lane, 0):
                 rows.append((lane.session, lane.sender, lane.outbox_id, n))
                 self._under_way.append((lane, place, tell))
@@ -129,7 +128,7 @@ class GivenUpNumbers:
         return tuple(rows)
 
     def settled(self, lanes: Iterable[LaneRow]) -> tuple[NumberRow, ...]:
-        """Which rows may be deleted, given up to which number each lane is settled."""
+        """Return the rows that can be deleted, given the first unsettled number of each sender queue."""
         rows: list[NumberRow] = []
         for session, sender, outbox_id, next_n, _ in lanes if self._in_file else ():
             key = (session, sender, outbox_id)
@@ -140,7 +139,7 @@ class GivenUpNumbers:
         return tuple(rows)
 
     def tell_unsaved(self) -> None:
-        """The disk is full. Call `tell` now where the message itself is not in the file either: both are written together."""
+        """On a full disk, notify the waiters whose message is unsaved too, since both will be written together."""
         for entries in (self._waiting, self._under_way):
             for at, (lane, place, tell) in enumerate(entries):
                 if place - lane.shift >= lane.first_n + lane.saved:
@@ -148,11 +147,11 @@ class GivenUpNumbers:
                     tell(None)
 
     def drop(self) -> None:
-        """Messages that were not in the file have left their lanes: forget that they were given up."""
+        """Forget the given-up numbers of unsaved messages that were removed from their sender queues."""
         self._waiting = [one for one in self._waiting if one[1] - one[0].shift < one[0].next_n]
 
     def committed(self, error: TrilogueError | None) -> None:
-        """The last commit has returned. With an error: nothing will be written any more."""
+        """Notify the waiters of the finished commit. After an error nothing more is written, so all waiters get the error."""
         told, self._under_way = self._under_way, []
         if error is not None:
             told, self._waiting = told + self._waiting, []
@@ -161,11 +160,11 @@ class GivenUpNumbers:
 
 
 def _nobody(_: TrilogueError | None) -> None:
-    """An `OnDurable` for which nobody waits."""
+    """Do nothing. Serves as the `OnDurable` callback when there is no waiter."""
 
 
 class FileOutbox(Outbox):
-    """An outbox in a file. `start` begins a commit; `tidy_soon` asks for a call of `tidy` in a moment."""
+    """An outbox that is backed by a file. `start` begins a commit, and `tidy_soon` schedules a call of `tidy`."""
 
     durable = True
 
@@ -180,35 +179,34 @@ class FileOutbox(Outbox):
     ) -> None:
         super().__init__(limits, fresh_id, wake, sender)
         self.path = ""
-        self.failed: TrilogueError | None = None  # the disk has failed: nothing is written any more
-        self.disk_tries = 0  # how often the commit under way has found the disk full
+        self.failed: TrilogueError | None = None  # Set after a disk failure; nothing more is written.
+        self.disk_tries = 0  # How many times the commit in flight has found the disk full.
         self._start, self._tidy_soon = start, tidy_soon
         self._stored_id = self.outbox_id
         self._next_batch = 1
-        self._live = 0  # batches in the file
-        self._under_way: tuple[Commit, list[Saving], int] | None = (
-            None  # the commit, what it saves, and how many lanes it takes off the list of dirty ones
-        )
-        self._is_resting = False  # a commit has found the disk full, and waits to be tried again
-        self._marks_done = 0  # how many lanes were taken off the list of dirty ones
-        self._savers: deque[tuple[int, OnDurable]] = deque()  # calls of `saved`, each with the `_marks_done` that it waits for
-        self._rows: list[LaneRow] = []  # ends of numberings, for the next commit
-        self._retired = False  # the file has rows of retired lanes
-        self._released: list[FileBatch] = []  # batches whose messages the next commit has under new numbers
-        self._renamed: set[Lane] = set()  # renumbered lanes, for the next commit
-        self._renaming: set[Lane] = set()  # renumbered lanes in the commit that is under way
+        self._live = 0  # Number of batches in the file.
+        # The commit in flight, the messages that it saves, and how many sender queues it removes from `dirty`.
+        self._under_way: tuple[Commit, list[Saving], int] | None = None
+        self._is_resting = False  # True while a commit that found the disk full waits for its retry.
+        self._marks_done = 0  # Total number of sender queues that commits have removed from `dirty`.
+        self._savers: deque[tuple[int, OnDurable]] = deque()  # `when_saved` callbacks, with their target `_marks_done`.
+        self._rows: list[LaneRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
+        self._retired = False  # True if the file has rows of retired sender queues.
+        self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
+        self._renamed: set[Lane] = set()  # Renumbered sender queues for the next commit.
+        self._renaming: set[Lane] = set()  # Renumbered sender queues in the commit in flight.
         self._deletable: list[FileBatch] = []
         self._deletable_lanes: dict[Lane, None] = {}
         self._deletable_messages = self._deletable_bytes = 0
         self._cursors: dict[tuple[str, str], int] = {}  # confirmed seqs for the next commit, by name and session
-        self._confirmers: list[OnDurable] = []  # calls of `confirm` that wait for the next commit
-        self._confirming: list[OnDurable] = []  # calls of `confirm` that wait for the commit that is under way
+        self._confirmers: list[OnDurable] = []  # `confirm` callbacks that wait for the next commit.
+        self._confirming: list[OnDurable] = []  # `confirm` callbacks that wait for the commit in flight.
         self._given_up = GivenUpNumbers()
 
     # ------------------------------------------------------------------ opening
 
     def restore(self, path: str, stored: Stored) -> None:
-        """Take over what a former process left. Raises `OutboxUnusable` if a number is missing there."""
+        """Restore the state that a previous process saved. Raises `OutboxUnusable` if a message number is missing."""
         self.path = path
         self.outbox_id = self._stored_id = stored.outbox_id
         numbers: dict[tuple[str, str, str], int] = {}
@@ -231,7 +229,7 @@ class FileOutbox(Outbox):
             if given is not None and given.outbox_id == outbox_id and given.first_n <= n < given.next_n:
                 given.refusals[n] = GIVEN_UP_BEFORE
         for lane in self.lanes.values():
-            lane.submitted_n = lane.next_n - 1  # a former process may have submitted all of it
+            lane.submitted_n = lane.next_n - 1  # A previous process may have submitted all these messages.
             self.saved(lane, len(lane.bodies), lane.size_bytes)
             self.messages += lane.saved
             self.bytes += lane.saved_bytes + lane.key_bytes
@@ -239,18 +237,18 @@ class FileOutbox(Outbox):
             self._number_anew()
 
     def _number_anew(self) -> None:
-        """The next numbers may have been used for messages that are lost: never use them again."""
+        """Start a new numbering, because the next numbers may have been used by messages that were lost with the WAL."""
         text = f"the outbox {self.path} was not closed, and its log ({self.path}-wal) is gone"
         self.conflicts.append(f"{text}: messages that a former process had accepted since may be lost")
         logger.warning("%s", self.conflicts[-1])
         self.forget_idle()
         for lane in self.lanes.values():
-            lane.conflicted = True  # its messages keep their numbers, and later ones get a new outbox id
+            lane.conflicted = True  # Queued messages keep their numbers; later messages get a new outbox id.
 
     def _adopt(self, lane: Lane) -> None:
         if (lane.session, lane.sender) in self.lanes:
             text = f"the outbox {self.path} numbers sender {lane.sender!r} in session {lane.session!r} in two ways"
-            raise OutboxUnusable(f"{text}: give another file (this one is left as it is)")
+            raise OutboxUnusable(f"{text}: use another file (this one is left as it is)")
         self.lanes[(lane.session, lane.sender)] = lane
 
     def _restore_run(self, batch: FileBatch, run: StoredRun, numbers: dict[tuple[str, str, str], int]) -> None:
@@ -266,20 +264,20 @@ class FileOutbox(Outbox):
         known = max(settled - first_n, 0)
         if first_n + known != lane.next_n:
             text = f"the outbox {self.path} lacks number {lane.next_n} of sender {sender!r} in session {session!r}"
-            raise OutboxUnusable(f"{text}: restore the file, or give another one (this one is left as it is)")
+            raise OutboxUnusable(f"{text}: restore the file, or use another one (this one is left as it is)")
         size = lane.restore(times[known:], bodies[known:], keys[0][known:] if keys else ())
         batch.add(lane, last_n, len(bodies) - known, size)
 
     # ------------------------------------------------------------------ commits
 
     def save(self) -> None:
-        """Begin a commit if something is due. While one is under way, do nothing: its end begins the next one."""
+        """Begin a commit if there is anything to write. If a commit is in flight, its completion begins the next one."""
         self._is_woken = False
         if self._under_way is None and self.failed is None and self._is_due:
             self._begin()
 
     def tidy(self) -> None:
-        """Delete batches that are not needed any more, in a commit of its own."""
+        """Delete settled batches in a separate commit."""
         if self._under_way is None and self.failed is None and (self._deletable or self._rows or self._released):
             self._begin(tidying=True)
 
@@ -289,7 +287,7 @@ class FileOutbox(Outbox):
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is under way or due: the file may be closed."""
+        """Whether no commit is in flight or due, so that the file can be closed."""
         is_due = self._is_due or self._released or self._deletable
         return self._under_way is None and (self.failed is not None or not is_due)
 
@@ -330,7 +328,7 @@ class FileOutbox(Outbox):
         self._start(commit)
 
     def _take_dirty(self, batch: FileBatch) -> tuple[list[Saving], int]:
-        """What the next commit saves, about `outbox_commit_bytes_max` bytes, and how many lanes have nothing more to save."""
+        """Select about `outbox_commit_bytes_max` of messages to save. Also return how many queues that saves completely."""
         saving: list[Saving] = []
         room = self.limits.outbox_commit_bytes_max
         dirty, done = self.dirty, 0
@@ -353,7 +351,7 @@ class FileOutbox(Outbox):
         return saving, done
 
     def committed(self, error: TrilogueError | None) -> None:
-        """The commit has returned. After `OutboxDiskFull` it is still under way: call `retry` in a while."""
+        """Handle the result of the commit. After `OutboxDiskFull` it stays in flight, and the caller must `retry` later."""
         assert self._under_way is not None
         self._say(str(error) if error is not None else "")
         if isinstance(error, OutboxDiskFull):
@@ -372,7 +370,7 @@ class FileOutbox(Outbox):
         if commit.outbox_id is not None:
             self._stored_id = commit.outbox_id
         for lane, outbox_id, messages, size in saving:
-            if lane.outbox_id == outbox_id and lane.stopped is None:  # otherwise it was numbered anew, or stopped, meanwhile
+            if lane.outbox_id == outbox_id and lane.stopped is None:  # Skip queues that were renumbered or stopped meanwhile.
                 self.saved(lane, messages, size)
         self._marks_done += marks
         while self._savers and self._savers[0][0] <= self._marks_done:
@@ -386,7 +384,7 @@ class FileOutbox(Outbox):
             self._tidy_soon()
 
     def when_saved(self, tell: OnDurable) -> None:
-        """Call `tell` once all that was handed over so far is in the file, or with the error that prevents it."""
+        """Call `tell` once all messages enqueued so far are in the file, or with the error that prevents this."""
         under_way = self._under_way[2] if self._under_way is not None else 0
         target = self._marks_done + under_way + len(self.dirty)
         if self.failed is not None or target == self._marks_done:
@@ -395,7 +393,7 @@ class FileOutbox(Outbox):
             self._savers.append((target, tell))
 
     def confirm(self, name: str, session: str, seq: int, tell: OnDurable) -> None:
-        """The reader of that name has handled everything up to `seq`. Calls `tell` when the file says so."""
+        """Advance the named reader's cursor to `seq`, and call `tell` when that is durable."""
         if self.failed is not None:
             tell(self.failed)
             return
@@ -404,7 +402,7 @@ class FileOutbox(Outbox):
         self.save()
 
     def give_up(self, lane: Lane, n: int, tell: OnDurable) -> None:
-        """Write down that number `n` was given up, and call `tell` then."""
+        """Record that number `n` was given up, and call `tell` when that is durable."""
         if self.failed is not None:
             tell(self.failed)
             return
@@ -416,7 +414,7 @@ class FileOutbox(Outbox):
     # ------------------------------------------------------------------ a full or broken disk
 
     def retry(self) -> None:
-        """Try the commit again that found the disk full."""
+        """Retry the commit that found the disk full."""
         assert self._under_way is not None
         commit, saving, marks = self._under_way
         if self._given_up.due:
@@ -427,17 +425,17 @@ class FileOutbox(Outbox):
         self._start(commit)
 
     def give_up_disk(self) -> int:
-        """The client closes, and the disk is still full: refuse the messages that are not in the file; return how many."""
+        """Refuse all unsaved messages because the client is closing on a full disk, and return their count."""
         refused = self._refuse_what_is_unsaved()
         self.failed, self._under_way = OutboxDiskFull(self.trouble), None
         return refused
 
     def _refuse_what_is_unsaved(self) -> int:
-        """Refuse the messages that are not in the file; return how many. The rest of the commit stays due."""
+        """Refuse all unsaved messages and return their count. The rest of the commit will still be retried."""
         assert self._under_way is not None
         commit, saving, marks = self._under_way
-        error = OutboxDiskFull(f"{self.trouble}; what was not saved yet is not stored: hand it over again then")
-        in_file = self._renamed | self._renaming  # their messages are there under their old numbers
+        error = OutboxDiskFull(f"{self.trouble}; unsaved messages are not stored: send them again afterwards")
+        in_file = self._renamed | self._renaming  # The file has the messages of these queues under their old numbers.
         kept: list[tuple[Saving, StoredRun]] = []
         for one, run in zip(saving, commit.runs, strict=True):
             if one.lane in in_file or one.lane.outbox_id != one.outbox_id or not one.lane.batches:
@@ -452,7 +450,7 @@ class FileOutbox(Outbox):
             batch_id=commit.batch_id if kept else 0,
             runs=[run for _, run in kept],
             given_up=tuple(row for row in commit.given_up if row[3] < ends.get(row[:3], row[3] + 1)),
-            outbox_id=commit.outbox_id or self._stored_id,  # so that it writes something: only that shows whether there is room
+            outbox_id=commit.outbox_id or self._stored_id,  # Force a write: only a write shows whether there is space.
         )
         self._under_way = commit, [one for one, _ in kept], marks
         self._tell_waiting(error)
@@ -460,7 +458,7 @@ class FileOutbox(Outbox):
         return refused
 
     def _fail(self, error: TrilogueError) -> None:
-        """The disk has failed: fail all messages that are not saved, and take no more. Saved ones are still sent."""
+        """After a disk failure, fail all unsaved messages and accept no new ones. Saved messages are still sent."""
         self.failed = error
         self.refusal = self.refusal or error
         self._named.clear()
@@ -470,7 +468,7 @@ class FileOutbox(Outbox):
         self._given_up.committed(error)
 
     def _tell_waiting(self, error: TrilogueError) -> None:
-        """Give the error to all who wait for a commit. Confirmed cursors are still written if there is room again."""
+        """Fail all callbacks that wait for a commit. Confirmed cursors are still written once there is space."""
         told = [*(tell for _, tell in self._savers), *self._confirming, *self._confirmers]
         self._savers.clear()
         self._confirming, self._confirmers = [], []
@@ -482,10 +480,10 @@ class FileOutbox(Outbox):
             self.trouble = trouble
             self.on_trouble()
 
-    # ------------------------------------------------------------------ what may be deleted in the file
+    # ------------------------------------------------------------------ deleting settled batches
 
     def settled(self, lane: Lane) -> None:
-        """Messages of `lane` have their outcome: count their batches down."""
+        """Release the batches in which all messages of this sender queue are now settled."""
         batches, first_n = lane.batches, lane.first_n
         while batches and batches[0][0] < first_n:
             self._settle_part(batches.popleft()[1])
@@ -506,7 +504,7 @@ class FileOutbox(Outbox):
 
     @property
     def _deletes_ride(self) -> bool:
-        """Whether deleting now is cheap (few lanes' numbers to write) or due (much can be deleted)."""
+        """Whether deletes should join the next commit: they update few sender queues, or they free a lot of data."""
         return (
             len(self._deletable_lanes) <= RIDING_LANES_MAX
             or self._deletable_messages >= OUTBOX_DELETABLE_MAX
@@ -514,7 +512,7 @@ class FileOutbox(Outbox):
         )
 
     def _take_deletable(self, rows: list[LaneRow]) -> list[int]:
-        """The batches that the next commit deletes. Adds to `rows` up to which number their lanes are settled."""
+        """Return the batch ids to delete, and append the first unsettled number of each affected queue to `rows`."""
         delete = [batch.id for batch in self._deletable]
         rows += [
             (lane.session, lane.sender, lane.outbox_id, lane.first_n, 0)
@@ -526,10 +524,10 @@ class FileOutbox(Outbox):
         self._deletable_messages = self._deletable_bytes = 0
         return delete
 
-    # ------------------------------------------------------------------ the lanes' numbers
+    # ------------------------------------------------------------------ message numbering
 
     def retire(self, lane: Lane) -> None:
-        """Write down with the next commit that this numbering has ended. Its batches can then be deleted."""
+        """Record the end of this queue's numbering in the next commit, after which its batches can be deleted."""
         self._rows.append((lane.session, lane.sender, lane.outbox_id, lane.next_n, 1))
         if lane.batches:
             self._released += [batch for _, batch in lane.batches if isinstance(batch, FileBatch)]
@@ -537,7 +535,7 @@ class FileOutbox(Outbox):
         self._tidy_soon()
 
     def rename(self, lane: Lane) -> None:
-        """Renumber the lane. It comes first in the next commit, with all its messages."""
+        """Renumber the sender queue, and put all its messages at the front of the next commit."""
         super().rename(lane)
         for n in lane.refusals:
             self._given_up.add(lane, n, _nobody)
@@ -546,16 +544,16 @@ class FileOutbox(Outbox):
             self.dirty.remove(lane)
             self.dirty.insert(0, lane)
             waiting, self._savers = self._savers, deque()
-            for _, tell in waiting:  # the order has changed: let them wait for all that is dirty now
+            for _, tell in waiting:  # The order has changed, so each waiter must wait for all dirty queues.
                 self.when_saved(tell)
 
     def abandon(self, lane: Lane) -> None:
-        """The lane has stopped. Its batches stay in the file, where the next process and its operator find them."""
+        """Stop the sender queue. Its batches stay in the file for the next process and its operator."""
         super().abandon(lane)
         self._rows.append((lane.session, lane.sender, lane.outbox_id, lane.first_n, 0))
         lane.batches = None
 
     def left_behind(self, messages: int) -> TrilogueError:
-        """The error for all who still wait for an outcome when the client closes: their messages are in the file."""
+        """Return the error for messages that are still pending at close. They remain in the file."""
         kept = f"{self.path} keeps {counted(messages, 'message')} for the next client to send"
         return ClientClosed(f"the client was closed; {kept}")

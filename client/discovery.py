@@ -1,6 +1,6 @@
-"""Finds the system: by an argument, the environment, this process's Ray, or the file that `up` wrote; in this order.
+"""Finds the system, trying in order: an argument, the environment, this process's Ray cluster, and the run file of `up`.
 
-What the user says always counts before what is found. Ray is used only if the program has imported it.
+Explicit settings always take precedence over discovered ones. Ray is used only if the program has imported it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SUPERVISORS = ("supervisor", "supervisor-2")
 
 
 class Found(NamedTuple):
-    """Where the system is. `source` says who named it."""
+    """The addresses and credentials of a system. `source` names the setting or place that they came from."""
 
     addresses: list[str]
     token: str
@@ -36,38 +36,40 @@ class Found(NamedTuple):
 
     @property
     def trust(self) -> Trust:
-        """What a connection to it needs."""
+        """The credentials for a connection to this system."""
         return Trust(self.token, tls=self.tls)
 
 
 _known: dict[str, Found] = {}
-"""The systems that this process has found or launched, by namespace. The last one counts, also in a forked child."""
+"""The systems that this process has found or launched, by namespace. The latest is the default, also in a forked child."""
 
 
 def namespace_of(name: str) -> str:
-    """The Ray namespace with the actors of the system that was started with `--name`; most systems have no name."""
+    """Return the Ray namespace of the system that was started with `--name`. The default name is empty."""
     return f"{RAY_NAMESPACE}-{name}" if name else RAY_NAMESPACE
 
 
 def name_of_system(namespace: str) -> str:
-    """The inverse of `namespace_of`."""
+    """Return the system name for a Ray namespace; the inverse of `namespace_of`."""
     return namespace.partition("-")[2]
 
 
 def own_namespace() -> str:
-    """The namespace of the system that this process means: the last one that it has used, or the one of TRILOGUE_NAME."""
+    """Return the namespace of the system that this process used last, or else of the system that TRILOGUE_NAME names."""
     return next(reversed(_known), None) or namespace_of(os.environ.get("TRILOGUE_NAME", ""))
 
 
 def run_file() -> Path | None:
-    """The file in which `trilogue up` says where this user's system is; None for a user who has no home."""
+    """Return the file in which `trilogue up` records the system's addresses, or None if the user has no home."""
     state = users_directory("XDG_STATE_HOME", ".local/state")
     return state / "run.json" if state is not None else None
 
 
 async def find(address: str | None, token: str | os.PathLike[str] | None, tls: str | None = None) -> Found:
-    """Where the system should be; it is not asked. Raises `Unavailable` when nothing names a system, `NotAuthorized` when the
-    token is missing, `UsageError` for a malformed address."""
+    """Return the system's addresses and credentials without connecting to it.
+
+    Raises `Unavailable` if no system is found, `NotAuthorized` if the token is missing, `UsageError` for a malformed address.
+    """
     source, named = "address=", address
     if named is None and (named := os.environ.get("TRILOGUE_ADDRESS") or None) is not None:
         source = "TRILOGUE_ADDRESS"
@@ -76,8 +78,8 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         token = Path(file)
     if isinstance(token, os.PathLike):
         token = read_token(Path(token))
-    if token == "":  # a variable that was not set, perhaps: it must not lead to a token with all rights
-        raise NotAuthorized("token= is empty: give a token, or leave it out")
+    if token == "":  # Possibly an unset variable. It must not fall back to a token with all rights.
+        raise NotAuthorized("token= is empty: pass a token, or omit the argument")
     if named is not None:
         addresses = split_addresses(named, source)
         if run is not None and set(addresses) & set(run["addresses"]):
@@ -95,12 +97,12 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
 
 def _required(token: str | None, source: str) -> str:
     if not token:
-        raise NotAuthorized(f"{source} says where the system is, but there is no token: give token= or set TRILOGUE_TOKEN_FILE")
+        raise NotAuthorized(f"{source} names the system, but there is no token: pass token= or set TRILOGUE_TOKEN_FILE")
     return token
 
 
 def _read_run_file() -> dict[str, Any] | None:
-    """The file that `up` wrote; None if it is not there, or has another shape."""
+    """Return the contents of the run file, or None if it is missing or malformed."""
     if (path := run_file()) is None:
         return None
     try:
@@ -114,18 +116,18 @@ def _read_run_file() -> dict[str, Any] | None:
 
 
 def remember(found: Found, namespace: str) -> None:
-    """Note a system that this process has launched or found."""
+    """Cache a system that this process has launched or found."""
     forget(namespace)
     _known[namespace] = found
 
 
 def forget(namespace: str) -> None:
-    """Forget a system that has ended."""
+    """Remove a stopped system from the cache."""
     _known.pop(namespace, None)
 
 
 async def _from_ray() -> Found | None:
-    """Ask the Supervisors, if this process is connected to a Ray cluster that has them."""
+    """Query the Supervisors for the system's addresses, if this process is connected to their Ray cluster."""
     if process.ray_is_inherited:
         return next(reversed(_known.values()), None)
     ray = sys.modules.get("ray")
@@ -136,12 +138,12 @@ async def _from_ray() -> Found | None:
 
     async def ask(name: str) -> Any:
         try:
-            supervisor = await asyncio.to_thread(ray.get_actor, name, namespace)  # it may block: Ray's head may be dead
+            supervisor = await asyncio.to_thread(ray.get_actor, name, namespace)  # This can block if Ray's head node is down.
             return await supervisor.where.remote()
         except ValueError:
             absent.add(name)
             raise Unavailable(f"there is no {name}") from None
-        except Exception as error:  # whatever Ray raises when it, or the Supervisor, has just died
+        except Exception as error:  # Ray raises various errors when Ray or the Supervisor has just died.
             raise Unavailable(str(error)) from None
 
     try:

@@ -1,4 +1,4 @@
-"""Says how to install the packages of an extra that is missing."""
+"""Builds the installation hint for a missing optional extra."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from importlib import metadata
 def install_advice(extra: str) -> str:
     """Return a command that installs the packages of this extra into the running Python.
 
-    It names these packages rather than trilogue, which is not on a package index: there, the name may be somebody else's.
+    The command names the dependencies directly: trilogue is not on a package index, where its name may belong to someone else.
     """
     try:
         requirements = metadata.requires("trilogue") or []

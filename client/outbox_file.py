@@ -1,30 +1,29 @@
-"""The outbox's file, an SQLite database in WAL mode, and the thread that waits for its disk.
+"""The outbox file, which is an SQLite database in WAL mode, and its I/O thread.
 
-`OutboxFile` has the schema, the lock and every statement: it blocks, and is called from one thread. `OutboxOnDisk` has that
-thread, and carries out what ``commits`` decides. Rules:
+`OutboxFile` has the schema, the lock and all SQL. It blocks, and is used by one thread only. `OutboxOnDisk` owns that thread
+and executes the commits that ``commits`` prepares. Rules:
 
-1. A commit is one transaction, a row in `batches` for the messages that it adds. It returns after SQLite's fsync (WAL,
+1. A commit is one transaction, with one row in `batches` for its new messages. It returns after SQLite's fsync (WAL,
    ``synchronous=FULL``).
-2. All of a lane's numbers below its `next_n` in `lanes` have their outcome. A batch may be deleted when that is true of all its
-   messages.
-3. The numbers of a `retired` lane are not continued; its row stays until no batch can hold a message of it.
-4. One process holds the file, by SQLite's own lock on it (``locking_mode=EXCLUSIVE``). It ends with the process, a forked
-   child does not have it, and it keeps other SQLite programs out, too. Nothing else here may open the file: closing any
-   descriptor of it releases the lock.
+2. All numbers of a sender queue below its `next_n` in `lanes` are settled. A batch can be deleted once all its messages are.
+3. The numbering of a `retired` queue is never continued. Its row stays until no batch can hold one of its messages.
+4. One process holds the file, through SQLite's own lock (``locking_mode=EXCLUSIVE``). The lock is released when the process
+   exits, is not inherited by a forked child, and also excludes other SQLite programs. No other code in the process may open the
+   file, because closing any descriptor of it releases the lock.
 5. A batch's CRC is checked before its messages are used.
-6. Only `close` closes a connection. A forked child that closed it, by garbage collection, would empty its parent's log
-   (``FILE-wal``).
-7. If somebody removes the file or its log, the next commit makes it again. The file is in WAL mode until it is closed: if it is
-   found so without a log, the log is lost. Then no number may be used again: `log_is_lost` says so while old ones are left.
-8. After a failed fsync nobody knows what is on the disk: that outbox takes nothing more. A full disk is waited for.
-9. A file of an earlier format is migrated when it is opened (``actors.migrations.outbox``).
+6. Only `close` closes a connection. If garbage collection closed it in a forked child, the parent's log (``FILE-wal``) would be
+   truncated.
+7. If the file or its log is removed, the next commit recreates it. The file stays in WAL mode until it is closed, so a file in
+   WAL mode without a log has lost its log. No number may then be reused; `log_is_lost` marks this while old numbers remain.
+8. After a failed fsync the disk contents are unknown, and the outbox accepts nothing more. On a full disk it waits for space.
+9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
 
-    outbox   one row: the outbox id under which new lanes number
+    outbox   one row: the outbox id for new sender queues
     lanes    (session, sender, outbox_id) -> next_n, retired
-    cursors  (name, session) -> seq: what a reader of that name has confirmed
-    given_up (session, sender, outbox_id, n): a number that no process sends any more
-    log_is_lost   rule 7: this table exists as long as it says yes
-    batches  id, payload: msgpack [[session, sender, outbox_id, first_n, [sent_at_us ...], [body ...]] ...], crc: crc32 of it
+    cursors  (name, session) -> seq: the last seq that the named reader has confirmed
+    given_up (session, sender, outbox_id, n): a number that no process may send again
+    log_is_lost   rule 7: the existence of this table is the flag
+    batches  id, payload: msgpack [[session, sender, outbox_id, first_n, [sent_at_us ...], [body ...]] ...], crc: its crc32
              a run may have a seventh item: [key or None ...]
 """
 
@@ -92,17 +91,17 @@ _CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO 
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 _Place = tuple[int, int]  # device and inode
-_open_files: dict[_Place, int] = {}  # which process has opened it; a forked child finds its parent's files here
+_open_files: dict[_Place, int] = {}  # Maps each open file to its owner's pid, so that a forked child detects its parent's.
 
 
 class OutboxFile:
-    """The open file. Everything but `path` belongs to the thread that made it."""
+    """An open outbox file. Only the thread that created the object may use it, except for `path`."""
 
     def __init__(self, path: str, fresh_id: Callable[[], str]) -> None:
-        """Open or create the outbox. Raises `OutboxInUse`, or `OutboxUnusable` with what to do."""
+        """Open or create the outbox. Raises `OutboxInUse` or `OutboxUnusable`."""
         self.path = os.path.realpath(path)
         if os.path.isdir(self.path):
-            raise OutboxUnusable(f"the outbox {self.path} is a directory: name a file, which is made if it is not there")
+            raise OutboxUnusable(f"the outbox {self.path} is a directory: name a file, which is created if it does not exist")
         self._log = f"{self.path}-wal"
         self._database, log_is_lost = _opened(self.path, self._log, fresh_id())
         self._pid = os.getpid()
@@ -115,14 +114,14 @@ class OutboxFile:
                 raise _unusable(self.path, error) from error
 
     def load(self) -> Stored:
-        """All that the file holds. Raises `OutboxUnusable` when it is damaged."""
+        """Read the whole file. Raises `OutboxUnusable` if it is damaged."""
         return _load(self.path, self._database)
 
     def commit(self, commit: Commit) -> None:
-        """Apply `commit` durably, whole or not at all.
+        """Apply `commit` atomically and durably.
 
-        Raises `OutboxDiskFull` if nothing of it was stored: it may be tried again. Raises `OutboxUnusable` if it may have been
-        stored or not: then commit nothing more.
+        Raises `OutboxDiskFull` if nothing was stored; the commit can be retried. Raises `OutboxUnusable` if the outcome is
+        unknown; the caller must not commit again.
         """
         self._check_place()
         execute = self._database.execute
@@ -154,59 +153,59 @@ class OutboxFile:
             raise _unusable(self.path, error) from error
 
     def _check_place(self) -> None:
-        """Make sure that the next process will find the file under its name, with its log beside it."""
+        """Ensure that the file and its log exist at their paths, where the next process will expect them."""
         if os.getpid() != self._pid:
             raise OutboxUnusable(f"the outbox {self.path} belongs to process {self._pid}, from which this one was forked")
         try:
             if _place_of(self.path) != self._place:
                 self._make_anew()
             if not os.path.exists(self._log):
-                self._database.execute("PRAGMA journal_mode = DELETE")  # brings into the file what a removed log held
+                self._database.execute("PRAGMA journal_mode = DELETE")  # Checkpoints the contents of the removed log.
                 self._database.execute("PRAGMA journal_mode = WAL")
         except (sqlite3.Error, OSError) as error:
             raise _unusable(self.path, error) from error
 
     def _make_anew(self) -> None:
-        """The file was removed or renamed: write a copy under its old name, and go on there."""
+        """Recreate a removed or renamed file at its original path, and switch to the copy."""
         if os.path.exists(self.path):
             text = f"the outbox {self.path} was replaced while it was in use: open a new client"
-            raise OutboxUnusable(f"{text}; what this one has saved is sent as long as its process lives")
-        logger.warning("the outbox %s was removed while it was in use: it is made anew", self.path)
+            raise OutboxUnusable(f"{text}; this client keeps sending its saved messages while its process runs")
+        logger.warning("the outbox %s was removed while it was in use: recreating it", self.path)
         copy = f"{self.path}-copy"
-        for rest in (copy, self._log):  # SQLite would take the old log for the new file's
+        for rest in (copy, self._log):  # SQLite would apply the old log to the new file.
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(rest)
         self._database.execute("VACUUM INTO ?", (copy,))
         with open(copy, "rb") as file:
             os.fsync(file.fileno())
-        os.link(copy, self.path)  # fails if there is one by now
+        os.link(copy, self.path)  # Unlike a rename, this fails if the path exists by now.
         os.unlink(copy)
-        self._database, _ = _opened(self.path, self._log, None)  # do not close the old one: it would remove the new log
+        self._database, _ = _opened(self.path, self._log, None)  # Closing the old connection would remove the new log.
         self._hold()
 
     def _hold(self) -> None:
-        """Note which file is open, and that its connection is never collected (rule 6), not even when a forked child ends."""
+        """Register the open file, and protect its connection from garbage collection, also in a forked child (rule 6)."""
         self._place = _place_of(self.path)
         _open_files[self._place] = self._pid
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._database))
 
     def cursors(self, name: str) -> dict[str, int]:
-        """What the reader of that name has confirmed, by session. Raises `OutboxUnusable`."""
+        """Return the named reader's confirmed seq for each session. Raises `OutboxUnusable`."""
         try:
             return dict(self._database.execute("SELECT session, seq FROM cursors WHERE name = ?", (name,)))
         except sqlite3.Error as error:
             raise _unusable(self.path, error) from error
 
     def close(self) -> None:
-        """Close the file and release its lock. Its log is merged into it, unless the disk is full.
+        """Close the file and release its lock. The log is merged into the file unless the disk is full.
 
-        Does nothing in a forked child. Raises `OutboxUnusable` if the file has messages, and was removed.
+        Does nothing in a forked child. Raises `OutboxUnusable` if a removed file has messages and cannot be recreated.
         """
         if os.getpid() != self._pid:
             return
         try:
             if _place_of(self.path) != self._place and not self._is_back():
-                return  # leave it open: closing it would remove the log of the file that has its name now
+                return  # Closing the connection would remove the log of the file that now has this path.
             with contextlib.suppress(sqlite3.OperationalError):
                 self._database.execute("PRAGMA journal_mode = DELETE")
             self._database.close()
@@ -216,7 +215,7 @@ class OutboxFile:
             ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._database))
 
     def _is_back(self) -> bool:
-        """Make the removed file again. False: that was not possible, and it held no messages."""
+        """Recreate the removed file. Return False if that fails but the file held no messages."""
         try:
             self._make_anew()
         except (TrilogueError, sqlite3.Error, OSError):
@@ -226,7 +225,7 @@ class OutboxFile:
         return True
 
     def _upsert(self, rows: list[LaneRow]) -> None:
-        """Write the rows with few statements: after each one the thread has to wait for the interpreter's lock."""
+        """Write the rows in few statements, because the thread must reacquire the GIL after each statement."""
         at = 0
         for size in UPSERT_ROWS:
             statement = f"INSERT OR REPLACE INTO lanes VALUES {','.join(['(?,?,?,?,?)'] * size)}"
@@ -242,17 +241,17 @@ def _flat(rows: Iterable[LaneRow]) -> list[Any]:
 def _unusable(path: str, error: Exception) -> OutboxUnusable:
     code = getattr(error, "sqlite_errorcode", None)
     if code == sqlite3.SQLITE_FULL:
-        return OutboxDiskFull(f"the disk of the outbox {path} is full: free some room there")
+        return OutboxDiskFull(f"the disk of the outbox {path} is full: free some space there")
     if code == sqlite3.SQLITE_IOERR_WRITE:
-        return OutboxDiskFull(f"the disk of the outbox {path} takes nothing more ({error}): see whether a quota is used up")
+        return OutboxDiskFull(f"the disk of the outbox {path} rejects writes ({error}): check whether a quota is exhausted")
     if code == sqlite3.SQLITE_NOTADB:
-        return OutboxUnusable(f"{path} is no outbox: give another file (this one is left as it is)")
+        return OutboxUnusable(f"{path} is not an outbox: use another file (this one is left as it is)")
     text = f"the outbox {path} cannot be used: {type(error).__name__}: {error}"
-    return OutboxUnusable(f"{text}; look at its disk, or give another file (this one is left as it is)")
+    return OutboxUnusable(f"{text}; check its disk, or use another file (this one is left as it is)")
 
 
 def _place_of(path: str) -> _Place:
-    """The device and inode of the file at `path`; (0, 0) if there is none."""
+    """Return the device and inode of the file at `path`, or (0, 0) if it does not exist."""
     try:
         seen = os.stat(path)
     except OSError:
@@ -261,21 +260,21 @@ def _place_of(path: str) -> _Place:
 
 
 def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connection, bool]:
-    """Open and lock the file; return the connection, and whether the file's log is lost.
+    """Open and lock the file. Return the connection, and whether the file's log is lost.
 
-    A new file gets `outbox_id`. With None, no new file can be made: SQLite refuses it (`NOT NULL`).
+    A new file gets `outbox_id`. If that is None, a `NOT NULL` constraint prevents the creation of a new file.
     """
     parent = _open_files.get(_place_of(path))
     if parent is not None and parent != os.getpid():
         text = f"the outbox {path} was open in process {parent} when this one was forked from it"
-        raise OutboxInUse(f"{text}: give another file, or open it in a process that is not a fork (multiprocessing: spawn)")
+        raise OutboxInUse(f"{text}: use another file, or open it in a process that is not a fork (multiprocessing: spawn)")
     for attempt in range(1, OUTBOX_LOCK_TRIES + 1):
         try:
             has_log = os.path.exists(log)
             database = _open_current(path, outbox_id)
             try:
                 was_open = database.execute("PRAGMA journal_mode").fetchone() == ("wal",)
-                database.execute("BEGIN EXCLUSIVE")  # the lock stays when this ends
+                database.execute("BEGIN EXCLUSIVE")  # In exclusive locking mode the lock outlasts the transaction.
                 database.execute("COMMIT")
             except BaseException:
                 database.close()
@@ -283,7 +282,7 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
             return database, was_open and not has_log
         except OtherFile as other:
             text = f"{path} cannot be an outbox: {other}"
-            raise OutboxUnusable(f"{text}; give another file (this one is left as it is)") from None
+            raise OutboxUnusable(f"{text}; use another file (this one is left as it is)") from None
         except NewerFormat as newer:
             raise OutboxUnusable(str(newer)) from None
         except (sqlite3.Error, OSError) as error:
@@ -291,19 +290,19 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
             if code == sqlite3.SQLITE_CANTOPEN:
                 is_there = os.path.isdir(os.path.dirname(path))
                 remedy = "make its directory writable" if is_there else "create its directory"
-                raise OutboxUnusable(f"cannot open the outbox {path}: {remedy}, or give another file") from error
+                raise OutboxUnusable(f"cannot open the outbox {path}: {remedy}, or use another file") from error
             if code is None or code & 0xFF != sqlite3.SQLITE_BUSY:
                 raise _unusable(path, error) from error
         if attempt < OUTBOX_LOCK_TRIES:
             time.sleep(OUTBOX_LOCK_AGAIN_S * random.random())
     holder = holder_of(path).replace("another process", "another process, or lies on a file system without locks")
-    raise OutboxInUse(f"the outbox {path} is in use by {holder}: close it there, or give another file")
+    raise OutboxInUse(f"the outbox {path} is in use by {holder}: close it there, or use another file")
 
 
 def _open_current(path: str, outbox_id: str | None) -> sqlite3.Connection:
     """Open the file, and migrate it first if it has an earlier format."""
     connect = partial(open_sqlite, path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), timeout_s=0)
-    # This release never creates FILE-shm. An earlier one may be using the file, and only the migration knows its lock.
+    # This release never creates FILE-shm, so an earlier release may have the file open. Only the migration checks its lock.
     if not (os.path.exists(f"{path}-shm") and os.path.exists(path)):
         with contextlib.suppress(OlderFormat):
             return connect()
@@ -329,7 +328,7 @@ def _load(path: str, database: sqlite3.Connection) -> Stored:
 def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:
     if crc32(payload) != crc:
         text = f"the outbox {path} is damaged: batch {number} fails its CRC"
-        raise OutboxUnusable(f"{text}; restore the file, or give another one (this one is left as it is)")
+        raise OutboxUnusable(f"{text}; restore the file, or use another one (this one is left as it is)")
     runs = msgpack.unpackb(payload, use_list=True, raw=False)
     for session, sender, outbox_id, first_n, times, bodies, *keys in runs:
         names = {type(session), type(sender), type(outbox_id)} == {str}
@@ -340,11 +339,11 @@ def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:
     return runs  # type: ignore[no-any-return]
 
 
-# ---------------------------------------------------------------------- the thread that waits for the disk
+# ---------------------------------------------------------------------- the I/O thread
 
 
 class OutboxOnDisk:
-    """An outbox in a file, with its thread and timers. `on_saved` is called when messages may be submitted."""
+    """Runs a `FileOutbox` with its I/O thread and timers. Calls `on_saved` when messages are ready to be submitted."""
 
     def __init__(
         self,
@@ -360,13 +359,13 @@ class OutboxOnDisk:
         self._tidying = Timer(lambda: self.outbox.tidy())
         self._retrying = Timer(lambda: self.outbox.retry())
         self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
-        self._file: OutboxFile | None = None  # only used in the thread
-        self._quiet: asyncio.Future[None] | None = None  # while closing: done when the next commit ends
+        self._file: OutboxFile | None = None  # Used only in the I/O thread.
+        self._quiet: asyncio.Future[None] | None = None  # During `close`, resolves when the next commit finishes.
         self._refused_at_end = 0
         self.outbox = FileOutbox(limits, fresh_id, wake, self._commit, self._tidy_soon, sender)
 
     async def open(self, path: str) -> None:
-        """Open the file and take over what is in it. Raises `OutboxInUse` or `OutboxUnusable`."""
+        """Open the file and restore its contents. Raises `OutboxInUse` or `OutboxUnusable`."""
         threading.Thread(target=self._run, name="trilogue-outbox", daemon=True).start()
         try:
             self.outbox.restore(*await self._in_thread(lambda: self._open(path)))
@@ -376,24 +375,23 @@ class OutboxOnDisk:
             raise
 
     async def saved(self) -> None:
-        """Wait until all that was handed over so far is in the file. Raises `OutboxUnusable`."""
+        """Wait until all messages enqueued so far are in the file. Raises `OutboxUnusable`."""
         future: asyncio.Future[None] = self._loop.create_future()
         self.outbox.when_saved(partial(_settle, future))
         await future
 
     async def cursors(self, name: str) -> dict[str, int]:
-        """What the reader of that name has confirmed, by session. Raises `OutboxUnusable`."""
+        """Return the named reader's confirmed seq for each session. Raises `OutboxUnusable`."""
         return await self._in_thread(lambda: self._opened.cursors(name))
 
     def confirm(self, name: str, session: str, seq: int) -> asyncio.Future[None]:
-        """The reader of that name has handled everything up to `seq`. The future is done when the file says so."""
+        """Advance the named reader's cursor to `seq`. The returned future resolves when that is durable."""
         future: asyncio.Future[None] = self._loop.create_future()
         self.outbox.confirm(name, session, seq, partial(_settle, future))
         return future
 
     async def close(self) -> None:
-        """Commit what is due and close the file. Raises `OutboxUnusable` if the disk failed or is full: then messages that are
-        not in the file are lost."""
+        """Flush and close the file. Raises `OutboxUnusable` if the disk has failed or is full; unsaved messages are lost."""
         outbox = self.outbox
         try:
             while not outbox.idle:
@@ -409,7 +407,7 @@ class OutboxOnDisk:
             await self._end_thread()
         if self._refused_at_end:
             text = f"{counted(self._refused_at_end, 'message')} could not be saved, and no copy is stored"
-            raise OutboxDiskFull(f"{outbox.trouble}; {text}: hand over again what was refused")
+            raise OutboxDiskFull(f"{outbox.trouble}; {text}: send the refused messages again")
 
     async def _end_thread(self) -> None:
         try:
@@ -434,7 +432,7 @@ class OutboxOnDisk:
     def _committed(self, error: BaseException | None) -> None:
         outbox = self.outbox
         if error is not None and not isinstance(error, TrilogueError):
-            error = OutboxUnusable(f"the outbox {outbox.path} failed: {type(error).__name__}: {error}; look at its disk")
+            error = OutboxUnusable(f"the outbox {outbox.path} failed: {type(error).__name__}: {error}; check its disk")
         outbox.committed(error)
         if outbox.disk_tries and self._quiet is not None:
             self._refused_at_end = outbox.give_up_disk()
@@ -445,7 +443,7 @@ class OutboxOnDisk:
             self._quiet.set_result(None)
 
     async def _in_thread(self, work: Callable[[], Result]) -> Result:
-        """Run `work` in the thread, after all earlier jobs; return or raise what it does."""
+        """Run `work` in the I/O thread after all earlier jobs, and return its result or raise its exception."""
         future: asyncio.Future[Result] = self._loop.create_future()
 
         def finished(result: Result | None, error: BaseException | None) -> None:
@@ -463,10 +461,10 @@ class OutboxOnDisk:
         self._jobs.put(job)
         return await future
 
-    # ------------------------------------------------------------------ in the thread
+    # ------------------------------------------------------------------ called in the I/O thread
 
     def _run(self) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop was closed, but not the client: the lock ends with the process
+        with contextlib.suppress(RuntimeError):  # The loop was closed before the client. Process exit releases the lock.
             while (job := self._jobs.get()) is not None:
                 job()
 
@@ -492,4 +490,4 @@ def _settle(future: asyncio.Future[None], error: TrilogueError | None) -> None:
         future.set_result(None)
     else:
         future.set_exception(type(error)(*error.args))
-        future.exception()  # marks it as retrieved: nobody has to wait for it
+        future.exception()  # Mark the exception as retrieved, since awaiting the future is optional.

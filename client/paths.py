@@ -1,4 +1,4 @@
-"""Makes whole paths of what users write, and finds their directories (XDG).
+"""Resolves user-supplied paths and finds the user's XDG directories.
 
 A program may run without a home directory, in a removed working directory, or inside Ray's copy of a `working_dir`.
 """
@@ -14,33 +14,33 @@ RAY_COPIES = ("runtime_resources", "working_dir_files")
 
 
 def whole_path(path: str | os.PathLike[str]) -> Path:
-    """The absolute path, with a leading ~ or ~user resolved, for files that must last.
+    """Return the absolute path of a persistent file, with a leading ~ or ~user expanded.
 
-    Raises `InvalidSettings` if it cannot be resolved, or if it lies in Ray's copy of a `working_dir`: the relative paths of a
-    Ray job lead there, and Ray deletes that copy when the job has ended.
+    Raises `InvalidSettings` if the path cannot be resolved or is inside Ray's copy of a `working_dir`. Relative paths in a Ray
+    job resolve to that copy, and Ray deletes it when the job finishes.
     """
     name = os.fspath(path)
     if "\0" in name:
-        raise InvalidSettings(f"{name!r} is no path: leave the null character out")
+        raise InvalidSettings(f"{name!r} is not a valid path: remove the null character")
     try:
         whole = Path(path).expanduser().absolute()
     except RuntimeError:
-        raise InvalidSettings(f"{name}: that user's home directory is not known: write the whole path") from None
+        raise InvalidSettings(f"{name}: that user's home directory is not known: use an absolute path") from None
     except FileNotFoundError:
         raise InvalidSettings(
-            f"{name}: the working directory was removed: change to another one, or write the whole path"
+            f"{name}: the working directory was removed: change to another one, or use an absolute path"
         ) from None
     if all(part in whole.parts for part in RAY_COPIES):
         raise InvalidSettings(
-            f"{name}: it would be in Ray's copy of working_dir, which Ray deletes: write a whole path elsewhere"
+            f"{name}: it would be in Ray's copy of working_dir, which Ray deletes: use an absolute path outside it"
         )
     return whole
 
 
 def users_directory(variable: str, under_home: str) -> Path | None:
-    """The directory that `variable` names, else `under_home` in the user's home; None for a user who has no home.
+    """Return trilogue's directory under `$variable`, or else under `~/under_home`, or None if the user has no home.
 
-    A relative path in the variable is ignored, as the XDG specification says.
+    A relative path in the variable is ignored, as the XDG specification requires.
     """
     for directory in (Path(os.environ.get(variable) or ""), Path(os.path.expanduser("~")) / under_home):
         if directory.is_absolute():

@@ -1,9 +1,9 @@
-"""How far each member has read, and so what is unread: seqs are dense, so that is the head less the position. Rules:
+"""Read positions and unread counts. Seqs have no gaps, so the unread count is the head minus the position. Rules:
 
-1. A member's positions are the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}: the higher seq
-   wins, and null takes the session off the member's list. Anything else in it is ignored.
-2. No count is kept anywhere. Each call reads the positions that are new, and then the heads: so no count is too low.
-3. If the session is long, a writer first appends all positions again, with nothing in between, and trims what came before.
+1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. The
+   higher seq wins, and null removes the session from the member's list. Any other content is ignored.
+2. Counts are never stored. Each call reads the new positions first and the heads second, so a count is never too low.
+3. When the session gets long, a writer appends a contiguous snapshot of all positions and trims the older messages.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from trilogue.client.relaying import Relays
 
 @dataclass(slots=True)
 class Folded:
-    """One member's positions, by partition, as its messages from `first` to `upto` say. Pure."""
+    """One member's read positions by partition, accumulated from the messages `first` to `upto`. Pure."""
 
     partitions: int
     first: int = 1
@@ -34,7 +34,7 @@ class Folded:
     count: int = 0
 
     def take(self, body: bytes, sessions_max: int) -> None:
-        """Take in the next message."""
+        """Apply the next message of the positions session."""
         self.upto += 1
         try:
             said = json.loads(body)
@@ -51,20 +51,20 @@ class Folded:
                 self.count += len(some) - before
 
     def has(self, session: str) -> bool:
-        """Whether the session is on the list."""
+        """Return whether the member has a position in this session."""
         return session in self.positions.get(partition_of(session, self.partitions), ())
 
 
 class Positions:
-    """Reads and writes the positions of any members, for one client."""
+    """Reads and writes members' read positions for one client."""
 
     def __init__(self, history: History, relays: Relays) -> None:
         self._history, self._relays, self._limits = history, relays, history.links.limits
-        self._kept: OrderedDict[str, tuple[Folded, int]] = OrderedDict()  # each with its weight; the longest unused first
+        self._kept: OrderedDict[str, tuple[Folded, int]] = OrderedDict()  # An LRU cache of (positions, weight) by member.
         self._weight = 0
 
     async def unread(self, member: str, may_read: Callable[[str], object] | None) -> dict[str, int]:
-        """As `Client.unread`, of those sessions that may be read."""
+        """Implement `Client.unread`, restricted to the sessions that `may_read` accepts."""
         folded = await self._folded(member)
         positions = [some.copy() for some in folded.positions.values()]
         sessions = [[*filter(may_read, some)] for some in positions]
@@ -76,7 +76,7 @@ class Positions:
         }
 
     async def read(self, member: str, positions: Mapping[str, int | None]) -> None:
-        """As `Client.read`, for several sessions."""
+        """Implement `Client.read` for several sessions."""
         for session, seq in positions.items():
             check_session(session)
             check_count("seq", 0 if seq is None else seq, 0, SEQ_MAX)
@@ -86,7 +86,7 @@ class Positions:
         folded, limits = await self._folded(member), self._limits
         new = sum(seq is not None and not folded.has(session) for session, seq in positions.items())
         if folded.count + new > limits.positions_sessions_max:
-            raise InvalidRange(f"{member} may have {limits.positions_sessions_max} sessions: take some off the list")
+            raise InvalidRange(f"{member} may have {limits.positions_sessions_max} sessions: remove some from the list")
         if folded.upto - folded.first >= limits.positions_messages_max:
             await ask_until(self._history.links.deadline(), partial(self._shorten, member))
         await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or folded.has(name)}, ANY)
@@ -103,7 +103,7 @@ class Positions:
             body = json.dumps(dict(items[at : at + size]), separators=(",", ":")).encode()
             answer = await self._relays.once(Relay(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
             if answer.outcome == Outcome.OVERTAKEN:
-                raise Unavailable(f"others change the positions of {member} all the time: try again")
+                raise Unavailable(f"other writers keep changing the positions of {member}: try again")
             if answer.outcome != Outcome.DONE:
                 raise SessionClosed(f"session {POSITIONS + member!r} is closed: use another name")
             if_head = ANY if if_head == ANY else answer.seq
@@ -118,14 +118,14 @@ class Positions:
                 folded = Folded(partitions, trimmed.first_available, trimmed.first_available - 1)
                 continue
             for run in runs:
-                for body in run.bodies[folded.upto + 1 - run.first_seq :]:  # another call may have taken them in meanwhile
+                for body in run.bodies[folded.upto + 1 - run.first_seq :]:  # A concurrent call may have applied some already.
                     folded.take(body, limits.positions_sessions_max)
             if folded.upto >= head:
                 self._keep(member, folded)
                 return folded
 
     def _keep(self, member: str, folded: Folded) -> None:
-        weight = folded.count + 2 * len(folded.positions) + 4  # in positions: a dict takes as much memory as two
+        weight = folded.count + 2 * len(folded.positions) + 4  # Measured in positions; a dict takes the memory of two.
         self._weight += weight - self._kept.pop(member, (folded, 0))[1]
         self._kept[member] = folded, weight
         while self._weight > self._limits.positions_kept_max:

@@ -1,7 +1,7 @@
-"""Refuses calls of a client from another process, thread or event loop than that in which it was opened.
+"""Rejects calls to a client from any process, thread or event loop other than the one that opened it.
 
-A fork copies clients and connections, but not their threads: they do not work in the child, and closing them there would harm
-the parent's. `pid` is read here instead of `os.getpid()`, which asks the system each time (50 ns, in some containers 500).
+A fork copies clients and connections but not their threads, so they do not work in the child, and closing them there would harm
+the parent. `pid` caches `os.getpid()`, which is a system call (50 ns, or 500 ns in some containers).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ OTHER_LOOP = (
 
 pid = os.getpid()
 ray_is_inherited = False
-"""Whether this process was forked from one that was connected to Ray: then each call of Ray would wait for ever."""
+"""True if this process was forked from a process that was connected to Ray. Any Ray call would then hang."""
 
 
 def check(owner: int | None) -> None:
-    """Raise `UsageError` unless this process is `owner`, which has opened the client. None: it was never opened."""
+    """Raise `UsageError` unless this process is `owner`, the pid that opened the client (None if it was never opened)."""
     if owner is not None and owner != pid:
         raise UsageError(f"this client belongs to process {owner}: make a new one after the fork")
 
@@ -38,14 +38,14 @@ def _begin_child() -> None:
     ray = sys.modules.get("ray")
     if ray is not None and hasattr(ray, "is_initialized") and ray.is_initialized():
         ray_is_inherited = True
-        atexit.unregister(ray.shutdown)  # it would keep the child from ending
+        atexit.unregister(ray.shutdown)  # `ray.shutdown` would hang when the child exits.
 
 
 os.register_at_fork(after_in_child=_begin_child)
 
 
 class Home:
-    """Where a client was opened, and whether it is open."""
+    """Records the process, thread and event loop that opened a client, and whether the client is open."""
 
     def __init__(self) -> None:
         self.is_open = False
@@ -54,11 +54,11 @@ class Home:
         self.thread = 0
 
     def begin(self) -> None:
-        """Note that the client is being opened here."""
+        """Bind the client to the current process, thread and event loop."""
         self.pid, self.thread, self._loop = pid, get_ident(), asyncio.get_running_loop()
 
     def check_open(self) -> None:
-        """Raise unless the client is open, and called from where it was opened."""
+        """Raise unless the client is open and the caller runs in its process and event loop."""
         self.check_process()
         if self.is_shut:
             raise ClientClosed(CLOSED)
@@ -67,16 +67,16 @@ class Home:
         self.check_loop()
 
     def check_loop(self) -> None:
-        """Raise when this is not called in the client's event loop."""
+        """Raise `UsageError` if the caller does not run in the client's event loop."""
         self.check_process()
         if self.pid is not None and (get_ident() != self.thread or not self._loop.is_running()):
             raise UsageError(OTHER_LOOP)
 
     def check_process(self) -> None:
-        """Raise when the client was opened before a fork, by the parent of this process."""
+        """Raise `UsageError` if the client was inherited from the parent process through a fork."""
         check(self.pid)
 
     @property
     def is_inherited(self) -> bool:
-        """Whether the client was opened before a fork, by the parent of this process."""
+        """Whether the client was inherited from the parent process through a fork."""
         return self.pid is not None and self.pid != pid

@@ -1,8 +1,8 @@
-"""Hands relays to the system (``protocol.relays``), for gateways, edits and read positions. They do not pass the outbox. Rules:
+"""Sends mutations (``protocol.relays``) for gateways, edits and read positions. Mutations bypass the outbox. Rules:
 
-1. A relay is repeated until its deadline, as any question. That is harmless: a number is used once.
-2. A relay without a number of its caller gets one of a *channel*: a random id that has one relay under way at a time, each in
-   a new epoch. So this client need not know any session's numbers.
+1. Like any request, a mutation is retried until its deadline. This is safe because each number is applied only once.
+2. If the caller supplies no number, the mutation uses a *channel*: a random sender id with one mutation in flight at a time,
+   each in a new epoch. The client therefore does not need to know any session's numbers.
 3. The *creator* of a session is the sender whose reserved producer has used a number in the session's current life. The log
    keeps senders' numbers permanently, so this needs no record of its own.
 """
@@ -23,7 +23,7 @@ from trilogue.actors.protocol.vocabulary import LARGE_BODIES_SINCE, Say
 from trilogue.actors.wire import Connection
 from trilogue.client.history import History, check_head
 
-_CREATOR: Final = "\N{CROWN} creator"  # outside Latin-1, so no Producer-Id header can name it. It must never change
+_CREATOR: Final = "\N{CROWN} creator"  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
 _IMPOSSIBLE_HEAD: Final = 2**63 - 1
 _OF_CREATE: Final[dict[int, int]] = {
     Outcome.DUPLICATE: Outcome.DONE,
@@ -33,18 +33,18 @@ _OF_CREATE: Final[dict[int, int]] = {
 
 
 class Relays:
-    """The relays of one client. After `Unavailable` a relay may be done."""
+    """Sends the mutations of one client. A mutation that raises `Unavailable` may still have been applied."""
 
     def __init__(self, history: History) -> None:
         self._links = history.links
-        self._channels: list[tuple[str, int]] = []  # those that are free, each with its next epoch
+        self._channels: list[tuple[str, int]] = []  # Idle channels, each with its next epoch.
 
     async def look(self, session: str) -> Relayed:
-        """The session's head and properties."""
+        """Return the session's head and properties."""
         return await self._ask(Relay(session))
 
     async def once(self, relay: Relay, sender: str) -> Relayed:
-        """Do it once, under a number of this client's own."""
+        """Apply the mutation exactly once, under a number that this client allocates."""
         channel, epoch = self._channels.pop() if self._channels else (_new_channel(), 0)
         answer = await self._ask(_numbered(relay, sender_id_of(sender, channel), number_of(epoch, 0)))
         if epoch < EPOCH_MAX:
@@ -52,7 +52,7 @@ class Relays:
         return answer._replace(outcome=Outcome.DONE) if answer.outcome == Outcome.DUPLICATE else answer
 
     async def of_producer(self, relay: Relay, sender: str, producer: str) -> Relayed:
-        """Do it under its own number, which is one of this producer's: in the life that it names, or else the current one."""
+        """Apply the mutation under the producer's number `relay.n`, in session life `relay.life` or else the current life."""
         life = max(relay.life, 0)
         while True:
             answer = await self._ask(_numbered(relay._replace(life=life), producer_id_of(sender, producer, life), relay.n))
@@ -61,11 +61,11 @@ class Relays:
             life = answer.properties.life
 
     async def create(self, relay: Relay, sender: str) -> Relayed:
-        """Do a CREATE, and record `sender` as the creator (rule 3).
+        """Send a CREATE, and record `sender` as the creator (rule 3).
 
-        The outcome is OVERTAKEN if the session already has messages but no content type. Nobody becomes its creator then.
+        The outcome is OVERTAKEN if the session already has messages but no content type. No creator is recorded in that case.
         """
-        # A random epoch tells a repetition of this relay (DUPLICATE) from another CREATE by the same sender.
+        # A random epoch distinguishes a retry of this mutation (DUPLICATE) from another CREATE by the same sender.
         relay, properties = relay._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0)), Properties()
         while True:
             answer = await self.of_producer(relay._replace(life=properties.life, if_head=properties.after), sender, _CREATOR)
@@ -75,12 +75,12 @@ class Relays:
 
     async def created_life(self, session: str, sender: str) -> int | None:
         """Return the session's current life if `sender` has created it, and otherwise None."""
-        # Epoch 0 is stale for a creator, and no session has this head. So the relay is refused, and reports the last number.
+        # Epoch 0 is stale for a creator, and no session has this head, so the refusal just reports the last number.
         answer = await self.of_producer(Relay(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
         return answer.properties.life if answer.last_n else None
 
     async def replace(self, session: str, seq: int, body: bytes | None, sender: str) -> None:
-        """As `Client.replace`, which has checked the arguments; without a body, as `Client.erase`."""
+        """Implement `Client.replace`, or `Client.erase` if `body` is None. The caller has validated the arguments."""
         rights = self._links.routes.trust.rights
         of_anyone = rights is None or bool(rights.may("trim")(session))
         answer = await self.once(Relay(session, REPLACE, body=body, seq=seq, of_anyone=of_anyone), sender)

@@ -1,19 +1,16 @@
-"""Finds out where the partitions are, and makes all connections of a client.
+"""Locates the partitions' writers and opens all connections of a client. Rules:
 
-Rules:
-
-1. All connections of a client share one pace (``protocol.backoff``): while nobody answers, a client with many partitions begins
-   no more of them than one with a single partition. To each address there is one attempt at a time. All who want to connect
-   there wait for it, and if it fails, it has failed for all.
-2. Questions to actors and stores have connections of their own, one for each address: on a link they would wait behind
-   messages. These connections stay open for a while.
-3. Any actor answers WHERE. The client remembers all addresses that it was told, up to a bound: it depends on no single actor.
-4. If answers differ, a partition's writer is the one with the higher epoch. A SessionActor that says OPEN is an answer, too.
-5. One look-up runs at a time. It asks a few addresses at the same time, then more, and ends with the first good answer. Later
-   answers count, too. The address that was asked longest ago is asked first, and none is asked twice at the same time.
-6. Machines take turns in that order, since all addresses of one fall silent together. An address that has failed, and that the
-   last answer did not name, is *stale*. A look-up asks one of these, and the others only if nobody else answers: after a year
-   they are many, and would use up the pace of rule 1.
+1. All connections of a client share one backoff (``protocol.backoff``), so during an outage a client with many partitions makes
+   no more attempts than a client with one. Each address has one attempt at a time, and concurrent callers share its failure.
+2. Requests to actors and stores use separate connections, one per address, because on a link they would queue behind messages.
+   These connections stay open for a while.
+3. Any actor responds to WHERE. The client remembers a bounded number of reported addresses, so it depends on no single actor.
+4. If responses differ, a partition's writer is the one with the higher epoch. An OPEN from a SessionActor counts as a response.
+5. One look-up runs at a time. It queries a few addresses concurrently, then more, and finishes at the first valid response.
+   Later responses are also applied. The least recently queried address goes first, and each has one query in flight at most.
+6. That order alternates between machines, since all addresses of a machine fail together. An address is *stale* if it has
+   failed and the last response did not list it. A look-up queries one stale address, and the rest only if no other address
+   responds: they accumulate over time and would use up the attempts that rule 1 allows.
 """
 
 from __future__ import annotations
@@ -39,18 +36,18 @@ from trilogue.client.discovery import Found
 
 
 class Dialer:
-    """Makes all connections of a client (rule 1). `attempts` counts them."""
+    """Opens all connections of a client, with a shared backoff (rule 1). `attempts` counts the connection attempts."""
 
     def __init__(self, limits: Limits) -> None:
         self.attempts = 0
         self._limits = limits
         self._pace = Pace()
-        self._turn = asyncio.Lock()  # it is fair: first come, first served
-        self._answer = asyncio.Event()  # set by the next answer
+        self._turn = asyncio.Lock()  # The lock is FIFO, so attempts begin in arrival order.
+        self._answer = asyncio.Event()  # Set when the next response arrives.
         self._under_way: dict[str, asyncio.Future[TrilogueError | None]] = {}
 
     async def connect(self, address: str, trust: Trust | str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
-        """As `wire.connect`, after waiting for a turn."""
+        """Wait until the backoff allows an attempt, then call `wire.connect`."""
         while (ahead := self._under_way.get(address)) is not None:
             if (error := await asyncio.shield(ahead)) is not None:
                 raise type(error)(*error.args)
@@ -68,7 +65,7 @@ class Dialer:
             mine.set_result(failure)
 
     def answered(self) -> None:
-        """Some process of the system has answered: the network works, and waiting attempts may begin."""
+        """Reset the backoff and release waiting attempts, because a response shows that the network works."""
         self._pace.answered()
         if self._turn.locked():
             self._answer.set()
@@ -85,19 +82,19 @@ class Dialer:
 
 
 class Route(NamedTuple):
-    """A partition's writer: which one, and where."""
+    """The epoch and address of a partition's writer."""
 
     epoch: int
     address: str
 
 
 class Routes:
-    """The client's map of the system. It calls `find` for new addresses when nobody answers at the known ones."""
+    """The client's routing table. It calls `find` for new addresses when none of the known addresses responds."""
 
     def __init__(self, found: Found, find: Callable[[], Coroutine[Any, Any, Found]], limits: Limits, tasks: Tasks) -> None:
         self.trust = found.trust
         self.source = found.source
-        self.addresses: dict[str, None] = dict.fromkeys(found.addresses)  # in the order in which they are asked
+        self.addresses: dict[str, None] = dict.fromkeys(found.addresses)  # In query order.
         self.cluster: str | None = None
         self.partitions: int | None = None
         self.writers: dict[int, Route] = {}
@@ -105,18 +102,18 @@ class Routes:
         self._find, self._limits, self._tasks = find, limits, tasks
         self._loop = asyncio.get_running_loop()
         self._look_up_at = 0.0
-        self._asked: set[str] = set()  # addresses that have not answered yet, in this look-up or an earlier one
-        self._failed: set[str] = set()  # addresses that gave no answer the last time
-        self._named: set[str] = set()  # by the last answer
+        self._asked: set[str] = set()  # Addresses with a WHERE request in flight, from this or an earlier look-up.
+        self._failed: set[str] = set()  # Addresses whose last request failed.
+        self._named: set[str] = set()  # Addresses that the last response listed.
         self._news = asyncio.Event()  # set by the next change of `writers`
-        self._kept: dict[str, Connection] = {}  # for questions, by address
-        self._questions = 0  # how many wait for an answer
+        self._kept: dict[str, Connection] = {}  # Connections for requests, by address.
+        self._questions = 0  # Number of requests in flight.
         self._idle = Timer(self._hang_up)
 
-    # ------------------------------------------------------------------ what is known
+    # ------------------------------------------------------------------ the routing table
 
     def note(self, partition: int, route: Route) -> None:
-        """Remember that this is the partition's writer, unless a newer one is known."""
+        """Record the partition's writer, unless a writer with a higher epoch is known."""
         known = self.writers.get(partition)
         if known is None or (route.epoch >= known.epoch and route != known):
             self.writers[partition] = route
@@ -124,7 +121,7 @@ class Routes:
             self._news = asyncio.Event()
 
     async def other(self, partition: int, than: Route | None, within_s: float) -> bool:
-        """Wait up to `within_s` until another writer than `than` is known. Asks nobody. Returns whether one is known."""
+        """Wait up to `within_s` for a writer other than `than`, without sending requests. Return whether one is known."""
         try:
             async with asyncio.timeout(within_s):
                 while self.writers.get(partition) in (None, than):
@@ -134,7 +131,7 @@ class Routes:
         return True
 
     async def elsewhere(self, partition: int, than: Route, first_s: float) -> None:
-        """Return as soon as another writer than `than` is known. Asks for one after `first_s`, then again and again."""
+        """Wait until a writer other than `than` is known. Start polling for it after `first_s`."""
         wait_s = first_s
         while not await self.other(partition, than, wait_s):
             wait_s = self._limits.look_ms / 1000
@@ -142,8 +139,7 @@ class Routes:
                 await self.refresh()
 
     async def refresh(self) -> None:
-        """Ask where the partitions are. Raises `NotAuthorized`, or `Unavailable` when nobody answers; `writers` stays as it is
-        then."""
+        """Look up the writers. Raises `NotAuthorized`, or `Unavailable` if no actor responds; `writers` is then unchanged."""
         await self._tasks.share("the look-up", self._look_up)
 
     # ------------------------------------------------------------------ one look-up
@@ -155,7 +151,7 @@ class Routes:
             await self._ask_around()
         except (Unavailable, NotAuthorized, ProtocolError) as error:
             try:
-                found = await self._find()  # perhaps the system is elsewhere now
+                found = await self._find()  # The system may have moved to other addresses.
             except TrilogueError:
                 raise error from None
             if found.trust == self.trust and set(found.addresses) <= set(self.addresses):
@@ -168,8 +164,7 @@ class Routes:
             await self._ask_around()
 
     async def _ask_around(self) -> None:
-        """Ask all known addresses, and those that are learned meanwhile, until one gives a good answer. Raises the worst error
-        if none does."""
+        """Query known and newly learned addresses until a response is valid. If none is, raise the most severe error."""
         problems: list[TrilogueError] = []
 
         async def ask(address: str) -> None:
@@ -191,7 +186,7 @@ class Routes:
         raise max(problems, key=_weight)
 
     def _next_to_ask(self, asked: set[str]) -> list[str]:
-        """Those that this look-up has not asked yet, in the order of rule 6."""
+        """Return the addresses that this look-up has not queried yet, in the order of rule 6."""
         turns, stale, places = dict[str, int](), list[str](), Counter[str]()
         for address in self.addresses:
             if address in asked:
@@ -206,12 +201,12 @@ class Routes:
 
     async def _ask_where(self, address: str) -> None:
         self.addresses.pop(address, None)
-        self.addresses[address] = None  # at the end now
+        self.addresses[address] = None  # Move the address to the end of the query order.
         self._asked.add(address)
         try:
             self._learn(address, await self.ask(address, Say.WHERE, timeout_ms=self._limits.where_timeout_ms))
         except Refused as refused:
-            raise Unavailable(f"{address} cannot say where the sessions are: {refused.text}") from None
+            raise Unavailable(f"{address} cannot report where the sessions are: {refused.text}") from None
         except Unavailable:
             self._failed.add(address)
             raise
@@ -223,11 +218,9 @@ class Routes:
             case {"cluster": str(cluster), "partitions": int(partitions)} if isinstance(answer.get("writers", {}), dict):
                 pass
             case _:
-                raise ProtocolError(
-                    f"{address} answered WHERE in a shape that this version does not know: upgrade the older side"
-                )
+                raise ProtocolError(f"{address} sent a WHERE response that this version cannot parse: upgrade the older side")
         if not 0 < partitions <= PARTITIONS_MAX:
-            raise ProtocolError(f"{address} speaks of {partitions} partitions: {PARTITIONS_MAX} at most")
+            raise ProtocolError(f"{address} reports {partitions} partitions: the maximum is {PARTITIONS_MAX}")
         if self.cluster not in (None, cluster) or self.partitions not in (None, partitions):
             raise ProtocolError(f"{address} is another system than the one that this client sends to: open a new Client for it")
         self.cluster, self.partitions = cluster, partitions
@@ -241,12 +234,12 @@ class Routes:
         self.addresses = dict.fromkeys([*new, *self.addresses][:ADDRESSES_MAX])
         self._named, self._failed = {*others}, (self._failed & self.addresses.keys()) - {address}
         if "writers" not in answer:
-            raise Unavailable(f"{address} does not know now who serves the partitions")
+            raise Unavailable(f"{address} does not currently know the partitions' writers")
 
-    # ------------------------------------------------------------------ questions
+    # ------------------------------------------------------------------ requests
 
     async def ask(self, address: str, say: Say, *items: Any, timeout_ms: int | None = None) -> Any:
-        """Ask the process at `address`. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`."""
+        """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`."""
         self._questions += 1
         try:
             connection = self._kept.get(address)
@@ -257,7 +250,7 @@ class Routes:
                 answer = await connection.request(say, *items, timeout_ms=timeout_ms)
             except Unavailable:
                 if connection.heard == heard:
-                    connection.close()  # it is silent
+                    connection.close()  # Nothing arrived during the whole request, so the peer is unresponsive.
                 raise
             self.dialer.answered()
             return answer
@@ -267,12 +260,12 @@ class Routes:
             self._idle.after(self._limits.questions_kept_ms / 1000)
 
     def heard(self, address: str) -> int:
-        """How often something came from there over its connection for questions. While this grows, an answer is on its way."""
+        """Return the receive counter of the request connection to `address`. It grows while a response is arriving."""
         connection = self._kept.get(address)
         return connection.heard if connection is not None else 0
 
     async def connect(self, address: str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
-        """As `Dialer.connect`. If the token is refused, it looks whether there is a new one where it has found this one."""
+        """Connect through the `Dialer`. If the token is refused, reload it from its source and retry if it has changed."""
         trust = self.trust
         try:
             return await self.dialer.connect(address, trust, on_message=on_message, on_closed=on_closed)
@@ -295,7 +288,7 @@ class Routes:
             del self._kept[address]
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
-        """A SessionActor tells all its connections what it owns: this may be a spare one that has just taken a partition."""
+        """Record the route from an OPEN message. A spare SessionActor broadcasts one when it takes over a partition."""
         match message:
             case [Say.OPEN, int(partition), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
                 self.note(partition, Route(epoch, connection.peer))
@@ -305,12 +298,12 @@ class Routes:
             self.close()
 
     def close(self) -> None:
-        """End the connections for questions. The next question makes a new one."""
+        """Close the request connections. The next request opens a new one."""
         self._idle.stop()
         for connection in list(self._kept.values()):
             connection.close("the client closes")
 
 
 def _weight(error: TrilogueError) -> int:
-    """Of several errors, the highest is shown: one that does not pass by waiting."""
+    """Rank errors for reporting: permanent errors outrank transient ones."""
     return 2 if isinstance(error, NotAuthorized) else 1 if isinstance(error, ProtocolError) else 0

@@ -1,8 +1,8 @@
-"""Whether a client is online, connecting or offline, for people to see. Rules:
+"""The connection state of a client (online, connecting or offline), for display to users. Rules:
 
-1. *Online*: nothing is known to be wrong. *Connecting*: something is wrong, for less than `offline_ms`, or the client is still
-   connected to some process of the system. *Offline*: it has reached none for that long.
-2. A watcher always gets the present state. Changes that it was too slow for are left out, and nothing queues.
+1. *Online*: there is no known error. *Connecting*: an error has lasted less than `offline_ms`, or the client is still connected
+   to some process of the system. *Offline*: it has reached no process for `offline_ms`.
+2. A watcher always gets the current state. Changes are not queued, so a slow watcher skips intermediate states.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ Standing = Literal["online", "connecting", "offline"]
 
 
 class ClientState(NamedTuple):
-    """Whether a client reaches the system. `waiting` counts messages without an outcome; `trouble` says what is wrong."""
+    """The client's connection state. `waiting` counts the pending messages, and `trouble` describes the current error."""
 
     standing: Standing
-    since_s: float  # Unix time, for show only
+    since_s: float  # Unix time of the last change of `standing`, for display only.
     waiting: int
     trouble: str
 
 
 class Presence:
-    """The state of one client. `waiting` is called whenever somebody reads the state."""
+    """Tracks the connection state of one client. `waiting` returns the current number of pending messages."""
 
     def __init__(self, waiting: Callable[[], int], trouble: str, limits: Limits) -> None:
         self._waiting = waiting
@@ -37,16 +37,16 @@ class Presence:
         self._since_s = time.time()
         self._trouble = trouble
         self._ended = False
-        self._changed: asyncio.Event | None = None  # set by the next change; None: nobody waits for it
-        self._offline = Timer(lambda: self._become("offline", self._trouble))  # runs while no process is reached
+        self._changed: asyncio.Event | None = None  # Set on the next change; None if there is no waiter.
+        self._offline = Timer(lambda: self._become("offline", self._trouble))  # Runs while no process is reachable.
 
     @property
     def state(self) -> ClientState:
-        """The state now."""
+        """The current state."""
         return ClientState(self._standing, self._since_s, self._waiting(), self._trouble)
 
     def update(self, trouble: str, reached: bool) -> None:
-        """Note what is wrong now ("": nothing), and whether any process of the system is connected."""
+        """Record the current error ("" if there is none), and whether any process of the system is connected."""
         if self._ended:
             return
         if reached or not trouble:
@@ -61,24 +61,24 @@ class Presence:
             self._become(self._standing, trouble)
 
     def begin(self) -> None:
-        """The client opens."""
+        """Enter the "connecting" state as the client opens."""
         self._become("connecting", self._trouble)
         self._offline.after(self._offline_after_s)
 
     def end(self, trouble: str) -> None:
-        """The client is closed: watchers get that as the last state."""
+        """Enter the final "offline" state as the client closes."""
         self._offline.stop()
         self._become("offline", trouble)
         self._ended = True
         self._wake()
 
     def news(self, seen: ClientState | None) -> ClientState | None:
-        """The state now, if it differs from `seen` in more than `waiting`."""
+        """Return the current state if it differs from `seen` in a field other than `waiting`, and otherwise None."""
         now = self.state
         return now if seen is None or now._replace(waiting=seen.waiting) != seen else None
 
     async def after(self, seen: ClientState | None) -> ClientState | None:
-        """Wait for news. None: the client is closed, and that was seen."""
+        """Wait for a state that differs from `seen`. Return None if the client is closed and `seen` is its final state."""
         while (news := self.news(seen)) is None and not self._ended:
             self._changed = self._changed or asyncio.Event()
             await self._changed.wait()
@@ -99,7 +99,7 @@ class Presence:
 
 
 class States:
-    """The state now, and then each new one: an async iterator."""
+    """An async iterator that yields the current state and then each change."""
 
     def __init__(self, presence: Presence, check_loop: Callable[[], None]) -> None:
         self._presence, self._check_loop = presence, check_loop

@@ -1,19 +1,19 @@
-"""Subscriptions: the client's side of reading new messages as they come.
+"""The client side of subscriptions, which deliver new messages as they are committed.
 
-A program has a `Subscription`. Its `Buffer` has the messages that wait for the program. A `PartitionReader` for each partition
-fills it: that one subscribes at the partition's SessionActor. Rules:
+The program holds a `Subscription`, whose `Buffer` queues the received messages. One `PartitionReader` per partition subscribes
+at the partition's SessionActor and fills the buffer. Rules:
 
-1. Each session's messages are handed on in order, each once (G7), across lost connections and moved partitions: a
-   PartitionReader subscribes again after the last seq that it received in order. It drops messages that it has seen before, and
-   keeps those that come too early, up to a bound.
-2. Missing messages are asked for before any later one of the session is handed on. If they were trimmed, the subscription ends
-   with `HistoryTrimmed`, after what was handed on before: no hole is passed over.
-3. What the SessionActors may still send and what waits here are together at most `WINDOW_MESSAGES` messages and `WINDOW_BYTES`
-   bytes (and one message), however many sessions there are. Each PartitionReader has an equal share of it, and at least
-   `SHARE_MESSAGES_MIN` and `SHARE_BYTES_MIN`. Credit is given back when a quarter of a share is free, not for each message.
-4. When one PartitionReader fails for good, all stop: the program gets what had come, and then the error.
-5. A subscription ends when the program has no reference to it any more: its tasks do not keep it alive.
-6. A wait that is cancelled takes no message.
+1. Each session's messages are delivered in order and exactly once (G7), across lost connections and moved partitions. A
+   PartitionReader resubscribes after the last seq that it received in order, drops duplicates, and buffers a bounded number of
+   out-of-order messages.
+2. Missing messages are fetched before any later message of the session is delivered. If they were trimmed, the subscription
+   raises `HistoryTrimmed` after the earlier messages. A gap is never skipped.
+3. Outstanding credit plus buffered messages never exceed `WINDOW_MESSAGES` and `WINDOW_BYTES` (plus one message), for any
+   number of sessions. Each PartitionReader has an equal share, and at least `SHARE_MESSAGES_MIN` and `SHARE_BYTES_MIN`. Credit
+   is returned when a quarter of a share is free, not per message.
+4. When one PartitionReader fails permanently, all stop. The program gets the buffered messages and then the error.
+5. A subscription is closed when the program drops its last reference; its tasks do not keep it alive.
+6. A cancelled wait consumes no message.
 """
 
 from __future__ import annotations
@@ -58,25 +58,25 @@ SYNC_PAGES_AT_ONCE = 16
 Sessions = str | Mapping[str, int | None]
 OnChange = Callable[[str], object] | None
 Places = Mapping[str, int | None]
-"""After which seq to begin in each session; None: with what comes from now on."""
+"""Maps each session to the seq to start after, or to None for new messages only."""
 
 _numbers = itertools.count(1)
 
 
 class Inbox:
-    """One session's messages after `after`, in order (rules 1 and 2). Pure."""
+    """Orders and deduplicates one session's messages after seq `after` (rules 1 and 2). Pure."""
 
     __slots__ = ("_early", "_early_messages", "_early_messages_max", "_seen_upto", "at")
 
     def __init__(self, after: int, early_messages_max: int) -> None:
-        self.at = after  # the last seq that was handed on
-        self._early: dict[int, Run] | None = None  # made when needed: a client may have ten thousand inboxes
+        self.at = after  # The last delivered seq.
+        self._early: dict[int, Run] | None = None  # Created lazily, since a client may have ten thousand inboxes.
         self._early_messages = 0
         self._early_messages_max = early_messages_max
         self._seen_upto = after
 
     def add(self, runs: Iterable[Run]) -> list[Message]:
-        """Add runs, in any order; return the messages that can be handed on now, in seq order."""
+        """Add runs in any order, and return the messages that can now be delivered, in seq order."""
         ready: list[Message] = []
         for run in runs:
             last_seq = run.first_seq + len(run.bodies) - 1
@@ -95,7 +95,7 @@ class Inbox:
         return ready
 
     def follow_on(self, first_seq: int, last_seq: int) -> bool:
-        """If these seqs come next, as they nearly always do, count them as handed on and return True."""
+        """Fast path: if these seqs are the next ones, mark them as delivered and return True."""
         if first_seq != self.at + 1 or self._early or self._seen_upto > self.at:
             return False
         self.at = self._seen_upto = last_seq
@@ -103,7 +103,7 @@ class Inbox:
 
     @property
     def missing(self) -> tuple[int, int] | None:
-        """The first hole, as (after, upto): these messages have to be asked for before more can be handed on. None: no hole."""
+        """The first gap as (after, upto), or None if there is no gap. Delivery is blocked until the gap is fetched."""
         if self._early:
             return self.at, min(self._early) - 1
         if self._seen_upto > self.at:
@@ -130,25 +130,25 @@ class Inbox:
 
 
 class PartitionReader:
-    """Reads those sessions of a subscription that belong to one partition. `run` is its task."""
+    """Reads the sessions of a subscription that belong to one partition. `run` is its task."""
 
     def __init__(self, buffer: Buffer, sessions: Places, history: History) -> None:
-        self.messages = self.size_bytes = 0  # the credit that the SessionActor has left
+        self.messages = self.size_bytes = 0  # The SessionActor's remaining credit.
         self._buffer, self._history, self._links = buffer, history, history.links
         self._any_session = next(iter(sessions))
         self._early_max = max(EARLY_MESSAGES // len(sessions), 1)
         self._inboxes = {session: Inbox(after, self._early_max) for session, after in sessions.items() if after is not None}
-        # Runs of sessions that are followed from now on, until it is known after which seq that is.
+        # Runs of `after=None` sessions, buffered until the SUBSCRIBE response reports their starting seq.
         self._before: dict[str, list[Run]] = {session: [] for session in sessions if session not in self._inboxes}
-        self._holes: dict[str, None] = {}  # sessions with missing messages
+        self._holes: dict[str, None] = {}  # Sessions with missing messages.
         self._link: Link | None = None
         self._connection: Connection | None = None
         self._number = 0
-        self._over = False  # the SessionActor sends nothing more under `_number`: subscribe again
+        self._over = False  # True when subscription `_number` has ended and must be renewed.
         self._work = asyncio.Event()
 
     def give(self, messages: int, size_bytes: int) -> None:
-        """Let the SessionActor send that much more."""
+        """Grant the SessionActor this much additional credit."""
         if self._connection is not None and not self._over and (messages > 0 or size_bytes > 0):
             messages, size_bytes = max(messages, 0), max(size_bytes, 0)
             self.messages += messages
@@ -158,12 +158,12 @@ class PartitionReader:
     # ------------------------------------------------------------------ called by the link (`links.Reader`)
 
     def delivered(self, delivery: Delivery) -> None:
-        """Committed runs came."""
+        """Handle committed runs from the SessionActor."""
         self.messages -= len(delivery.messages)
         self.size_bytes -= delivery.size_bytes
         inbox = self._inboxes.get(delivery.session)
         if inbox is None:
-            self._before[delivery.session] += delivery.runs  # the link treats a KeyError as a malformed message
+            self._before[delivery.session] += delivery.runs  # The link treats a KeyError as a malformed message.
         elif delivery.dense and inbox.follow_on(delivery.first_seq, delivery.last_seq):
             self._links.heads.note(delivery.session, delivery.last_seq)
             self._buffer.arrived(delivery.messages, delivery.size_bytes)
@@ -171,7 +171,7 @@ class PartitionReader:
             self._take(delivery.session, inbox, delivery.runs)
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
-        """The SessionActor has ended the subscription: for good, or until it is made again."""
+        """Handle the end of the subscription at the SessionActor. Unless `code` is final, `run` resubscribes."""
         connection = self._connection
         self.lost()
         if code == Code.TRIMMED:
@@ -185,20 +185,20 @@ class PartitionReader:
             self._link.leave(connection, text)
 
     def changed(self, session: str) -> None:
-        """The session may have a new revision."""
+        """Notify the program that the session may have a new revision."""
         if self._buffer.on_change is not None:
             self._buffer.loop.call_soon(self._buffer.on_change, session)
 
     def lost(self) -> None:
-        """The connection is gone."""
+        """Handle the loss of the connection."""
         self._over = True
         self._connection = None
         self._work.set()
 
-    # ------------------------------------------------------------------ the work
+    # ------------------------------------------------------------------ the reader's task
 
     async def run(self) -> None:
-        """Subscribe, again after each loss, for ever: a reader has no deadline."""
+        """Subscribe, and resubscribe after each failure. A reader has no deadline."""
         attempt = 0
         while True:
             try:
@@ -214,7 +214,7 @@ class PartitionReader:
             attempt += 1
 
     async def _subscribe(self) -> bool:
-        """Subscribe after the last seqs that were received in order. False: the subscription has ended meanwhile."""
+        """Subscribe after the last seqs that were received in order. Return False if the subscription ended meanwhile."""
         partitions = await self._links.partitions(math.inf)
         self._link = link = self._links.link(partition_of(self._any_session, partitions))
         self._connection = connection = await link.readable(math.inf)
@@ -237,7 +237,7 @@ class PartitionReader:
                 return False
             for (session, after), started_after in zip(chunk, begun, strict=True):
                 self.changed(session)
-                if after is None:  # now it is known after which seq it begins: use what came before this answer
+                if after is None:  # The starting seq is now known, so process the runs that arrived before this response.
                     inbox = self._inboxes[session] = Inbox(started_after, self._early_max)
                     self._take(session, inbox, self._before.pop(session))
             credit = 0, 0
@@ -245,7 +245,7 @@ class PartitionReader:
         return True
 
     async def _follow(self) -> None:
-        """Ask for missing messages, until the subscription ends or the connection is lost."""
+        """Fetch missing messages until the subscription ends or the connection is lost."""
         while not self._over:
             if not self._holes:
                 await self._work.wait()
@@ -270,7 +270,7 @@ class PartitionReader:
             self._work.set()
 
     def leave(self) -> None:
-        """End the subscription at the SessionActor."""
+        """Unsubscribe at the SessionActor."""
         link, connection, number = self._link, self._connection, self._number
         if link is not None:
             link.readers.pop(number, None)
@@ -282,19 +282,19 @@ class PartitionReader:
 
 
 def _seqs(count: int, answer: Any) -> list[int]:
-    """Check an answer to SUBSCRIBE: after which seq each of the `count` sessions begins. Raises `ProtocolError`."""
+    """Validate a SUBSCRIBE response, which has the starting seq of each of `count` sessions. Raises `ProtocolError`."""
     if type(answer) is not list or len(answer) != count or {*map(type, answer)} != {int} or min(answer) < 0:
-        raise ProtocolError(f"SUBSCRIBE was answered with {str(answer)[:80]} instead of seqs")
+        raise ProtocolError(f"the response to SUBSCRIBE has {str(answer)[:80]} instead of seqs")
     return answer
 
 
 class Buffer:
-    """The messages that wait for the reader of one subscription. It decides how many more may come (rule 3)."""
+    """Queues the received messages of one subscription, and grants credit for more (rule 3)."""
 
     def __init__(self, places: Callable[[], Awaitable[Places]], history: History, tasks: Tasks, on_change: OnChange) -> None:
         self.on_change = on_change
         self.error: TrilogueError | None = None
-        self.changed = asyncio.Event()  # wakes the reader: a message came, or the end
+        self.changed = asyncio.Event()  # Wakes the consumer when a message arrives or the subscription ends.
         self.started = asyncio.Event()
         self.loop, self.thread, self.pid = asyncio.get_running_loop(), get_ident(), process.pid
         self._messages: deque[Message] = deque()
@@ -306,15 +306,15 @@ class Buffer:
         self._tasks = tasks
         self._running = [tasks.spawn(self._run(places, history), "trilogue-subscription")]
 
-    # ------------------------------------------------------------------ the reader's side
+    # ------------------------------------------------------------------ called by the consumer
 
     @property
     def waiting(self) -> int:
-        """How many messages wait for the reader."""
+        """The number of buffered messages."""
         return len(self._messages)
 
     def take(self, messages_max: int) -> list[Message]:
-        """Take the next messages, as many as wait, and let the SessionActors send more."""
+        """Remove and return up to `messages_max` messages, and grant new credit."""
         waiting = self._messages
         if messages_max >= len(waiting):
             taken = list(waiting)
@@ -326,14 +326,14 @@ class Buffer:
         return taken
 
     def take_one(self) -> Message:
-        """As `take(1)`."""
+        """Remove and return the next message, and grant new credit."""
         message = self._messages.popleft()
         self._size_bytes -= len(message.body) + MESSAGE_COST_BYTES
         self._top_up()
         return message
 
     def close(self, error: TrilogueError | None = None) -> None:
-        """End it. The reader still gets the messages that wait, and then the error, if one is given."""
+        """Stop receiving. The consumer still gets the buffered messages, and then `error` if it is set."""
         self.error = self.error or error
         for task in self._running:
             task.cancel()
@@ -344,7 +344,7 @@ class Buffer:
         self.changed.set()
 
     def drop(self) -> None:
-        """Forget all messages that wait."""
+        """Discard all buffered messages."""
         self._messages.clear()
         self._size_bytes = 0
 
@@ -357,13 +357,13 @@ class Buffer:
         self.changed.set()
 
     def begun(self) -> None:
-        """A PartitionReader has subscribed."""
+        """Record that a PartitionReader has subscribed."""
         self._begun += 1
         if self._begun >= len(self._readers):
             self.started.set()
 
     def share(self) -> tuple[int, int]:
-        """The credit, in messages and bytes, with which a PartitionReader may subscribe now."""
+        """Return the initial credit, in messages and bytes, for a PartitionReader that subscribes now."""
         free, free_bytes = self._room()
         return min(free, self._share_messages), min(free_bytes, self._share_bytes)
 
@@ -390,7 +390,7 @@ class Buffer:
                 free_bytes -= max(size_bytes, 0)
 
     async def _run(self, places: Callable[[], Awaitable[Places]], history: History) -> None:
-        """Find out where to begin in each session, and start a PartitionReader for each partition."""
+        """Resolve the starting seq of each session, and start one PartitionReader per partition."""
         try:
             sessions = await places()
         except TrilogueError as error:
@@ -410,16 +410,17 @@ class Buffer:
 
 
 class Subscription:
-    """Messages in seq order, each once, without a hole in any session: ``async for message in subscription``.
+    """Delivers each session's messages in seq order, exactly once and without gaps: ``async for message in subscription``.
 
-    Also an async context manager: with ``async with``, `after=None` means "from the moment the block is entered".
-    It waits for ever while the system is unreachable. Only `aclose`, the end of the client, or a final error ends it.
+    It is also an async context manager. With ``async with``, `after=None` means "from the moment the block is entered". It
+    waits indefinitely while the system is unreachable, and ends only on `aclose`, on closing the client, or on a permanent
+    error.
 
-    One such error is `HistoryTrimmed`: the next message of that session is gone. The iteration raises it after all messages
-    that had come before, of any session; entering a block never does. Subscribe again, with
-    ``after=error.first_available - 1`` for that session, to go on with what is there.
+    `HistoryTrimmed` is such an error: the next message of a session was trimmed. The iteration raises it after all messages
+    that were received earlier, from any session; entering the block never raises it. To continue with the remaining messages,
+    subscribe again with ``after=error.first_available - 1`` for that session.
 
-    A wait that is cancelled (``asyncio.wait_for(anext(subscription), 1)``) takes no message: the next one gets it.
+    A cancelled wait, such as ``asyncio.wait_for(anext(subscription), 1)``, consumes no message.
     """
 
     def __init__(
@@ -453,19 +454,20 @@ class Subscription:
         return buffer.take_one()
 
     async def batch(self, messages_max: int = WINDOW_MESSAGES) -> list[Message]:
-        """The next messages, as many as are there: at least one. Raises `StopAsyncIteration` after `aclose`.
+        """Wait for a message, then return up to `messages_max` buffered ones. Raises `StopAsyncIteration` after `aclose`.
 
-        For fast readers: a batch costs as much time as a single message.
+        Use this for high throughput: a batch costs about as much as a single message.
         """
         return (await self._filled()).take(messages_max)
 
     def confirm(self, message: Message | HistoryTrimmed) -> asyncio.Future[None]:
-        """Say that this message and all before it in its session were handled: the next subscription with this cursor begins
-        after it. With a `HistoryTrimmed`, all messages that are gone count as handled.
+        """Mark this message and all earlier messages of its session as handled, so that the cursor resumes after it.
 
-        It is written at once. When the future is done it is on disk: from then on the message never comes again under this
-        cursor, also after a crash. Messages that were not confirmed come again: so confirm a message after handling it. The
-        future fails with `OutboxUnusable`. Raises `UsageError` for a subscription without a cursor.
+        Pass a `HistoryTrimmed` to mark all trimmed messages as handled. The write starts immediately. Once the returned future
+        is done, the cursor is on disk and the message is never redelivered under it, even after a crash. Unconfirmed messages
+        are redelivered, so confirm a message after handling it.
+
+        The future can fail with `OutboxUnusable`. Raises `UsageError` if the subscription has no cursor.
         """
         self._home.check_loop()
         if self._confirm is None:
@@ -474,7 +476,7 @@ class Subscription:
         return self._confirm(message.session, seq)
 
     async def aclose(self) -> None:
-        """End it: no more messages come. May be called again. Does nothing in a forked child: it belongs to the parent."""
+        """Close the subscription. Idempotent. Does nothing in a forked child, because the parent owns the subscription."""
         if self._home.is_inherited:
             return
         self._home.check_loop()
@@ -485,7 +487,7 @@ class Subscription:
             self._forget(self._buffer)
 
     async def _filled(self) -> Buffer:
-        """The buffer, as soon as a message waits in it."""
+        """Wait until the buffer has a message, and return the buffer."""
         self._home.check_loop()
         buffer = self._buffer
         if buffer is None:
@@ -519,15 +521,14 @@ class Subscription:
 
 
 class Missed:
-    """The messages that were missed (`Client.sync`), as an async iterator. They come over a subscription. When that finds that
-    something was trimmed, the rest is read page by page.
-    """
+    """The async iterator that `Client.sync` returns. It reads through a subscription, and falls back to reading pages once it
+    encounters trimmed messages."""
 
     def __init__(
         self, after: dict[str, int], home: Home, history: History, subscribe: Callable[[Mapping[str, int]], Subscription]
     ) -> None:
-        self._at = after  # the last seq that was read of each session
-        self._heads: dict[str, int] | None = None  # up to which seq to read the sessions that are not done yet
+        self._at = after  # The last seq that was read in each session.
+        self._heads: dict[str, int] | None = None  # The target seq of each unfinished session.
         self._gone: dict[str, int] = {}
         self._home, self._history, self._subscribe = home, history, subscribe
         self._pid = process.pid
@@ -545,7 +546,7 @@ class Missed:
         return self._waiting.popleft()
 
     async def batch(self) -> list[Message]:
-        """The next messages, as many as are there: at least one. Raises `StopAsyncIteration` at the end."""
+        """Wait for a message, then return all buffered messages. Raises `StopAsyncIteration` at the end."""
         if not self._waiting or self._pid != process.pid:
             await self._fill()
         messages = list(self._waiting)
@@ -553,7 +554,7 @@ class Missed:
         return messages
 
     async def aclose(self) -> None:
-        """End it: no more messages come. Does nothing in a forked child: it belongs to the parent."""
+        """Stop the iteration. Does nothing in a forked child, because the parent owns the iterator."""
         if self._home.is_inherited:
             return
         self._closed = True
@@ -562,7 +563,8 @@ class Missed:
             await self._messages.aclose()
 
     async def _fill(self) -> None:
-        """Read until a message waits. Raises `StopAsyncIteration` at the end, or `HistoryTrimmed` if something was gone."""
+        """Read until a message is buffered. At the end, raise `HistoryTrimmed` if any were trimmed, else
+        `StopAsyncIteration`."""
         self._home.check_loop()
         async with self._turn:
             while not self._waiting:
@@ -588,12 +590,12 @@ class Missed:
         try:
             self._take(await self._messages.batch(SYNC_BATCH_MESSAGES), heads)
         except HistoryTrimmed as trimmed:
-            if heads.pop(trimmed.session, None) is not None:  # otherwise all missed messages of this session have come
+            if heads.pop(trimmed.session, None) is not None:  # Otherwise the session is already complete.
                 self._gone[trimmed.session] = trimmed.first_available
-            self._is_by_pages = True  # a new subscription would end again at the next trimmed session
+            self._is_by_pages = True  # A new subscription would fail again at the next trimmed session.
 
     async def _read_pages(self, heads: dict[str, int]) -> None:
-        """Read the next page of some sessions."""
+        """Read the next page of up to `SYNC_PAGES_AT_ONCE` sessions."""
         some = list(itertools.islice(heads, SYNC_PAGES_AT_ONCE))
         pages = (self._history.page(session, self._at[session], heads[session] - self._at[session]) for session in some)
         found = await asyncio.gather(*pages, return_exceptions=True)
@@ -610,7 +612,7 @@ class Missed:
         for message in messages:
             session, seq = message.session, message.seq
             head = heads.get(session, 0)
-            if seq <= head:  # otherwise it came after the call of `sync`
+            if seq <= head:  # Skip messages that were stored after `sync` was called.
                 self._at[session] = seq
                 self._waiting.append(message)
                 if seq == head:
@@ -618,29 +620,29 @@ class Missed:
 
 
 class CursorFile(Protocol):
-    """Keeps cursors: an outbox's file does."""
+    """Durable storage for cursors, implemented by the outbox file."""
 
     async def cursors(self, name: str) -> dict[str, int]:
-        """The last seq that the reader of that name has confirmed, by session."""
+        """Return the named reader's confirmed seq for each session."""
 
     def confirm(self, name: str, session: str, seq: int) -> asyncio.Future[None]:
-        """The reader of that name has handled everything up to `seq`."""
+        """Advance the named reader's cursor to `seq`."""
 
 
 class Subscriptions:
-    """Makes all subscriptions of one client, and ends them with it. `file`: None without an outbox file."""
+    """Creates a client's subscriptions and closes them with the client. `file` is None if there is no outbox file."""
 
     def __init__(self, history: History, tasks: Tasks, home: Home, file: CursorFile | None) -> None:
         self._history, self._tasks, self._home, self._file = history, tasks, home, file
         self._buffers: set[Buffer] = set()
 
     def subscribe(self, sessions: Sessions, after: int | None, cursor: str | None, on_change: OnChange) -> Subscription:
-        """As `Client.subscribe`."""
+        """Implement `Client.subscribe`."""
         wanted = _checked(sessions, after)
         if cursor is None:
             return self._follow(wanted, on_change)
         if type(cursor) is not str or not 0 < len(cursor.encode()) <= CURSOR_NAME_BYTES_MAX:
-            raise UsageError(f"cursor={cursor!r}: a name of 1 to {CURSOR_NAME_BYTES_MAX} bytes")
+            raise UsageError(f"cursor={cursor!r}: pass a name of 1 to {CURSOR_NAME_BYTES_MAX} bytes")
         file = self._file
         if file is None:
             raise UsageError(f"cursor={cursor!r} is kept in the outbox's file, and there is none: give Client(outbox=FILE)")
@@ -648,7 +650,7 @@ class Subscriptions:
         return Subscription(self._home, make, self._buffers.discard, partial(file.confirm, cursor))
 
     def sync(self, cursors: Mapping[str, int]) -> Missed:
-        """As `Client.sync`."""
+        """Implement `Client.sync`."""
         if not isinstance(cursors, Mapping):
             raise UsageError("sync takes a mapping of sessions to the seqs after which to begin: write sync({'room-42': 17})")
         wanted = _checked(cursors, 0)
@@ -658,7 +660,7 @@ class Subscriptions:
         return Missed(begin, self._home, self._history, self._follow)
 
     def close(self, error: TrilogueError) -> None:
-        """End all subscriptions: their readers get the error."""
+        """Close all subscriptions, so that their consumers get `error`."""
         for buffer in list(self._buffers):
             buffer.close(error)
         self._buffers.clear()
@@ -676,8 +678,8 @@ class Subscriptions:
         return buffer
 
     async def _places(self, file: CursorFile, cursor: str, wanted: Places) -> Places:
-        """Where a reader with a cursor begins: after what it has confirmed. For "from now on" the present head is confirmed
-        first: otherwise a crash before the first confirmation would leave out messages."""
+        """Return the starting seq of each session for a cursor. For `after=None`, the current head is confirmed first, so that
+        a crash before the first confirmation skips no messages."""
         known = await file.cursors(cursor)
         places = {session: known.get(session, after) for session, after in wanted.items()}
         new = [session for session, after in places.items() if after is None]
@@ -689,10 +691,10 @@ class Subscriptions:
 
 
 def _checked(sessions: Sessions, after: int | None) -> dict[str, int | None]:
-    """The arguments of `subscribe` as a mapping, checked. Raises `InvalidSession` or `InvalidRange`."""
+    """Validate the arguments of `subscribe` and return them as a mapping. Raises `InvalidSession` or `InvalidRange`."""
     if isinstance(sessions, Mapping):
         if after != 0:
-            raise InvalidRange("a mapping says for each session after which seq to begin: leave after= out")
+            raise InvalidRange("a mapping already has the starting seq of each session: leave after= out")
         wanted = dict(sessions)
     else:
         check_session(sessions)

@@ -1,13 +1,11 @@
-"""The client for programs without an event loop: a `Client` that runs in a thread of its own.
+"""The client for programs without an event loop: a `Client` that runs in its own thread. Rules:
 
-Rules:
-
-1. Posts of one thread are handed over in their order. When `post` has returned, the message is in the client's outbox or in the
-   queue before it; both together obey the outbox's bounds.
-2. A call may be interrupted at any moment: by Ctrl-C in a notebook, a soft time limit, a signal's handler that raises. So the
-   client's thread puts what it reads where the next call finds it, and a call takes a message from there as its last step. The
-   client's thread also does the closing, so an interrupt cannot stop that halfway.
-3. A forked child has neither the thread nor a right to the sockets: each call checks for that before it takes a lock.
+1. Posts from one thread are enqueued in call order. When `post` returns, the message is in the client's outbox or in the queue
+   in front of it. The outbox's limits apply to both together.
+2. A call can be interrupted at any moment, by Ctrl-C in a notebook, a soft time limit or a signal handler that raises. So the
+   client's thread buffers what it reads, and a call removes a message from that buffer as its last step. Closing also runs in
+   the client's thread, so an interrupt cannot stop it halfway.
+3. A forked child lacks the thread and must not use the sockets, so each call checks for a fork before it takes a lock.
 """
 
 from __future__ import annotations
@@ -44,11 +42,11 @@ logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-OWN_THREAD = "this would wait for itself: inside an event loop's callback use Client, not SyncClient"
+OWN_THREAD = "this call would deadlock: inside an event loop's callback use Client, not SyncClient"
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
-    """An event loop for a thread of trilogue's own."""
+    """Create an event loop for a background thread, using uvloop if it is installed."""
     try:
         import uvloop
     except ImportError:
@@ -57,14 +55,13 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
 
 class SyncClient:
-    """As `Client`, for code without an event loop: ``with SyncClient(sender="alice") as client: client.send(…)``.
+    """A blocking `Client` for code without an event loop: ``with SyncClient(sender="alice") as client: client.send(…)``.
 
-    May be used from several threads. `post` returns a `concurrent.futures.Future`; it can be cancelled until the client's
-    thread has taken it over. An interrupted call (Ctrl-C, `signal.alarm`) only stops waiting: a reader goes on with the next
-    message then, and misses none.
+    It is thread-safe. `post` returns a `concurrent.futures.Future`, which can be cancelled until the client's thread has picked
+    up the message. An interrupted call (Ctrl-C, `signal.alarm`) only stops waiting: a reader resumes with the next message and
+    misses none.
 
-    After a fork, each call raises `UsageError` in the child process, and `close` does nothing there: the parent's client
-    goes on.
+    After a fork, every call in the child raises `UsageError`, except `close`, which does nothing. The parent is unaffected.
     """
 
     def __init__(
@@ -91,14 +88,14 @@ class SyncClient:
         )
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._pid: int | None = None  # of the process in which it was opened
-        self._closed = False  # or closing: new messages are refused
+        self._pid: int | None = None  # The process that opened the client.
+        self._closed = False  # Set when closing begins; new messages are then refused.
         self._opened: Future[None] = Future()
-        self._ended: Future[None] = Future()  # done when the client's thread has ended, with the error of the closing
-        self._has_told = False  # whether `close` has returned or raised that
-        self._main: asyncio.Task[None] | None = None  # the main task of the client's thread
-        self._calls: set[Future[Any]] = set()  # calls that wait for the client's thread
-        self._lock = threading.RLock()  # reentrant: a signal's handler may post in the middle of a post
+        self._ended: Future[None] = Future()  # Resolves when the client's thread exits, with any error from closing.
+        self._has_told = False  # True once `close` has returned or raised that error.
+        self._main: asyncio.Task[None] | None = None  # The main task of the client's thread.
+        self._calls: set[Future[Any]] = set()  # Calls that wait for the client's thread.
+        self._lock = threading.RLock()  # Reentrant, because a signal handler may call `post` during a `post`.
         self._queue: list[tuple[str, bytes, str | None, Future[Ack], str | None, float | None, float]] = []
         self._queued_bytes = 0
 
@@ -107,7 +104,7 @@ class SyncClient:
     def post(
         self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
     ) -> Future[Ack]:
-        """As `Client.post`: it returns at once, and raises the same errors."""
+        """Enqueue a message and return a future for its `Ack` immediately. See `Client.post`."""
         loop = self._running()
         if deadline_s is not None:
             check_deadline(deadline_s)
@@ -121,7 +118,7 @@ class SyncClient:
                 raise ClientClosed(CLOSED)
             self._client._outbox.check_room(len(self._queue), self._queued_bytes, len(body), key_bytes)
             at = monotonic() if deadline_s is not None else 0.0
-            if not self._queue:  # before the append: else an interrupt between the two would leave a message there for ever
+            if not self._queue:  # Schedule first, or an interrupt after the append would strand the message.
                 loop.call_soon_threadsafe(self._take)
             self._queued_bytes += len(body) + key_bytes
             self._queue.append((session, body, sender, future, key, deadline_s, at))
@@ -130,15 +127,15 @@ class SyncClient:
     def send(
         self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
     ) -> Ack:
-        """As `Client.send`. An interrupt only stops the waiting."""
+        """Send a message and wait for its `Ack`. An interrupt only stops the waiting. See `Client.send`."""
         return self.post(session, body, sender=sender, deadline_s=deadline_s, key=key).result()
 
     def write(self, session: str, body: bytes, *, n: int, sender: str | None = None) -> Ack:
-        """As `Client.write`."""
+        """Store `body` as message number `n` of the sender, unless that number is taken. See `Client.write`."""
         return self._call(lambda: self._client.write(session, body, n=n, sender=sender))
 
     def cancel(self, future: Future[Ack]) -> bool:
-        """As `Client.cancel`."""
+        """Give up a posted message if it has not been sent yet. See `Client.cancel`."""
 
         async def cancel() -> bool:
             return self._client._give_up(future)
@@ -146,85 +143,85 @@ class SyncClient:
         return self._call(cancel)
 
     def drain(self) -> None:
-        """As `Client.drain`."""
+        """Wait until the outbox has room. See `Client.drain`."""
         self._call(self._client.drain)
 
     def saved(self) -> None:
-        """As `Client.saved`."""
+        """Wait until all messages posted so far are in the outbox file. See `Client.saved`."""
         self._call(self._client.saved)
 
     def flush(self) -> None:
-        """As `Client.flush`."""
+        """Wait until all messages posted so far are acked. See `Client.flush`."""
         self._call(self._client.flush)
 
     @property
     def waiting(self) -> int:
-        """As `Client.waiting`."""
+        """The number of messages that have no outcome yet. See `Client.waiting`."""
         process.check(self._pid)
         with self._lock:
             return self._client.waiting + len(self._queue)
 
     @property
     def conflicts(self) -> list[str]:
-        """As `Client.conflicts`."""
+        """The messages of a previous process that were permanently refused. See `Client.conflicts`."""
         return self._client.conflicts
 
     @property
     def state(self) -> ClientState:
-        """As `Client.state`."""
+        """The current connection state. See `Client.state`."""
         waiting = self.waiting
         return self._client.state._replace(waiting=waiting)
 
     def states(self) -> Iterator[ClientState]:
-        """As `Client.states`, for ``for state in …``: it waits for the next change."""
+        """Return a blocking iterator over the current state and each later change. See `Client.states`."""
         process.check(self._pid)
         return _States(self)
 
     @property
     def trouble(self) -> str:
-        """As `Client.trouble`."""
+        """The reason why messages cannot be sent now, or an empty string. See `Client.trouble`."""
         return self._client.trouble
 
     # ------------------------------------------------------------------ reading
 
     def history(self, session: str, after: int = 0, limit: int = 100, last: int | None = None) -> list[Message]:
-        """As `Client.history`."""
+        """Return the session's messages after seq `after`, or its `last` messages. See `Client.history`."""
         return self._call(lambda: self._client.history(session, after, limit, last))
 
     def table(self, session: str, after: int = 0, limit: int | None = None) -> pyarrow.Table:
-        """As `Client.table`."""
+        """Return the session's messages as a `pyarrow.Table`. See `Client.table`."""
         return self._call(lambda: self._client.table(session, after, limit))
 
     def heads(self, sessions: Iterable[str]) -> dict[str, int]:
-        """As `Client.heads`."""
+        """Return the last seq of each session. See `Client.heads`."""
         return self._call(lambda: self._client.heads(sessions))
 
     def trim(self, session: str, *, before: int) -> int:
-        """As `Client.trim`."""
+        """Permanently delete the session's messages below seq `before`. See `Client.trim`."""
         return self._call(lambda: self._client.trim(session, before=before))
 
     def replace(self, session: str, seq: int, body: bytes, *, sender: str | None = None) -> None:
-        """As `Client.replace`."""
+        """Replace the body of a message. See `Client.replace`."""
         self._call(lambda: self._client.replace(session, seq, body, sender=sender))
 
     def erase(self, session: str, seq: int, *, sender: str | None = None) -> None:
-        """As `Client.erase`."""
+        """Permanently erase the body of a message. See `Client.erase`."""
         self._call(lambda: self._client.erase(session, seq, sender=sender))
 
     def edits(self, session: str, after: int = 0) -> list[Edit]:
-        """As `Client.edits`."""
+        """Return the session's current edits after revision `after`. See `Client.edits`."""
         return self._call(lambda: self._client.edits(session, after))
 
     def read(self, session: str, seq: int | None, *, member: str | None = None) -> None:
-        """As `Client.read`."""
+        """Record that `member` has read the session up to `seq`. See `Client.read`."""
         self._call(lambda: self._client.read(session, seq, member=member))
 
     def unread(self, member: str | None = None) -> dict[str, int]:
-        """As `Client.unread`."""
+        """Return the member's unread count for each session on its list. See `Client.unread`."""
         return self._call(lambda: self._client.unread(member))
 
     def subscribe(self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None) -> SyncSubscription:
-        """As `Client.subscribe`, for ``for message in …`` and ``with …``."""
+        """Return a subscription for ``for message in …`` and ``with …``. See `Client.subscribe`."""
 
         async def subscribe() -> Subscription:
             return self._client.subscribe(sessions, after, cursor=cursor)
@@ -232,7 +229,7 @@ class SyncClient:
         return SyncSubscription(self, self._call(subscribe))
 
     def sync(self, cursors: Mapping[str, int]) -> Iterator[Message]:
-        """As `Client.sync`, for ``for message in …``."""
+        """Return a blocking iterator over the missed messages of several sessions. See `Client.sync`."""
 
         async def sync() -> Missed:
             return self._client.sync(cursors)
@@ -242,10 +239,10 @@ class SyncClient:
     # ------------------------------------------------------------------ opening and closing
 
     def open(self) -> SyncClient:
-        """Open the client and return it, for code without a block: ``client = SyncClient(sender="alice").open()``.
+        """Open the client and return it, for use without ``with``: ``client = SyncClient(sender="alice").open()``.
 
-        Call `close` when it is no longer needed; ``with`` does both. If it is still open when the program ends, it is closed
-        then: that takes `close_timeout_s` at most, and messages that were not acked are logged as a warning.
+        Call `close` when you are done. A client that is still open at program exit is closed automatically. That takes at most
+        `close_timeout_s`, and unacked messages are logged as a warning.
         """
         self.__enter__()
         atexit.register(self._close_at_exit)
@@ -264,11 +261,11 @@ class SyncClient:
             self._opened.result()
         except BaseException:
             self._closed = True
-            if self._thread is None or self._thread.ident is None:  # interrupted before the thread began
+            if self._thread is None or self._thread.ident is None:  # Interrupted before the thread started.
                 _settle(self._ended, None)
             self._stop()
             with contextlib.suppress(TimeoutError):
-                self._ended.exception(ABANDONED_OPENING_S)  # wait for the end: then the outbox's file is free
+                self._ended.exception(ABANDONED_OPENING_S)  # Wait for the thread to release the outbox file.
             raise
         return self
 
@@ -281,7 +278,7 @@ class SyncClient:
             error.add_note(f"and when the client closed: {unsent}")
 
     def close(self) -> None:
-        """As `Client.close`. When it is interrupted, the closing goes on: call it again to wait for its end."""
+        """Close the client; see `Client.close`. If the call is interrupted, closing continues: call it again to wait."""
         thread = self._thread
         if thread is None or self._has_told or self._pid != process.pid:
             return
@@ -301,7 +298,7 @@ class SyncClient:
         try:
             self.close()
         except TrilogueError as error:
-            logger.warning("the program ended with an open client: %s", error)
+            logger.warning("the program exited with an open client: %s", error)
 
     # ------------------------------------------------------------------ the client's thread
 
@@ -315,12 +312,12 @@ class SyncClient:
         _settle(self._opened, error or ClientClosed(CLOSED))
         _settle(self._ended, error if isinstance(error, Exception) else None)
         for call in list(self._calls):
-            _settle(call, ClientClosed(CLOSED))  # nobody else answers it
+            _settle(call, ClientClosed(CLOSED))  # The loop has stopped, so nothing else can complete the call.
 
     async def _live(self) -> None:
         self._main, self._stopping = asyncio.current_task(), asyncio.Event()
         if self._closed:
-            return  # the opening was interrupted
+            return  # Opening was interrupted.
         try:
             await self._client.open()
         except BaseException as error:
@@ -335,15 +332,15 @@ class SyncClient:
             await self._client.close()
 
     def _stop(self) -> None:
-        """Let the client's thread end, from any thread: an opening is cancelled, an open client closes."""
+        """Stop the client's thread from any thread: cancel the opening, or close the open client."""
         main = self._main
         if main is None:
-            return  # the thread has only begun: it will see `_closed`
+            return  # The thread has only just started, and will see `_closed`.
 
         def stop() -> None:
             self._stopping.set() if self._opened.done() else main.cancel()
 
-        with contextlib.suppress(RuntimeError):  # the loop has ended
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
             main.get_loop().call_soon_threadsafe(stop)
 
     # ------------------------------------------------------------------ calls from other threads
@@ -357,9 +354,9 @@ class SyncClient:
         return self._loop
 
     def _call(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-        """Run `work()` in the client's loop, after all earlier posts, and wait for it.
+        """Run `work()` in the client's loop after all earlier posts, and wait for its result.
 
-        An interrupt cancels `work`, or, if it comes very early, leaves it running: both must be harmless.
+        An interrupt cancels `work`, but a very early interrupt leaves it running. `work` must tolerate both.
         """
         if threading.current_thread() is self._thread:
             raise UsageError(OWN_THREAD)
@@ -391,25 +388,25 @@ class SyncClient:
             else:
                 _settle(call, None, result)
 
-        def begin() -> None:  # runs in the client's loop, where no interrupt can come in between
+        def begin() -> None:  # Runs in the client's loop, so it cannot be interrupted.
             if not call.done():
                 call.add_done_callback(partial(cancel, loop.create_task(run())))
 
         def cancel(task: asyncio.Task[None], _: object) -> None:
             if call.cancelled():
-                with contextlib.suppress(RuntimeError):  # the loop has ended
+                with contextlib.suppress(RuntimeError):  # The loop is already closed.
                     loop.call_soon_threadsafe(task.cancel)
 
         self._calls.add(call)
         try:
             loop.call_soon_threadsafe(begin)
-        except RuntimeError:  # the loop has ended
+        except RuntimeError:  # The loop is already closed.
             raise ClientClosed(CLOSED) from None
         if self._ended.done():
             _settle(call, ClientClosed(CLOSED))
 
     def _take(self) -> None:
-        """Hand over what was posted. Runs in the client's loop."""
+        """Move the queued posts into the outbox. Runs in the client's loop."""
         with self._lock:
             queue, self._queue, self._queued_bytes = self._queue, [], 0
             for session, body, sender, future, key, deadline_s, at in queue:
@@ -426,14 +423,14 @@ class SyncClient:
 
 
 def with_client(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
-    """Run `work` with the `Client` inside, in its thread, and wait for the result: for code that serves both kinds."""
+    """Run `work` with the underlying `Client` in its thread and return the result, so that code can support both clients."""
     return client._call(lambda: work(client._client))
 
 
 async def with_client_async(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
-    """As `with_client`, for a caller in another event loop. It occupies no thread while it waits.
+    """Like `with_client`, but awaitable from another event loop without blocking a thread.
 
-    Cancellation only stops the waiting: `work` runs to its end.
+    Cancellation only stops the waiting: `work` runs to completion.
     """
     call: Future[Result] = Future()
     outcome: Future[Result] = Future()
@@ -454,19 +451,19 @@ async def with_client_async(client: SyncClient, work: Callable[[Client], Corouti
 
 
 def _settle(future: Future[Any], error: BaseException | None, result: object = None) -> None:
-    """Give the future its result or error, unless it has one."""
+    """Set the future's result or error, unless it is already done."""
     with contextlib.suppress(InvalidStateError):
         future.set_result(result) if error is None else future.set_exception(error)
 
 
 class _Messages(Iterator[Message]):
-    """An iterator that waits for messages. Those that were read, but not yet returned to the caller, are in `_taken`."""
+    """A blocking iterator over messages. `_taken` buffers the messages that were read but not yet returned."""
 
     def __init__(self, client: SyncClient, source: Subscription | Missed) -> None:
         self._client, self._source = client, source
         self._pid = process.pid
         self._taken: deque[Message] = deque()
-        self._turn = asyncio.Lock()  # an interrupted call may still be reading when the next one comes
+        self._turn = asyncio.Lock()  # An interrupted call may still be reading when the next call starts.
 
     def __next__(self) -> Message:
         taken = self._taken
@@ -474,11 +471,11 @@ class _Messages(Iterator[Message]):
             if not self._client._call(self._fill):
                 raise StopIteration
         message = taken[0]
-        del taken[0]  # not `popleft`: CPython looks for signals after a call, and then the message would be lost
+        del taken[0]  # Not `popleft`: CPython handles signals after a call, which could lose the message.
         return message
 
     def close(self) -> None:
-        """End it. May be called again. Does nothing in a forked child: it belongs to the parent."""
+        """Stop the iteration. Idempotent. Does nothing in a forked child, because the parent owns the iterator."""
 
         async def close() -> None:
             self._taken.clear()
@@ -487,11 +484,11 @@ class _Messages(Iterator[Message]):
         if self._pid == process.pid:
             try:
                 self._client._call(close)
-            except ClientClosed:  # it ended with its client
+            except ClientClosed:  # Closing the client has already closed the source.
                 self._taken.clear()
 
     async def _fill(self) -> bool:
-        """Wait until there is a message; return False if there will be none. Runs in the client's loop."""
+        """Wait for messages, and return False at the end of the iteration. Runs in the client's loop."""
         async with self._turn:
             if not self._taken:
                 try:
@@ -502,7 +499,7 @@ class _Messages(Iterator[Message]):
 
 
 class SyncSubscription(_Messages):
-    """As `Subscription`, for plain code: an iterator that waits, and a context manager."""
+    """A blocking `Subscription`: an iterator and a context manager."""
 
     _source: Subscription
 
@@ -514,7 +511,7 @@ class SyncSubscription(_Messages):
         self.close()
 
     def confirm(self, message: Message | HistoryTrimmed) -> None:
-        """As `Subscription.confirm`, and wait until it is on disk. One call for the last of many messages is enough."""
+        """Confirm a message and wait until the cursor is on disk. This covers earlier messages; see `Subscription.confirm`."""
 
         async def confirm() -> None:
             await self._source.confirm(message)
@@ -523,7 +520,7 @@ class SyncSubscription(_Messages):
 
 
 class _States(Iterator[ClientState]):
-    """The state now, and then each new one. A state counts as seen when the caller has it."""
+    """A blocking iterator over the current state and each change. A state counts as seen only once it is returned."""
 
     def __init__(self, client: SyncClient) -> None:
         self._client = client
@@ -534,7 +531,7 @@ class _States(Iterator[ClientState]):
         try:
             state = self._client._call(lambda: presence.after(seen))
         except ClientClosed:
-            self._client._ended.exception()  # wait for it: the end is news, too
+            self._client._ended.exception()  # Wait for closing to finish, so that the final state is reported.
             state = presence.news(seen)
         if state is None:
             raise StopIteration

@@ -1,7 +1,7 @@
-"""Histories as Arrow tables; ``bulk`` reads them. Imported when the first table is asked for: Arrow takes a moment to load.
+"""Converts histories that ``bulk`` reads into Arrow tables. Imported on first use, because Arrow is slow to load.
 
-numpy repeats what a run says once (session, sender, where its numbers begin). What it says for each message (bodies, times)
-goes into Arrow as whole lists. No step is a loop over messages in Python.
+numpy expands the per-run fields (session, sender, first numbers), and the per-message fields (bodies, times) are passed to
+Arrow as whole lists. No step loops over messages in Python.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Tables(Bulk):
     """Reads tables for one client."""
 
     async def table(self, session: str, after: int, limit: int | None) -> pa.Table:
-        """As `Client.table`."""
+        """Implement `Client.table`."""
         check_session(session)
         check_count("after", after, 0, SEQ_MAX)
         if limit is not None:
@@ -43,7 +43,7 @@ class Tables(Bulk):
 
 
 def tables_of(client: Client) -> Tables:
-    """The `Tables` of an open client, for programs that read whole partitions."""
+    """Return the `Tables` of an open client, for programs that read whole partitions."""
     return client._open_tables()
 
 
@@ -60,7 +60,7 @@ SCHEMA: Final = pa.schema(
         pa.field("n", pa.int64(), nullable=False),
         pa.field("sent_at", _TIME, nullable=False),
         pa.field("stored_at", _TIME, nullable=False),
-        pa.field("body", pa.binary()),  # null: erased
+        pa.field("body", pa.binary()),  # Null for an erased message.
     ]
 )
 """The columns of a table of messages."""
@@ -70,26 +70,26 @@ Ints = NDArray[np.int64]
 
 
 class Names:
-    """The values of a dictionary-encoded column: different names, in the order of their first use."""
+    """The distinct values of a dictionary-encoded column, in order of first use."""
 
     def __init__(self) -> None:
         self.codes: dict[str, int] = {}
         self._values: pa.Array | None = None
 
     def code(self, name: str) -> int:
-        """The name's index among them."""
+        """Return the name's dictionary index, adding the name if it is new."""
         return self.codes.setdefault(name, len(self.codes))
 
     @property
     def values(self) -> pa.Array:
-        """All names."""
+        """All names, as an Arrow array."""
         if self._values is None or len(self._values) != len(self.codes):
             self._values = pa.array(list(self.codes), pa.string())
         return self._values
 
 
 class Rows(NamedTuple):
-    """Some rows of a table; names are still numbers (`Names.code`)."""
+    """A chunk of table rows, with names as dictionary indices (`Names.code`)."""
 
     session: pa.Array
     seq: pa.Array
@@ -102,22 +102,22 @@ class Rows(NamedTuple):
 
 
 class Columns:
-    """Collects runs, and makes rows of them."""
+    """Collects runs and converts them into table rows."""
 
     def __init__(self) -> None:
         self._sessions, self._senders, self._sender_ids = Names(), Names(), Names()
         self._begin()
 
     def _begin(self) -> None:
-        self.count = 0  # how many rows were collected
-        self.size_bytes = 0  # how large their bodies are
+        self.count = 0  # Number of collected rows.
+        self.size_bytes = 0  # Total size of their bodies.
         self._heads: list[int] = []
         self._sent_at_us: list[int] = []
         self._bodies: list[bytes | None] = []
 
     @property
     def names(self) -> int:
-        """How many different names are remembered."""
+        """The number of distinct session names and sender ids in the dictionaries."""
         return len(self._sessions.codes) + len(self._sender_ids.codes)
 
     def take(self, run: Run) -> None:
@@ -134,7 +134,7 @@ class Columns:
         self.size_bytes += sum(map(len, bodies))
 
     def cut(self) -> Rows:
-        """The rows that were collected since the last call."""
+        """Return the rows that were collected since the last call."""
         heads = np.array(self._heads, np.int64).reshape(-1, 7)
         counts, row = heads[:, 0], np.arange(self.count, dtype=np.int64)
 
@@ -155,7 +155,7 @@ class Columns:
         return rows
 
     def batch(self, rows: Rows) -> pa.RecordBatch:
-        """Rows from `cut` as a record batch, with their names."""
+        """Convert rows from `cut` into a record batch with dictionary-encoded names."""
         arrays = rows._replace(
             session=pa.DictionaryArray.from_arrays(rows.session, self._sessions.values),
             sender=pa.DictionaryArray.from_arrays(rows.sender, self._senders.values),

@@ -1,8 +1,8 @@
-"""Conditional writes: messages whose number the caller chooses (``protocol.writes``). They do not pass the outbox. Rules:
+"""Conditional writes: messages whose number the caller chooses (``protocol.writes``). They bypass the outbox. Rules:
 
-1. All that is posted for a partition in one turn of the event loop goes out in one WRITE, as far as it fits, in its order.
-2. A WRITE is repeated until its deadline, as any question. That is harmless: a number is stored once.
-3. If the first message of a number was trimmed, the system answers "duplicate" to any body. So `write` reads what is stored.
+1. Runs that are posted for a partition in one event loop iteration are sent in order, in one WRITE as far as they fit.
+2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
+3. If the original message was trimmed, the system reports a duplicate for any body. So `write` verifies the stored body.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from trilogue.client.process import CLOSED
 
 UNKNOWN = "may be stored, and the same call again finds out"
 Then = Callable[[Written | TrilogueError], object]
-"""Is called with a run's outcome, or with the error that has left it unknown."""
+"""A callback that receives a run's outcome, or the error that left the outcome unknown."""
 
 
 class Writes:
@@ -44,12 +44,12 @@ class Writes:
         self._history, self._links, self._limits, self._tasks = history, history.links, history.links.limits, tasks
         self._waiting: defaultdict[int, deque[tuple[list[Any], Then]]] = defaultdict(deque)  # by partition
         self._under_way: Counter[int] = Counter()
-        self._starting: set[int] = set()  # partitions whose next WRITE is about to take what waits
-        self._stored_on = 0, 0, 0  # the epoch, copies and machines of the answer that is being handed out
+        self._starting: set[int] = set()  # Partitions with a WRITE task that has not collected its runs yet.
+        self._stored_on = 0, 0, 0  # The epoch, copies and machines of the response that is being dispatched.
         self._callers: set[asyncio.Future[Any]] = set()
 
     async def write(self, session: str, sender: str, n: int, body: bytes, outbox_id: str = SHARED_ID) -> Ack:
-        """As `Client.write`, which has checked the arguments."""
+        """Implement `Client.write`. The caller has validated the arguments."""
         partition, sender_id = partition_of(session, await self._links.partitions()), sender_id_of(sender, outbox_id)
         done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._callers.add(done)
@@ -71,13 +71,13 @@ class Writes:
         return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)
 
     def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[bytes], then: Then) -> None:
-        """Write a run of at most `body_bytes_max` to a session of this partition."""
+        """Enqueue a run of at most `body_bytes_max` for a session of this partition."""
         self._waiting[partition].append(([session, sender_id, first_n, [time_ns() // 1000] * len(bodies), bodies], then))
         if partition not in self._starting:
             self._start(partition)
 
     def close(self) -> None:
-        """Fail the calls that still wait. Call this when the tasks have ended."""
+        """Fail all pending calls. Call this after the tasks have stopped."""
         for done in self._callers:
             self._tell(done, ClientClosed(CLOSED))
 
@@ -116,7 +116,7 @@ class Writes:
         self._start(partition)
 
     def _take(self, waiting: deque[tuple[list[Any], Then]]) -> tuple[list[list[Any]], list[Then]]:
-        """The runs of the next WRITE: up to the first one whose sender and session it has already."""
+        """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""
         runs: dict[tuple[str, str], list[Any]] = {}
         thens: list[Then] = []
         room = self._limits.submit_bytes_max

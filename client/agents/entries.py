@@ -1,13 +1,13 @@
 """The records of a LangGraph thread. Each is a list of `Entry`. Rules:
 
-1. The latest checkpoint is the one that was stored last, whatever the clocks say.
-2. A task's writes may be stored before their checkpoint. So a record is marked with the ids of the checkpoints that it is
-   about, and a reader goes back until the mark is below the id that it looks for.
+1. The latest checkpoint is the one that was stored last, regardless of timestamps.
+2. A task's writes may be stored before their checkpoint. So a record is marked with the ids of the checkpoints that it refers
+   to, and a reader scans backwards until the mark is below the id that it is searching for.
 3. A large channel value is stored beside its checkpoint, which has a `Reference` to it. A later checkpoint may refer to the
    same copy. A reference names the record that has the bytes, never another reference.
 4. A record without references has format 1: its entries end after `parent`.
-5. LangGraph yields an interrupt before it stores it, so that write can cross the first writes of the run that answers it. It
-   changes no state, so the two do not conflict.
+5. LangGraph yields an interrupt before it stores it, so that write can race with the first writes of the run that resumes it.
+   It changes no state, so the two do not conflict.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Reference(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A checkpoint, writes that are pending at it, or both. Values are as the serializer made them."""
+    """A checkpoint, its pending writes, or both. Values are in serialized form."""
 
     ns: str
     id: str
@@ -56,7 +56,7 @@ async def append(
 
 
 async def append_for_run(thread: Thread, entry: Entry, view: View | None, mark: str) -> Span | None:
-    """Store one entry of a run, with the exception of rule 5. Return None for an interrupt that was already answered."""
+    """Store one entry of a run, tolerating the race of rule 5. Return None for an interrupt that was already resumed."""
     try:
         return await append(thread, [entry], view, mark=mark)
     except ConflictingRetry:
@@ -107,9 +107,9 @@ def located(references: Mapping[str, Reference], own: Span) -> dict[str, Referen
 
 
 async def checkpoints(records: AsyncIterator[Record], ns: str | None, oldest: str = "") -> AsyncIterator[Entry]:
-    """The checkpoints of one namespace, or of all, each with all its writes: from the latest back to the id `oldest`."""
+    """Yield the checkpoints of one namespace (or all) with their writes, from the latest back to the id `oldest`."""
     writes: defaultdict[tuple[str, str], list[Any]] = defaultdict(list)
-    waiting: deque[Entry] = deque()  # earlier records may have writes for these
+    waiting: deque[Entry] = deque()  # Checkpoints that may still have writes in earlier records.
     seen = set()
     async for record in records:
         while waiting and record.mark < waiting[0].id:

@@ -51,7 +51,7 @@ except ModuleNotFoundError as error:
     error.add_note(f"TrilogueSaver needs more packages: {install_advice('agents')}")
     raise
 
-VIEW = "__trilogue_view"  # LangGraph keeps keys with two underscores out of metadata
+VIEW = "__trilogue_view"  # LangGraph excludes keys that start with two underscores from metadata.
 CACHED_THREADS_MAX = 4096
 
 Work = Callable[[Client], Coroutine[Any, Any, Result]]
@@ -60,12 +60,12 @@ Histories = Mapping[str, DeltaChannelHistory]
 
 
 class TrilogueSaver(BaseCheckpointSaver[int]):
-    """``builder.compile(checkpointer=TrilogueSaver(client))``. A `SyncClient` serves all calls, a `Client` the async ones.
+    """A LangGraph checkpoint saver: ``builder.compile(checkpointer=TrilogueSaver(client))``.
 
-    A run raises `ConflictingRetry`, and stores nothing more, once another run has written to its thread, through this saver or
-    any other. A thread is the session `prefix + thread_id`.
+    With a `SyncClient` it supports all calls, and with a `Client` the async ones. A thread is the session `prefix + thread_id`.
+    A run raises `ConflictingRetry`, and stores nothing more, once another run has written to its thread through any saver.
 
-    A large channel value is stored only when it changes. With `whole_checkpoints=True` each checkpoint has all its values: then
+    A large channel value is stored only when it changes. With `whole_checkpoints=True` each checkpoint has all its values, so
     it survives any `Client.trim` of earlier messages, and trilogue 0.1 can read it.
     """
 
@@ -81,7 +81,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         self._client, self._prefix = client, prefix
         self._whole_checkpoints, self._shared = whole_checkpoints, SharedValues()
         self._threads = lru_cache(CACHED_THREADS_MAX)(Thread)
-        self._loop: asyncio.AbstractEventLoop | None = None  # the client's, known from the first call on
+        self._loop: asyncio.AbstractEventLoop | None = None  # The client's loop, set by the first call.
         self._loop_thread = 0
 
     # ------------------------------------------------------------------ LangGraph's calls
@@ -163,7 +163,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     def _writing(
         self, config: RunnableConfig, checkpoint_id: str | None, serialize: Callable[[RunnableConfig], tuple[Entry, set[str]]]
     ) -> Iterator[Work[RunnableConfig]]:
-        """Yield the work that stores an entry. Readers in this process wait for it from before its serialization."""
+        """Yield the work that stores an entry. The write counts as pending for local readers before it is serialized."""
         with pending_writes(self._prefix + _place(config)[0]).writing(checkpoint_id or "") as finish:
             entry, unchanged = serialize(config)
 
@@ -180,7 +180,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             return with_client(self._client, work)
         if self._loop is None or not self._loop.is_running() or self._loop_thread == threading.get_ident():
             raise UsageError("this saver has a Client: use the async calls (ainvoke, aget_state), or give it a SyncClient")
-        return asyncio.run_coroutine_threadsafe(work(self._client), self._loop).result()  # a sync node of an async run
+        # The caller is a sync node of an async run.
+        return asyncio.run_coroutine_threadsafe(work(self._client), self._loop).result()
 
     # ------------------------------------------------------------------ in the client's event loop
 
@@ -189,7 +190,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         return self._threads(client, f"{self._prefix}{thread_id}")
 
     async def _read(self, thread: Thread, take: Callable[[Records], Awaitable[Result]]) -> tuple[Result, int]:
-        """As `Thread.read`, after the writes that this process has queued."""
+        """Call `Thread.read` after the writes that this process has queued are stored."""
         return await pending_writes(thread.session).read_after(partial(thread.read, take), lambda: str(uuid6()))
 
     async def _get(self, config: RunnableConfig, client: Client) -> CheckpointTuple | None:
@@ -204,7 +205,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             found = await anext((one async for one in checkpoints(records, ns, oldest) if not wanted or one.id == wanted), None)
             return found, found and await Resolver(thread).complete(found)
 
-        is_subgraph = ns and parents  # a subgraph writes as the run that has called it
+        is_subgraph = ns and parents  # A subgraph writes under the view of the run that called it.
         for _ in range(2):  # A concurrent `prune` moves the values, so a missing one is looked up twice.
             (found, entry), n = await (thread.read(first) if is_subgraph else self._read(thread, first))
             if entry or not found:
@@ -254,7 +255,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         return (self._tuple(thread_id, one) for one in entries)
 
     async def _deltas(self, config: RunnableConfig, channels: Sequence[str], client: Client) -> Histories:
-        """In one pass. The inherited walk calls `get_tuple` for each ancestor, and that would renew the run's view."""
+        """Collect delta histories in one pass. The base class calls `get_tuple` per ancestor, which would renew the view."""
         thread_id, ns = _place(config)
         thread = self._thread(client, thread_id)
 
@@ -320,7 +321,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             entries = [relocated(one, copies) for one in entries_of(record)]
             copies[record.span] = await append(target, entries, view, mark=record.mark)
 
-    # ------------------------------------------------------------------ to entries, and back
+    # ------------------------------------------------------------------ serialization
 
     def _of_checkpoint(
         self, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions, config: RunnableConfig
@@ -341,7 +342,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
     def _tuple(self, thread_id: str, entry: Entry) -> CheckpointTuple:
         rows: dict[tuple[str, int], Any] = {}
-        for row in entry.writes:  # a task's first result counts, and its last error, interrupt or resume
+        for row in entry.writes:  # Keep a task's first result, but its last error, interrupt or resume.
             _, task_id, index, _, _ = row
             if index < 0 or (task_id, index) not in rows:
                 rows[task_id, index] = row
@@ -371,9 +372,9 @@ def _values_trimmed(thread_id: str) -> UsageError:
 
 
 def _place(config: RunnableConfig) -> tuple[str, str]:
-    """The thread's id and the namespace."""
+    """Return the thread id and the checkpoint namespace of a config."""
     if "thread_id" not in config.get("configurable", {}):
-        raise UsageError('this saver reads one thread at a time: give {"configurable": {"thread_id": …}}')
+        raise UsageError('this saver reads one thread at a time: pass {"configurable": {"thread_id": …}}')
     return str(config["configurable"]["thread_id"]), config["configurable"].get("checkpoint_ns") or ""
 
 

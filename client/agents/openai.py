@@ -1,4 +1,4 @@
-"""A `Session` of the OpenAI Agents SDK. A record of its thread is a list of items, each as JSON; None takes one item back.
+"""A `Session` for the OpenAI Agents SDK. Each record of its thread is a list of JSON items, or None for a popped item.
 
 The SDK's compaction session looks for three private methods on the session that it wraps. Without them it clears the session
 and then adds the summary, which is neither atomic nor conditional. Here a compaction is one conditional record that replaces
@@ -29,12 +29,13 @@ _summary: ContextVar[tuple[TrilogueSession, list[str]] | None] = ContextVar("sum
 
 
 class TrilogueSession:
-    """``await Runner.run(agent, "hello", session=TrilogueSession("user-7", client))``, with an open client of either kind.
+    """An OpenAI Agents SDK session: ``await Runner.run(agent, "hello", session=TrilogueSession("user-7", client))``.
 
-    Each object is one writer: give each of the runs that overlap its own. `add_items` and `pop_item` raise `ConflictingRetry`,
-    and change nothing, if another writer has written since this object's last `get_items`.
+    `client` is an open `Client` or `SyncClient`. Each object is one writer, so concurrent runs need separate objects.
+    `add_items` and `pop_item` raise `ConflictingRetry`, and change nothing, if another writer has written since the last
+    `get_items`.
 
-    The items are in the session `prefix + session_id`. While they fit into `cache_bytes_max`, only new ones are read.
+    The items are stored in the session `prefix + session_id`. While they fit into `cache_bytes_max`, only new items are read.
     """
 
     def __init__(
@@ -50,7 +51,7 @@ class TrilogueSession:
         self._client, self._cache_bytes_max = client, cache_bytes_max
         self._thread = lru_cache(1)(partial(Thread, session=prefix + session_id))
         self._view = View(new_id(), None)
-        self._cache: tuple[int, list[str]] = 0, []  # a record's seq, and all items up to it
+        self._cache: tuple[int, list[str]] = 0, []  # A record's seq, and all items up to that record.
         # A summary covers the thread up to this object's last change. Without one, it covers the read that was summarized.
         self._last_change_n: int | None = None
         self._not_summarized: list[str] = []  # The items of other writers that the last compaction has kept.
@@ -58,7 +59,7 @@ class TrilogueSession:
         self._last_reads_n: deque[int] = deque(maxlen=2)
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
-        """All items, or the newest `limit`; the oldest first."""
+        """Return all items, or the newest `limit` items, oldest first."""
         if limit is None and (settings := _as_settings(self.session_settings)) is not None:
             limit = settings.limit
         items, self._view = await self._read(limit)
@@ -66,14 +67,14 @@ class TrilogueSession:
         return items
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
-        """Append all of these items, or none."""
+        """Append the items atomically."""
         if (summary := _summary.get()) and summary[0] is self:
             summary[1].extend(json.dumps(item) for item in items)
         elif items:
             await self._append([json.dumps(item) for item in items], self._view)
 
     async def pop_item(self) -> TResponseInputItem | None:
-        """Take the newest item back, and return it. Its bytes stay in the stores until `clear_session`."""
+        """Remove and return the newest item. Its bytes stay in the stores until `clear_session`."""
         items, now = await self._read(1)
         if not items:
             return None
@@ -81,7 +82,7 @@ class TrilogueSession:
         return items[0]
 
     async def clear_session(self) -> None:
-        """Remove all items for good, whoever wrote them."""
+        """Permanently delete all items, including those of other writers."""
         await self._append([], View(self._view.writer, None), replaces=True)
         self._cache = 0, []
 
@@ -157,7 +158,7 @@ class TrilogueSession:
         return [json.loads(text) for text in reversed(texts)], View(self._view.writer, n)
 
     async def _newest(self, limit: int | None, records: AsyncIterator[Record]) -> list[str]:
-        """The items, the newest first."""
+        """Return up to `limit` items, newest first."""
         cached_seq, cached = self._cache
         texts: list[str] = []
         newest_seq = popped = 0

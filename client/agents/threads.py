@@ -1,10 +1,10 @@
-"""An agent's thread: records of any size in one session, written with `Client.write` and read from the newest back. Rules:
+"""An agent's thread: records of any size in one session, written with `Client.write` and read newest first. Rules:
 
-1. A writer may append if the thread ends where it has read it, or with a message of its own.
-2. A record is one or more messages in a row. It counts when its last part is stored.
-3. A record may replace all before it. Readers stop there, so a crash before the trim brings nothing back.
-4. A body is the msgpack of `[format, *Part]`, with the lowest format that can hold its record. Messages of other
-   senders are ignored.
+1. A writer may append only if the thread is unchanged since its read, or ends with the writer's own message.
+2. A record is one or more consecutive messages. It takes effect when its last part is stored.
+3. A record may replace all earlier records. Readers stop at it, so a crash before the trim does not resurrect them.
+4. A body is the msgpack of `[format, *Part]`, with the lowest format that can hold its record. Messages of other senders are
+   ignored.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from trilogue.client.sync import with_client_async
 
 Result = TypeVar("Result")
 
-FORMAT = 2  # The newest one that this code reads. `entries.py` describes the difference from format 1.
+FORMAT = 2  # The newest format that this code reads. `entries.py` describes the difference from format 1.
 SENDER = "trilogue-agents"
 PART_BYTES_MAX = 512 * 1024
 PAGE_MESSAGES_MAX = 64
-WRITE_ATTEMPTS_MAX = 3  # each lasts as long as the client waits for an answer
+WRITE_ATTEMPTS_MAX = 3  # Each attempt lasts until the client's request deadline.
 NEVER_N = 2**62
 
 
 class View(NamedTuple):
-    """Who writes, and up to which number it has read. With `n=None` it builds on nothing, and is never refused."""
+    """A writer's id and the last message number that it has read. With `n=None`, its writes are unconditional."""
 
     writer: str
     n: int | None
@@ -58,10 +58,10 @@ class Part(NamedTuple):
 
 
 class Record(NamedTuple):
-    """`mark` is the greatest one that was given to `append` up to here: it tells a reader when to stop."""
+    """A decoded record. `mark` is the greatest mark passed to `append` so far, which lets a reader stop early."""
 
     span: Span
-    n: int  # of its last message
+    n: int  # The number of the record's last message.
     writer: str
     mark: str
     replaces: bool
@@ -69,7 +69,7 @@ class Record(NamedTuple):
 
 
 class End(NamedTuple):
-    """A thread's last message; `seq` is 0 if none is there."""
+    """A thread's last message. `seq` is 0 if the thread has no stored message."""
 
     n: int = 0
     seq: int = 0
@@ -78,7 +78,7 @@ class End(NamedTuple):
 
 
 class Thread:
-    """One thread. It remembers only its end, and that may be outdated. Use it in the client's event loop."""
+    """One thread. It caches only its last message, which may be stale. Use it in the client's event loop."""
 
     def __init__(self, client: Client, session: str) -> None:
         self._client, self.session = client, session
@@ -86,10 +86,10 @@ class Thread:
         self._turn = asyncio.Lock()
 
     async def read(self, take: Callable[[AsyncIterator[Record]], Awaitable[Result]]) -> tuple[Result, int]:
-        """What `take` makes of the records, the newest first; and the number for a `View`."""
+        """Pass the records to `take`, newest first. Return its result and the last message number, for a `View`."""
         while True:
             end = self._end = await self._find_end()
-            with contextlib.suppress(HistoryTrimmed):  # the thread was replaced meanwhile
+            with contextlib.suppress(HistoryTrimmed):  # The thread was replaced meanwhile, so read it again.
                 return await take(self._records(end.seq)), end.n
 
     async def record_at(self, span: Span) -> Record | None:
@@ -109,7 +109,7 @@ class Thread:
     async def append(
         self, value: object, view: View | None, *, mark: str = "", replaces: bool = False, version: int = 1
     ) -> Record:
-        """Store a record, or raise `ConflictingRetry` (rule 1). Without a view it counts as a record of the last writer."""
+        """Store a record, or raise `ConflictingRetry` (rule 1). Without a view, it is attributed to the last writer."""
         data = msgpack.packb(value)
         pieces = [data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)]
         async with self._turn:
@@ -153,7 +153,7 @@ class Thread:
             with contextlib.suppress(HistoryTrimmed):
                 async for last_n, seq, part in self._parts(head):
                     return End(last_n, seq, part.writer, part.mark)
-            try:  # all messages are gone, but the numbers go on: a refusal says where
+            try:  # All messages are trimmed, but numbering continues. A refused write reports the next number.
                 await self._client.write(self.session, b"", n=NEVER_N, sender=SENDER)
             except NumberTooHigh as refusal:
                 n, seen = refusal.expected - 1, head
@@ -172,7 +172,7 @@ class Thread:
                     return
 
     async def _parts(self, head: int, gone: int = 0) -> AsyncIterator[tuple[int, int, Part]]:
-        """Each (n, seq, part) from `head` back to `gone` + 1, in pages that grow. Raises `HistoryTrimmed` if `head` is gone."""
+        """Yield (n, seq, part) from `head` down to `gone` + 1, in growing pages. Raises `HistoryTrimmed` if `head` is gone."""
         upto, page_messages = head, 1
         while upto > gone:
             after = max(upto - page_messages, gone)
@@ -192,7 +192,7 @@ class Thread:
 
 
 def new_id() -> str:
-    """A random id of a writer or a record."""
+    """Return a random id for a writer or a record."""
     return secrets.token_hex(8)
 
 

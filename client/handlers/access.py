@@ -1,6 +1,6 @@
-"""How workers and operators read and write one partition. Whatever can be asked for many sessions at once, is.
+"""Reads and writes of one partition for workers and operators, batched across sessions where possible.
 
-Each call raises `Unavailable` when the system has not answered for a while.
+Every call raises `Unavailable` if the system does not respond before the request deadline.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ T = TypeVar("T")
 
 
 async def insist(once: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a request until the system answers it."""
-    return await ask_until(math.inf, once, lambda error: logger.info("a worker waits: %s", error))
+    """Retry a request indefinitely until the system responds."""
+    return await ask_until(math.inf, once, lambda error: logger.info("a worker is retrying a request: %s", error))
 
 
 class Access:
-    """One partition, through an open client."""
+    """Reads and writes one partition through an open client."""
 
     def __init__(self, client: Client, partition: int) -> None:
         self.history, self.writes = client._open_history(), client._open_writes()
@@ -41,12 +41,14 @@ class Access:
         self._bulk, self._partition = Bulk(self.history), partition
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
-        """The last seq of each session."""
+        """Return the last seq of each session."""
         return await self.history.heads(sessions)
 
     async def read(self, spans: Sequence[Span]) -> list[list[Run]]:
-        """The runs that are there of each span, which are of different sessions. After some MiB it stops: then the last span of
-        the result may have only its first runs, and later ones are missing."""
+        """Return the untrimmed runs of each span. The spans must be in distinct sessions.
+
+        Reading stops after `history_bytes_max`. The last returned span may then be incomplete, and later spans are omitted.
+        """
         found: dict[str, list[Run]] = {span.session: [] for span in spans}
         room = self.limits.history_bytes_max
         stores = self._bulk.stores_of(self._partition)
@@ -60,20 +62,20 @@ class Access:
         return [*found.values()]
 
     async def newest(self, sessions: Sequence[str]) -> list[tuple[int, bytes | None]]:
-        """The last seq of each session, and that message's body; None if there is no such message, or not any more."""
+        """Return the last seq of each session with that message's body, or None as the body if there is no such message."""
         heads, bodies = await self.heads(sessions), dict[str, bytes]()
         wanted = [session for session, head in heads.items() if head]
         while wanted:
             found = await self.read([Span(session, heads[session] - 1, heads[session]) for session in wanted])
             bodies |= {runs[0].session: runs[0].bodies[0] for runs in found if runs}
-            # One that is gone may have been trimmed just now, by the writer of a newer one.
+            # A missing message may have just been trimmed by the writer of a newer one.
             now = await self.heads(session for session in wanted[: len(found)] if session not in bodies)
             wanted = [*(session for session, head in now.items() if head != heads[session]), *wanted[len(found) :]]
             heads |= now
         return [(heads[session], bodies.get(session)) for session in sessions]
 
     async def whole(self, session: str, head: int) -> list[Run]:
-        """All runs that are there of a session, up to `head`."""
+        """Return all untrimmed runs of a session up to seq `head`."""
         runs, after = list[Run](), 0
         while after < head and (more := (await self.read([Span(session, after, head)]))[0]):
             runs += more
@@ -81,7 +83,7 @@ class Access:
         return runs
 
     async def alarms(self, names: Names, first: int, last: int) -> tuple[int, list[Run]]:
-        """The first of these spans that has alarms, or else the last one; and its alarms."""
+        """Return the first time span from `first` to `last` that has alarms, with its alarms, or else (`last`, [])."""
         heads = await self.heads(map(names.alarms, range(first, last + 1)))
         for span, (session, head) in enumerate(heads.items(), first):
             if head:
@@ -89,19 +91,19 @@ class Access:
         return last, []
 
     async def committed(self) -> int:
-        """The last committed frame."""
+        """Return the number of the last committed frame."""
         return await self._bulk.stores_of(self._partition).committed()
 
     async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
-        """What the feed had above the frame `above`, up to `upto` or an earlier one: that frame, and the runs."""
+        """Read the feed's runs from the frames after `above`, at most to `upto`. Return the last frame read, and the runs."""
 
         def read(frames: list[bytes]) -> tuple[int, list[Any]]:
             if not frames:
-                raise Unavailable(f"a store hands out no frame {above + 1}")
+                raise Unavailable(f"a store did not return frame {above + 1}")
             items = (item for frame in frames for item in unpack_items(payload_of_records(frame)))
             runs = in_feed(item for item in items if item[0] in (RUN, KEYED))
             for run in runs if any(map(is_compacted, frames)) else ():
-                run[7] = [body if type(body) is bytes else b"" for body in run[7]]  # erased
+                run[7] = [body if type(body) is bytes else b"" for body in run[7]]  # Erased bodies become empty.
             return above + len(frames), runs
 
         last = min(upto, above + self.limits.page_messages_max)
@@ -112,7 +114,7 @@ class Access:
         return await self.links.ask(self._partition, lambda status: dict(status.get("workers", {})), Say.STATUS)
 
     async def write_next(self, session: str, number: int, body: bytes) -> bool:
-        """Write message `number` of a session of commits, checkpoints or counts; return whether it counts."""
+        """Conditionally write message `number` of a commit, checkpoint or counter session. Return whether it succeeded."""
         try:
             await self.writes.write(session, sender_of(WRITER), number, body)
         except (ConflictingRetry, NumberTooHigh):
@@ -124,7 +126,7 @@ class Access:
         return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16))).seq
 
     async def named(self, prefix: str) -> AsyncIterator[Stretch]:
-        """The reserved sessions whose names begin so."""
+        """Yield the reserved sessions whose names start with `prefix`."""
         async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=True)) as sessions:
             async for stretch in sessions:
                 if not stretch.session.startswith(prefix):
@@ -133,5 +135,5 @@ class Access:
 
 
 async def partitions_of(client: Client) -> int:
-    """How many partitions the system has."""
+    """Return the number of partitions."""
     return await client._open_history().links.partitions()

@@ -1,13 +1,12 @@
-"""What a handler is given, what it may do, and how that becomes a result for the ``dispatcher``.
+"""The handler API (`Event`, `Context`), and the execution of a handler into a result for the ``dispatcher``.
 
-A *call* runs a handler with one timer, or with the messages that wait, one after the other. It reaches the world only through
-its `Host`. Rules:
+A *call* runs a handler on one timer, or on the pending messages in order. All its I/O goes through its `Host`. Rules:
 
-1. After each event the state is packed and unpacked again. So a handler sees the same whether or not there was a crash between
-   two events, and a state that cannot be kept fails at the event that has made it.
-2. Of an event that fails, only the steps count. The events before it count wholly.
-3. A step's result is stored before the handler sees it, together with all events before this one.
-4. The first step claims the session. No step begins if another worker has continued the session: that one may know its result.
+1. The state is serialized and deserialized after each event. So a handler sees the same state whether or not a crash happened
+   between two events, and a state that cannot be stored fails the event that produced it.
+2. Of a failed event, only the steps are committed. The events before it are committed in full.
+3. A step's result is stored before the handler sees it, together with all earlier events.
+4. The first step claims the session. No step begins if another worker has continued the session, since it may have the result.
 5. A call takes no further message after `call_ms`, after a step, or when its commit is half full.
 """
 
@@ -43,9 +42,10 @@ _new = tuple.__new__
 
 
 class Event(NamedTuple):
-    """A message of the session, or one of its timers: then `timer` is that one's name, and `seq` is 0.
+    """A message or a timer of the session. For a timer, `timer` is its name and `seq` is 0.
 
-    `own`: this handler has sent the message to its own session. `at_us`: when it was stored, or when the timer was due.
+    `own` is true if this handler sent the message to its own session. `at_us` is the Unix time in microseconds at which the
+    message was stored or the timer was due.
     """
 
     session: str
@@ -61,7 +61,7 @@ Function = Callable[[Event, "Context"], Awaitable[None] | None]
 
 
 class Handler(NamedTuple):
-    """A function, the sessions that it handles, the class of their state, and what happens when it fails."""
+    """A handler function with its session pattern, state class and retry policy."""
 
     pattern: str
     state: type
@@ -71,16 +71,16 @@ class Handler(NamedTuple):
 
 
 class Group:
-    """Handlers that share their workers. `begins_now`: at its first start it passes over the messages that are there."""
+    """Handlers that share their workers. With `begins_now`, the group skips the messages that exist at its first start."""
 
-    warnings: tuple[str, ...] = ()  # about its patterns. Ray may restore a pickled group that lacks this attribute
+    warnings: tuple[str, ...] = ()  # Pattern warnings. Ray may restore a pickled group that lacks this attribute.
 
     def __init__(self, name: str, *, begins_now: bool = False) -> None:
         self.name, self.begins_now = check_group(name), begins_now
         self.handlers: list[Handler] = []
 
     def add(self, pattern: str, state: type, function: Function, retry: RetryPolicy = DEFAULT_RETRY) -> None:
-        """Add a handler, in place of one with the same pattern. Raises `UsageError` for a state that cannot be kept."""
+        """Add a handler, replacing any with the same pattern. Raises `UsageError` if its state cannot be stored."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(f"the handler of {pattern!r} has a `yield`, and so would never run: use ctx.send")
         check_state_class(state)
@@ -108,11 +108,11 @@ class Group:
 
     @property
     def patterns(self) -> list[str]:
-        """Those of all handlers."""
+        """The patterns of all handlers."""
         return [one.pattern for one in self.handlers]
 
     def handler_of(self, session: str) -> Handler | None:
-        """The first handler whose pattern matches."""
+        """Return the first handler whose pattern matches the session, or None."""
         return next((one for one in self.handlers if fnmatchcase(session, one.pattern)), None)
 
 
@@ -130,37 +130,37 @@ def _is_redefinition(old: Function, new: Function) -> bool:
 
 
 def state_of(handler: Handler, packed: bytes) -> Any:
-    """The state in a commit; a new one if it has none."""
+    """Deserialize the state of a commit, or return a new state if `packed` is empty."""
     return StateCodec(handler.state).load(packed)
 
 
 class Superseded(BaseException):
-    """Another worker has gone on with this session: nothing more of this call counts. Handlers should let it pass."""
+    """Another worker has taken over the session, so this call's results are discarded. Handlers must not catch this."""
 
 
 class Host(Protocol):
-    """The worker, as a call sees it."""
+    """The worker's interface to a call."""
 
     limits: Limits
 
     def now_us(self) -> int:
-        """Unix time."""
+        """Return the Unix time in microseconds."""
 
     async def is_newest(self, cell: Cell) -> bool:
-        """Whether this worker has the session's newest commit."""
+        """Return whether this worker has the session's newest commit."""
 
     async def work(self, function: Callable[[], Any]) -> Any:
-        """Call a step's function, without holding up other sessions."""
+        """Call a step's function without blocking other sessions."""
 
     async def keep(self, cell: Cell, result: Result) -> bool:
-        """Commit the result; whether it counts."""
+        """Commit the result, and return whether the commit succeeded."""
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
-        """Those of these messages that are there. It waits for as long as the system does not answer."""
+        """Return the untrimmed messages with `after` < seq <= `upto`, retrying until the system responds."""
 
 
 class Context:
-    """What a handler may do. Its `state`, sends and timers count together when it returns, and not at all if it raises."""
+    """A handler's API. Its `state`, sends and timers are committed atomically when it returns, and discarded if it raises."""
 
     __slots__ = ("_call", "state")
 
@@ -170,20 +170,19 @@ class Context:
 
     @property
     def key(self) -> str:
-        """Names this event, and is the same at each attempt: an idempotency key for other systems."""
+        """A unique id of this event that is the same on every attempt. Use it as an idempotency key for other systems."""
         event = self._call.event
         return f"{self._call.cell.sender[1:]}/{f'{event.timer}@{event.at_us}' if event.timer else event.seq}"
 
     @property
     def newer(self) -> bool:
-        """Whether the worker knows of a later message. The handler's own messages do not count."""
+        """Whether the worker knows of a later message in the session, other than the handler's own messages."""
         cell, seq = self._call.cell, self._call.event.seq or self._call.cursor
         later = (run for run in reversed(cell.waiting) if run.first_seq + len(run.bodies) - 1 > seq)
         return any(sender_of(run.sender_id) != cell.sender for run in later)
 
     def send(self, session: str, body: bytes) -> None:
-        """Send a message when this event is committed. It is stored exactly once, in the order of the calls for that session.
-        Its sender is "@GROUP/SESSION"."""
+        """Send a message as "@GROUP/SESSION" when this event commits. It is stored exactly once, in call order per session."""
         self._check_counts("send")
         call, body = self._call, as_bytes(body)
         call.sends.append((check_writable(session), body))
@@ -192,34 +191,37 @@ class Context:
     def later(
         self, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0, name: str, body: bytes = b""
     ) -> None:
-        """Call this handler after that time, with ``event.timer == name`` and this body: never earlier by the workers' clocks,
-        and later after an outage. A time in the past fires at once. A timer that has this name already is moved."""
+        """Set a timer that calls this handler after the given delay, with ``event.timer == name`` and this body.
+
+        The timer never fires early by the workers' clocks, but can fire late after an outage. A negative delay fires
+        immediately. An existing timer with the same name is rescheduled.
+        """
         self._check_counts("later")
         total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
         if not total_s <= LATER_S_MAX:
-            raise InvalidRange(f"a timer in {total_s} s: give a number, and 100 years at most")
+            raise InvalidRange(f"a timer in {total_s} s: pass a number, and 100 years at most")
         timer = self._call.host.now_us() + math.ceil(1e6 * max(0, total_s)), as_bytes(body)
         self._call.timers = {**self._call.timers, _check_name("timer", name): timer}
 
     def cancel(self, name: str) -> bool:
-        """End the timer of this name; return whether there was one."""
+        """Cancel the timer with this name, and return whether it existed."""
         self._check_counts("cancel")
         timers = self._call.timers
         self._call.timers = {other: timer for other, timer in timers.items() if other != name}
         return name in timers
 
     def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
-        """``await ctx.once("charge", pay, ctx.key)``: the result of ``pay(ctx.key)``, which is stored before it is returned.
+        """Run a durable step: ``await ctx.once("charge", pay, ctx.key)`` stores the result of ``pay(ctx.key)`` and returns it.
 
-        The work is done at least once, and never again when its result is stored: each later attempt at this event gets the
-        same one under this name. If the work raises, nothing is stored. A plain function runs in a thread. The result must be
-        made of None, bool, int, float, str, bytes, list and dict. (Restate's `ctx.run`, without a replay of earlier events.)
+        The work runs at least once, and never again after its result is stored: later attempts at this event get the stored
+        result for this name. If the work raises, no result is stored. A plain function runs in a thread. docs/state.md lists
+        the supported result types. This resembles Restate's `ctx.run`, without a replay of earlier events.
         """
         self._check_async("once")
         return self._call.step_log().run(_check_name("step", name), work, arguments, options)
 
     def history(self, last: int = 100) -> Awaitable[list[Message]]:
-        """``await ctx.history(last=40)``: the session's messages up to this one, the oldest first, as far as they are there."""
+        """Return the session's `last` untrimmed messages up to this event, oldest first: ``await ctx.history(last=40)``."""
         self._check_async("history")
         call = self._call
         upto = call.event.seq or call.cursor
@@ -227,7 +229,7 @@ class Context:
 
     def _check_counts(self, what: str) -> None:
         if in_step.get():
-            raise UsageError(f"ctx.{what} in a step would be lost when that is not done again: call it after `await ctx.once`")
+            raise UsageError(f"ctx.{what} in a step would be lost when the step is skipped: call it after `await ctx.once`")
         if self._call.is_over:
             raise UsageError(f"ctx.{what} comes after its handler has ended: await all tasks that use ctx")
 
@@ -243,8 +245,7 @@ def _check_name(what: str, name: object) -> str:
 
 
 class Call:
-    """One call of a handler. `cursor` is the last message that it has finished; `sends` and `timers` are those of this
-    moment."""
+    """One call of a handler. `cursor` is the last finished message; `sends` and `timers` include the current event's."""
 
     __slots__ = (
         "_claimed_at",
@@ -274,12 +275,12 @@ class Call:
         self.sends_bytes = self._done_sends = 0
         self._steps: Mapping[str, bytes] = commit.steps
         self._log: StepLog | None = None
-        self._claimed_at = -1  # the cursor in its last claim
+        self._claimed_at = -1  # The cursor at the time of the last claim.
         self.is_over = False
-        self.outcome: Result | None = None  # what `run` has returned
+        self.outcome: Result | None = None  # The return value of `run`.
 
     async def run(self) -> Result:
-        """Handle the events; whatever the handler raises is in the result. It awaits nothing unless the handler is async."""
+        """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""
         handler, limits, now_us = self.cell.handler, self.host.limits, self.host.now_us
         function, context, codec = handler.function, Context(self), StateCodec(handler.state)
         end_us = now_us() + 1000 * limits.call_ms
@@ -308,7 +309,7 @@ class Call:
             self._steps = {}
         except InvariantBroken:
             raise
-        except BaseException as error:  # also `sys.exit`, `GeneratorExit`, or a cancelled task that the handler has awaited
+        except BaseException as error:  # Includes `sys.exit`, `GeneratorExit`, and a cancelled task that was awaited.
             self.outcome = self.end(_traceback(error), attempts_allowed_by(error))
         else:
             self.is_over = True
@@ -316,7 +317,7 @@ class Call:
         return self.outcome
 
     def end(self, reason: str | None = None, attempts_max: int | None = None) -> Result:
-        """End the call in the middle of an event, and return what counts of it. With a `reason`, that event has failed."""
+        """Abort the current event and return the part of the call to commit. With a `reason`, the event counts as failed."""
         self.is_over = True
         if reason is None:
             return self._result()
@@ -330,7 +331,7 @@ class Call:
         return not self.is_over and self._claimed_at != self.cursor and self._order.claiming is not Claiming.NEVER
 
     async def claim(self) -> None:
-        """Commit the finished events with a claim on the session. If that commit does not count, the call is over."""
+        """Commit the finished events with a claim on the session. If that commit fails, the call is over."""
         if not self.can_claim:
             return
         result = self._result()._replace(is_claim=True)
@@ -352,7 +353,7 @@ class Call:
             await self.claim()
             self.check_current(event)
         elif not await self.host.is_newest(self.cell):
-            await self.keep(event)  # this fails, and so tells the dispatcher
+            await self.keep(event)  # This commit will conflict, which notifies the dispatcher.
 
     async def work(self, function: Callable[[], Any]) -> Any:
         """See `StepHost`."""
@@ -371,7 +372,7 @@ class Call:
         self.check_current(event)
 
     def check_current(self, event: Event) -> None:
-        """A task that the handler has left behind must not keep steps for another event."""
+        """Raise `Superseded` unless `event` is current, so that a leftover task cannot record steps for another event."""
         if self.is_over or event is not self.event:
             raise Superseded
 
@@ -403,7 +404,7 @@ class Call:
 
 
 def _traceback(error: BaseException) -> str:
-    """The error with its traceback, from the handler on."""
+    """Format the error with its traceback, starting at the handler's frame."""
     frames = error.__traceback__.tb_next if error.__traceback__ is not None else None
     text = "".join(traceback.format_exception(type(error), error, frames))
     if frames is None or frames.tb_frame.f_globals.get("__name__", "").startswith(("msgpack", __package__)):

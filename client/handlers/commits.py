@@ -1,17 +1,17 @@
-"""What a group of handlers keeps in the log, and under which names. All of it is ordinary messages, in reserved sessions:
+"""The records that a handler group stores in the log. All are ordinary messages in reserved sessions:
 
-    $trilogue/commits/GROUP/SESSION~K    the session's commits; the newest one is all that is true of it
-    $trilogue/checkpoints/GROUP~K        where the next worker of the partition begins to look
-    $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: look at this session then. One for each ten minutes
+    $trilogue/commits/GROUP/SESSION~K    the session's commits; the newest one holds its complete state
+    $trilogue/checkpoints/GROUP~K        where the partition's next worker resumes
+    $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: check this session at that time. One session per ten minutes
     $trilogue/parked/GROUP~K             sessions that were parked, for `trilogue handlers status`
     $trilogue/takeovers/GROUP~K          how many workers in a row took the partition and did not finish its backlog
     $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
 
-K is the lowest number that leads the name to the partition of the sessions that it is about. So retention, which removes a
-partition's oldest frames, never removes a commit and keeps the messages that were handled before it.
+K is the lowest number that maps the name to the partition of the sessions that it describes. So retention, which deletes a
+partition's oldest frames, never deletes a commit while keeping the messages that were handled before it.
 
-Commits and checkpoints are written under one identity, `WRITER`: whoever builds on number k writes k + 1, and one succeeds. A
-later version may add items at their end.
+All workers write commits and checkpoints under one sender id, `WRITER`. A worker that has read number k writes k + 1, so only
+one of them succeeds. Later versions may append fields to these records.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ WORKERS: Final = f"{RESERVED}workers/"
 WRITER: Final = sender_id_of("$", SHARED_ID)
 SPAN_US: Final = 600_000_000
 AT_ONCE: Final = 0
-"""When an operator's alarm is due."""
+"""The due time of an operator's alarm."""
 REMOVED: Final = b""
 """The last checkpoint of a group that was removed."""
 PLAIN_NAME_BYTES_MAX: Final = 160
@@ -50,15 +50,15 @@ pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
 def unpack(body: bytes) -> Any:
-    """The inverse of `pack`."""
+    """Deserialize a body that `pack` produced."""
     return msgpack.unpackb(body, strict_map_key=False)
 
 
 class Parked(NamedTuple):
-    """Why a session waits: for its next attempt at `retry_us`, or else for an operator.
+    """The reason why a session is waiting, either for a retry at `retry_us` or for an operator.
 
-    `skip` passes over the messages up to `seq`, the `timer`, and the `refused` sends. A worker that does not know `retry_us`
-    leaves the session parked.
+    The `skip` command skips the messages up to `seq`, the `timer` and the `refused` sends. An older worker that does not know
+    `retry_us` leaves the session parked.
     """
 
     reason: str
@@ -67,32 +67,32 @@ class Parked(NamedTuple):
     timer: str = ""
     refused: Sequence[Send] = ()
     is_paused: bool = False
-    attempts: int = 0  # that have failed
+    attempts: int = 0  # Number of failed attempts.
     retry_us: int = 0
 
 
 class Claim(NamedTuple):
     """A worker is running a call of this session, so other workers wait for it."""
 
-    worker: str  # its name in the feed
-    token: bytes  # distinguishes workers that have the same name
-    since_us: int  # when the call began
-    deaths: int  # workers that died with a claim since the session last made progress
-    is_seized: bool = False  # it has replaced an expired claim
+    worker: str  # The worker's name in the feed.
+    token: bytes  # Distinguishes workers that have the same name.
+    since_us: int  # When the call began.
+    deaths: int  # Number of workers that died with a claim since the session last made progress.
+    is_seized: bool = False  # True if this claim replaced an expired claim.
 
 
 class Commit(NamedTuple):
-    """All that is true of a session when its messages up to `cursor` are handled. Nobody changes its parts."""
+    """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable."""
 
     cursor: int
     state: bytes = b""
     timers: Timers = {}  # noqa: RUF012
-    alarm_us: int = 0  # when the alarm is due that was set for the timers; 0: none is set
-    steps: Mapping[str, bytes] = {}  # results of `once`, of an event that is not finished
-    steps_timer: str = ""  # that event, if it is a timer; otherwise it is the next message
-    sends: Sequence[Send] = ()  # they leave when this commit is stored
-    identity: int = 0  # under which the session sends now
-    next_n: Mapping[str, int] = {}  # its next number for each target; empty: the next send takes a new identity
+    alarm_us: int = 0  # Due time of the alarm that was set for the timers, or 0 if there is none.
+    steps: Mapping[str, bytes] = {}  # Results of `once` in the unfinished event.
+    steps_timer: str = ""  # The unfinished event's timer name, or "" if that event is the next message.
+    sends: Sequence[Send] = ()  # Sent after this commit is stored.
+    identity: int = 0  # Determines the sender id of the session's sends.
+    next_n: Mapping[str, int] = {}  # The next message number per target. If empty, the next send takes a new identity.
     parked: Parked | None = None
     claim: Claim | None = None
 
@@ -102,9 +102,9 @@ class Commit(NamedTuple):
         return self.parked is not None and not self.parked.retry_us
 
     def sending(self, sends: Iterable[tuple[str, bytes]], number: int, targets_max: int) -> Commit:
-        """This commit, which will have this `number`, with these sends in place of its own.
+        """Return a copy of this commit, which will be stored as `number`, with its sends replaced by `sends`.
 
-        When there are too many targets, their numbers are forgotten, and later sends begin at 1 under a new identity.
+        With more than `targets_max` targets, their numbers are dropped, and later sends start at 1 under a new identity.
         """
         bodies: dict[str, list[bytes]] = {}
         for target, body in sends:
@@ -115,12 +115,12 @@ class Commit(NamedTuple):
         return self._replace(sends=runs, identity=identity, next_n=next_n if len(next_n) <= targets_max else {})
 
     def retried(self) -> Commit:
-        """The commit that lets a parked session go on where it has stopped."""
+        """Return the commit that resumes a parked session at the failed event."""
         assert self.parked is not None
         return self._replace(parked=None, claim=None, alarm_us=0, sends=[*self.sends, *self.parked.refused])
 
     def skipped(self) -> Commit:
-        """The commit that lets a parked session go on behind what has failed."""
+        """Return the commit that resumes a parked session after the failed event."""
         parked = self.parked
         assert parked is not None
         timers = {name: timer for name, timer in self.timers.items() if name != parked.timer}
@@ -128,13 +128,13 @@ class Commit(NamedTuple):
         return self._replace(parked=None, claim=None, alarm_us=0, cursor=parked.seq, timers=timers, steps=steps)
 
     def paused(self, now_us: int) -> Commit:
-        """The commit that holds a session. As all of an operator's, it keeps the sends: they may not be stored yet."""
+        """Return the commit that pauses the session. Like all operator commits it keeps the sends, which may be unsent."""
         timer = self.parked.timer if self.parked else self.steps_timer if self.steps or self.claim else ""
         return self._replace(parked=Parked("an operator has paused it", now_us, self.cursor, timer, is_paused=True), claim=None)
 
 
 def commit_of(body: bytes) -> Commit:
-    """The commit in a message."""
+    """Deserialize a commit, ignoring fields from later versions."""
     items = unpack(body)[: len(Commit._fields)]
     for at, kind in _NESTED:
         if at < len(items) and items[at] is not None:
@@ -146,52 +146,53 @@ _NESTED: Final[list[tuple[int, Any]]] = [(Commit._fields.index("parked"), Parked
 
 
 class Checkpoint(NamedTuple):
-    """Up to `frame`, all messages of sessions that match `patterns` are handled. Alarms of spans before `span` have rung.
+    """A group's progress in a partition: all messages up to `frame` in sessions that match `patterns` are handled, and all
+    alarms of time spans before `span` have fired.
 
-    Neither holds for the sessions in `busy`. Each of these comes with the seq before the first message that was seen of it.
+    The sessions in `busy` are exempt from both. Each maps to the seq before its first message that the worker has seen.
     """
 
     frame: int
     span: int
     busy: Mapping[str, int | None]
     patterns: Sequence[str]
-    begin: int  # the group has nothing to do with the frames up to this one
+    begin: int  # The group ignores all frames up to this number.
 
 
 def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
-    """The checkpoint in a message. If retention has removed that, it has removed all that was handled before, too."""
+    """Deserialize a checkpoint. If retention deleted it, start at frame 0, since all handled messages were deleted too."""
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
     return Checkpoint._make(unpack(body)[: len(Checkpoint._fields)])
 
 
 def check_group(group: object) -> str:
-    """Return `group` if it can name a group; raise `UsageError` otherwise."""
+    """Return `group` if it is a valid group name, and raise `UsageError` otherwise."""
     if not isinstance(group, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", group):
-        raise UsageError(f"{group!r} cannot name a group of handlers: take up to 64 letters, digits, '-', '_' and '.'")
+        raise UsageError(f"{group!r} cannot name a group of handlers: use up to 64 letters, digits, '-', '_' and '.'")
     return group
 
 
 class Names:
-    """The names that one group uses in one partition."""
+    """The names of a group's reserved sessions in one partition."""
 
     def __init__(self, group: str, partition: int, partitions: int) -> None:
         self.group, self.partition, self.partitions = group, partition, partitions
         self.checkpoints = self._here(f"{CHECKPOINTS}{group}")
         self.parked = self._here(f"{PARKED}{group}")
         self.takeovers, self.workers = self._here(f"{TAKEOVERS}{group}"), self._here(f"{WORKERS}{group}")
-        self.all_commits, self.all_alarms = f"{COMMITS}{group}/", f"{ALARMS}{group}/"  # how these names begin
+        self.all_commits, self.all_alarms = f"{COMMITS}{group}/", f"{ALARMS}{group}/"  # Name prefixes.
 
     def commits(self, session: str) -> str:
-        """The session that holds the commits of `session`."""
+        """Return the name of the session that holds the commits of `session`."""
         return self._here(self.all_commits + _plain(session))
 
     def alarms(self, span: int) -> str:
-        """The session that holds the alarms of a span."""
+        """Return the name of the session that holds the alarms of a time span."""
         return self._here(f"{self.all_alarms}{span}")
 
     def sender(self, session: str) -> str:
-        """The sender of what the handler of `session` sends."""
+        """Return the sender name under which the handler of `session` sends."""
         return f"@{self.group}/{_plain(session)}"
 
     def _here(self, name: str) -> str:
@@ -202,8 +203,8 @@ class Names:
 
 
 def _plain(session: str) -> str:
-    """The name itself if it can be part of other names; otherwise its digest."""
+    """Return the session name if it is short and printable enough to embed in other names, and otherwise its digest."""
     encoded = session.encode()
     if len(encoded) <= PLAIN_NAME_BYTES_MAX and session.isprintable():
         return session
-    return f"{RESERVED}{blake2b(encoded, digest_size=16).hexdigest()}"  # no session that has a handler begins so
+    return f"{RESERVED}{blake2b(encoded, digest_size=16).hexdigest()}"  # No handled session has this prefix.

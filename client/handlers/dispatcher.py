@@ -1,36 +1,35 @@
-"""The rules of a worker, for one group in one partition: which handler is called with what, and what is written when.
+"""The state machine of a worker for one group and partition: decides which handlers to call and what to write.
 
-Pure: events are method calls, and what is to be done gathers in `effects`. Any number of dispatchers may believe that the
-partition is theirs, and any may stop at any point: work is then done twice, and counts once. Rules:
+Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own the partition,
+and any may stop at any point. Work is then duplicated, but takes effect once. Rules:
 
-*A session*
-1. What a call has done counts when it is stored as commit k + 1, where k is the commit that it began with.
-2. After any other answer than "newly stored", all that is in memory of the commit is forgotten, and the newest one is loaded.
-   That includes "duplicate": the system says so of any body if number k + 1 was trimmed.
-3. A commit's sends leave when it is stored, and the next commit when they are. Whoever loads a commit sends them again, under
-   the numbers that stand in it.
-4. The next message is the one after the cursor. News may come twice, or with a hole: then the messages are read.
-5. An event that has steps comes before all others. A timer that is due comes after the messages that were stored before it.
-6. A failed event is retried as its handler's policy says. The first short delays pass in memory; later ones are committed, with
-   an alarm. After the last attempt the session is parked, or the event is dead-lettered in the commit that passes over it.
-   A session is also parked if its next message was trimmed.
-7. A session without a commit begins with its first message that is still there; in a group that began later, with the first one
-   after that beginning.
+*Sessions*
+1. A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
+2. After any response other than "newly stored", the cached commit is dropped and the newest commit is loaded. This includes
+   "duplicate", which the system reports for any body if number k + 1 was trimmed.
+3. A commit's sends are written after the commit is stored, and the next commit after they are stored. A worker that loads a
+   commit repeats its sends under the recorded numbers.
+4. The next message is the one after the cursor. The feed may have duplicates or gaps; missing messages are read from a store.
+5. An event that has steps runs before all others. A due timer runs after the messages that were stored before its due time.
+6. A failed event is retried according to its handler's policy. The first short delays are kept in memory; later ones are
+   committed with an alarm. After the last attempt the session is parked, or the event is dead-lettered in the commit that skips
+   it. A session is also parked if its next message was trimmed.
+7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
 8. Only commits below the newest one are trimmed.
 
-*Timers* stand in the commit. An *alarm* tells whoever works then to look at the session.
+*Timers* are stored in the commit. An *alarm* makes the partition's current worker check the session at a given time.
 
-9. A commit with timers sends an alarm for the earliest, unless one is set that rings no later.
-10. When an alarm rings, the commit is loaded anew. If timers are left, the session sets a new alarm before it is idle.
-11. Alarms come with the news. Those of later spans are passed over, and read when their span begins.
+9. A commit with timers sends an alarm for the earliest timer, unless an alarm is already set for that time or earlier.
+10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
+11. Alarms arrive through the feed. Alarms of later time spans are skipped, and read when their span begins.
 
 *Checkpoints*
-12. A checkpoint names all busy sessions. Whoever begins there treats them as if their alarms had rung.
-13. Checkpoints follow each other as commits do: after a conflict the dispatcher goes on from the newest one.
-14. A span's alarms are trimmed when a checkpoint has passed them.
-15. If the group has got a new pattern, all is looked through again from the group's beginning.
-16. While more sessions are busy than a checkpoint can name, none is written, and no alarm rings. News are taken until that
-    checkpoint is overdue: the more messages wait, the fewer commits they need.
+12. A checkpoint lists all busy sessions. A worker that resumes from it treats them as if their alarms had fired.
+13. Checkpoints are numbered like commits. After a conflict the dispatcher resumes from the newest checkpoint.
+14. A span's alarms are trimmed once a checkpoint has passed them.
+15. If the group has a new pattern, the log is scanned again from the group's starting frame.
+16. While more sessions are busy than a checkpoint can list, no checkpoint is written and no alarm fires. The feed is consumed
+    until the checkpoint is overdue, because a larger backlog needs fewer commits per message.
 
 *Claims* prevent duplicate work, and find events that kill workers. No guarantee of rules 1 to 16 depends on them.
 
@@ -98,44 +97,44 @@ NEVER: Final = 1 << 62
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
 DEATHS_MAX: Final = 4
-CLAIMED_MESSAGES_MAX: Final = 256  # in a call that claims first
+CLAIMED_MESSAGES_MAX: Final = 256  # Limit for a call that claims its session first.
 CLAIM_POLL_MS: Final = 100
-REST_S_MAX: Final = 3  # a longer delay before a retry is committed
-ECHOES_MAX: Final = 100  # commits in a row in which a handler only feeds itself, before a warning
+REST_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
+ECHOES_MAX: Final = 100  # Warn after this many consecutive commits in which a handler only triggers itself.
 DUE_AT_ONCE_US: Final = 50_000
 
 
 class Dispatcher:
-    """Set `now_us` before an event; take `effects` away after it. Call `tick` when they are done, and at `due_us`."""
+    """Set `now_us` before each event and drain `effects` after it. Call `tick` when they are done, and at `due_us`."""
 
     def __init__(
         self, names: Names, patterns: Sequence[str], handler_of: Callable[[str], Any], limits: Limits, worker: str, token: bytes
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims."""
-        self.is_careful = False  # set by the worker after a predecessor died with this partition's backlog
+        self.is_careful = False  # Set by the worker if a predecessor died during this partition's backlog.
         self._worker, self._token = worker, token
         self.now_us = 0
         self.effects: list[Effect] = []
         self.is_on = False
         self.busy: dict[str, Cell] = {}
-        self._idle: OrderedDict[str, Cell] = OrderedDict()  # the longest unused first
+        self._idle: OrderedDict[str, Cell] = OrderedDict()  # In LRU order.
         self._idle_bytes = 0
         self._names, self._patterns, self._handler_of, self._limits = names, patterns, handler_of, limits
         # checkpoints
-        self._frame: int | None = None  # up to which news were taken; None until a checkpoint is loaded
+        self._frame: int | None = None  # The last frame consumed from the feed, or None until a checkpoint is loaded.
         self._begin = self._checkpoints = self._checkpoint_us = 0
-        self._has_changed = False  # since the last one
-        self._checkpointing: Effect | None = None  # answers to any other one are old
+        self._has_changed = False  # True if there was progress since the last checkpoint.
+        self._checkpointing: Effect | None = None  # The checkpoint load or write in flight; other responses are stale.
         # alarms
-        self._alarms: list[tuple[int, str]] = []  # a heap
+        self._alarms: list[tuple[int, str]] = []  # A heap of (due_us, session).
         self._span, self._span_name, self._span_head = 0, "", 0
-        self._loading: LoadAlarms | None = None  # the same
+        self._loading: LoadAlarms | None = None  # The alarm load in flight; other responses are stale.
         self._passed: list[Trim] = []
 
     # ------------------------------------------------------------------ the partition
 
     def turn(self, is_on: bool) -> None:
-        """It is this worker's turn, or not any more: then calls that have begun are committed, and no other one begins."""
+        """Gain or lose ownership of the partition. After a loss, running calls still commit, but no new call starts."""
         if is_on != self.is_on:
             self.is_on = is_on
             self._idle.clear()
@@ -144,23 +143,23 @@ class Dispatcher:
 
     @property
     def wants_above(self) -> int | None:
-        """Above which frame it wants news now; None: it wants none."""
+        """The frame to resume the feed after, or None to pause the feed."""
         limits = self._limits
         is_overdue = abs(self.now_us - self._checkpoint_us) >= 1000 * limits.checkpoint_overdue_ms
         busy_max = limits.checkpoint_sessions_max if is_overdue else limits.busy_sessions_max
         return self._frame if len(self.busy) <= busy_max else None
 
     def has_seen(self, frame: int) -> bool:
-        """Whether all sessions with messages up to this frame, or with alarms that are due, have been made busy."""
+        """Return whether all sessions with messages up to `frame`, or with due alarms, have been marked busy."""
         return self._frame is not None and self._frame >= frame and self._loading is None
 
     @property
     def _has_room(self) -> bool:
-        """Whether it knows its place, and a checkpoint could name all busy sessions."""
+        """Whether a checkpoint is loaded, and the next checkpoint could list all busy sessions."""
         return self._frame is not None and len(self.busy) <= self._limits.checkpoint_sessions_max
 
     def news(self, above: int, upto: int, runs: Iterable[Sequence[Any]], *, are_old: bool = False) -> None:
-        """These runs are in the frames above `above`, up to `upto`. Old ones may be trimmed, and their bodies are not used."""
+        """Consume the feed's runs in frames `above` + 1 to `upto`. With `are_old`, bodies may be trimmed and are ignored."""
         if above != self._frame:
             return
         self._frame = upto
@@ -183,20 +182,20 @@ class Dispatcher:
             self._go_on(cell)
 
     def tick(self) -> None:
-        """Let alarms ring, read the next ones, and write a checkpoint, as far as these are due."""
+        """Fire due alarms, load the next span's alarms, and write a checkpoint if one is due."""
         alarms, span = self._alarms, self.now_us // SPAN_US
         while self._has_room and alarms and alarms[0][0] <= self.now_us:
             self._ring(*heappop(alarms))
         if not self._has_room or self._loading is not None:
             return
-        if span != self._span:  # also if the clock was set back
+        if span != self._span:  # This is also true if the clock was set back.
             self._load_alarms(min(span, self._span + 1), span)
         elif self._checkpoint_due_us <= self.now_us:
             self._write_checkpoint()
 
     @property
     def due_us(self) -> int:
-        """When `tick` has something to do, if nothing else happens."""
+        """The time at which `tick` must be called if no other event occurs."""
         if not self._has_room or self._loading is not None:
             return NEVER
         return min(self._alarms[0][0] if self._alarms else NEVER, (self._span + 1) * SPAN_US, self._checkpoint_due_us)
@@ -204,11 +203,11 @@ class Dispatcher:
     # ------------------------------------------------------------------ checkpoints
 
     def checkpoint_loaded(self, asked: LoadCheckpoint, number: int, body: bytes | None) -> None:
-        """This is the newest checkpoint."""
+        """Resume from the newest checkpoint, which `asked` has loaded."""
         if asked is not self._checkpointing:
             return
         frame, span, busy, patterns, self._begin = checkpoint_of(body, self.now_us)
-        # Not another one at once: it would name the same sessions, and two workers would wake them for each other without end.
+        # Delay the next checkpoint: it would list the same sessions, and two workers would keep waking them for each other.
         self._checkpointing, self._checkpoints, self._checkpoint_us = None, number, self.now_us
         self._frame = frame if {*self._patterns} <= {*patterns} else self._begin
         self._load_alarms(span, span)
@@ -248,7 +247,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ alarms
 
     def alarms_loaded(self, asked: LoadAlarms, span: int, runs: Iterable[Sequence[Any]]) -> None:
-        """These are the alarms of the span."""
+        """Schedule the alarms of a time span, which `asked` has loaded."""
         if asked is not self._loading:
             return
         if self._span_head and span > self._span:
@@ -259,7 +258,7 @@ class Dispatcher:
             self._take_alarms(run)
 
     def _load_alarms(self, first: int, last: int) -> None:
-        if first <= self._span:  # the clock was set back: not all that was passed may have rung
+        if first <= self._span:  # The clock was set back, so alarms in passed spans may not have fired.
             self._passed = []
         self._loading = LoadAlarms(first, min(last, first + self._limits.subscribe_sessions_max - 1))
         self.effects.append(self._loading)
@@ -273,7 +272,7 @@ class Dispatcher:
             self._span_head = max(self._span_head, run[4] + len(run[7]) - 1)
 
     def _ring(self, due_us: int, session: str, begins_after: int | None = None) -> None:
-        if due_us == AT_ONCE and session in self.busy:  # or an operator's commit would always come second
+        if due_us == AT_ONCE and session in self.busy:  # Pause, or an operator's commit would always lose the race.
             self.busy[session].rest_ms = self._limits.operator_ms
             self.busy[session].must_check = True
         cell = self.busy.get(session) or self._wake(session)
@@ -285,7 +284,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ sessions in memory
 
     def _wake(self, session: str) -> Cell | None:
-        """Make the session busy; None if it has no handler."""
+        """Mark the session busy and return its cell, or None if it has no handler."""
         cell = self._idle.pop(session, None)
         if cell is not None:
             self._idle_bytes -= cell.commit_bytes
@@ -307,7 +306,7 @@ class Dispatcher:
                 self._idle_bytes -= self._idle.popitem(last=False)[1].commit_bytes
 
     def _keep(self, cell: Cell, run: Sequence[Any]) -> None:
-        """Keep the run if it follows those that wait, and if the session has not used up its share of the memory."""
+        """Buffer the run if it directly follows the buffered runs and the session is within its share of memory."""
         waiting, bodies = cell.waiting, run[7]
         if waiting:
             follows = run[4] == waiting[-1].first_seq + len(waiting[-1].bodies)
@@ -320,7 +319,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ what a session does next
 
     def _go_on(self, cell: Cell) -> None:
-        """Do the session's next step, unless it waits for something."""
+        """Advance the session until it has to wait for a response or becomes idle."""
         while not cell.awaited:
             commit = cell.commit
             if cell.rest_ms and (cell.refused or not (cell.unsent or cell.results or cell.is_called)):
@@ -348,7 +347,7 @@ class Dispatcher:
         self._go_on(cell)
 
     def _begin_next(self, cell: Cell, commit: Commit) -> bool:
-        """Begin with the next event (rules 4, 5, 6, 10 and 18); False: there is nothing to do."""
+        """Start the next event (rules 4, 5, 6, 10 and 18). Return False if there is nothing to do."""
         parked, claim = commit.parked, commit.claim
         if parked is not None and not 0 < parked.retry_us <= self.now_us:
             if parked.retry_us and not commit.alarm_us:
@@ -387,8 +386,7 @@ class Dispatcher:
         return True
 
     def loaded(self, cell: Cell, number: int, body: bytes | None, head: int) -> None:
-        """This is the session's newest commit. No body: there never was one, or it is gone. `head`: 0 unless it was asked
-        for."""
+        """Handle a loaded commit. `body` is None if the commit is absent or trimmed; `head` is 0 unless it was requested."""
         before = cell.commit
         cell.number, cell.commit_bytes, cell.is_new = number, len(body or b""), body is None
         if body is not None:
@@ -398,11 +396,11 @@ class Dispatcher:
             cell.head = max(cell.head, head, commit.cursor + bool(commit.steps and not commit.steps_timer))
             if commit.parked is not None and commit.parked.retry_us:
                 cell.head = max(cell.head, commit.parked.seq)
-        elif cell.begins_after is None:  # an alarm of a session that was removed
+        elif cell.begins_after is None:  # The alarm belongs to a session that was removed.
             cell.commit, cell.head = Commit(0), 0
         else:
             cell.commit, cell.head = Commit(cell.begins_after if self._begin else 0), max(cell.head, head)
-            if number:  # the messages that were handled before it are gone, too: only a store can say which
+            if number:  # The handled messages were trimmed with the commit, and only a store knows which.
                 cell.waiting, cell.waiting_bytes = [], 0
         if before is None or before.cursor != cell.commit.cursor:
             cell.tries = 0
@@ -410,7 +408,7 @@ class Dispatcher:
         self._answered(cell)
 
     def read(self, asked: Read, runs: Sequence[Sequence[Any]]) -> None:
-        """These are the first messages that are there of those that were asked for."""
+        """Handle the response to a read, which has the first untrimmed messages of the requested range."""
         cell, commit = asked.cell, asked.cell.commit
         assert commit is not None
         cell.waiting, cell.waiting_bytes = [], 0
@@ -427,20 +425,20 @@ class Dispatcher:
         self._answered(cell)
 
     def rested(self, cell: Cell) -> None:
-        """The session has rested for long enough."""
+        """Resume the session after its delay."""
         cell.rest_ms = 0
         self._answered(cell)
 
     # ------------------------------------------------------------------ claims
 
     def still_running(self, cell: Cell) -> None:
-        """Call this periodically for a running call. It renews the claim (rule 18), or stands in for alarms (rules 16, 21)."""
+        """Call this periodically for a running call. It renews the claim (rule 18), or replaces alarms (rules 16, 21)."""
         if cell.is_called and not self._has_room:
             cell.must_check, cell.must_renew = True, not self.is_on
             self._go_on(cell)
 
     def checked(self, asked: Check, number: int, is_alive: bool) -> None:
-        """The session's newest commit has this number; `is_alive` is about the worker of the claim that was asked for."""
+        """Handle a check: `number` is that of the newest commit, and `is_alive` refers to the worker that holds the claim."""
         cell = asked.cell
         if number > cell.number:
             cell.commit = None
@@ -457,7 +455,7 @@ class Dispatcher:
         self._answered(cell)
 
     def _watch_call(self, cell: Cell) -> None:
-        """Cancel, check or renew for a call that is running and has no result to commit (rules 18 and 21)."""
+        """Cancel a running call, check its commit or renew its claim, while it has no result to commit (rules 18 and 21)."""
         commit = cell.commit
         if commit is None or commit.needs_operator:
             self.effects.append(Cancel(cell))
@@ -537,7 +535,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ commits and sends
 
     def handled(self, cell: Cell, result: Result | None) -> None:
-        """A call has ended, or wants a step to be kept. None: it was cancelled, or has not begun."""
+        """Handle the result of a call that has ended or needs a step committed. None means cancelled or never started."""
         require(cell.is_called, "only a handler that was called has a result")
         cell.is_called = result is not None and result.waiter is not None
         if result is not None:
@@ -551,7 +549,7 @@ class Dispatcher:
             if waiter is not None:
                 self.effects.append(Resume(waiter, False))
             return
-        require(last.cursor <= cursor <= cell.head, "a call goes on from the cursor, with messages that are there")
+        require(last.cursor <= cursor <= cell.head, "a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (failure is None and waiter is None):
             cell.tries = 0
         commit = Commit(cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n)
@@ -561,7 +559,7 @@ class Dispatcher:
             if sends or steps_timer:
                 self._count_echo(cell, last.cursor, commit, sends)
             self._commit(cell, commit, sends)
-        elif is_claim and cursor == last.cursor and self._holds(last):  # steps that begin together share one claim
+        elif is_claim and cursor == last.cursor and self._holds(last):  # Concurrent steps share one claim.
             self.effects.append(Resume(waiter, True))
         else:
             deaths = _deaths(cell, last) if is_claim else 0
@@ -585,7 +583,7 @@ class Dispatcher:
             self.effects.append(Warn(f"echo {cell.handler.pattern}", f"{text}: if that is not intended, check `event.own`"))
 
     def _tries_again(self, cell: Cell) -> bool:
-        """Count a refused send; return whether the session rests and tries again."""
+        """Count a refused send, and return whether it will be retried after a delay."""
         cell.tries += 1
         if cell.tries >= self._limits.call_tries_max:
             return False
@@ -593,7 +591,7 @@ class Dispatcher:
         return True
 
     def _commit(self, cell: Cell, commit: Commit, sends: Sequence[tuple[str, bytes]] = (), waiter: Any = None) -> None:
-        """Write the next commit, with these sends and those that it needs itself."""
+        """Write the next commit with `sends`, plus the alarm and the parking note that it needs."""
         parked, due_us = commit.parked, None
         if parked is not None:
             if cell.commit is None or cell.commit.parked is None or not parked.retry_us:
@@ -622,7 +620,7 @@ class Dispatcher:
             self._await(cell, Write(target, sender_id, first_n, bodies, cell, send))
 
     def written(self, write: Write, outcome: Written | None) -> None:
-        """This is what became of a write; None: nobody knows."""
+        """Handle the outcome of a write, which is None if it is unknown."""
         cell = write.cell
         if cell is not None and write.sender_id != WRITER:
             self._sent(cell, write, outcome)
@@ -643,18 +641,19 @@ class Dispatcher:
         self._answered(cell)
 
     def _sent(self, cell: Cell, write: Write, outcome: Written | None) -> None:
-        """A send is refused only by a SessionActor that was replaced, or if its target is closed, or has another past."""
+        """Handle a send's outcome. It is refused only by a replaced SessionActor, or if its target is closed or was
+        restored."""
         if outcome is None:
             self.effects.append(write)
             return
         if (commit := cell.commit) is None:
-            violated("a send has left before its commit")
+            violated("a send was written before its commit")
         if outcome.code != Code.OK:
             cell.unsent, cell.refused = [*cell.unsent, write.what], True
         if cell.awaited == 1 and cell.refused and not self._tries_again(cell):
             refused, cell.unsent, cell.refused = cell.unsent, (), False
             if not commit.needs_operator:
-                reason = f"session {refused[0][0]!r} refuses what was sent to it: is it closed, or was a backup restored?"
+                reason = f"session {refused[0][0]!r} refuses the handler's messages: is it closed, or was a backup restored?"
                 parked = Parked(reason, self.now_us, commit.cursor, refused=refused)
                 self._commit(cell, commit._replace(parked=parked, next_n={}, claim=None))
         self._answered(cell)
@@ -671,7 +670,7 @@ def _up_to(runs: Sequence[Waiting], seq: int) -> list[Waiting]:
 
 
 def _after(cell: Cell, cursor: int) -> list[Waiting]:
-    """Forget the runs that are handled. Returns the others if the first of them has the message after the cursor."""
+    """Drop the handled runs. Return the rest if they start with the message after `cursor`, and otherwise []."""
     waiting, done = cell.waiting, 0
     for run in waiting:
         if run.first_seq + len(run.bodies) > cursor + 1:

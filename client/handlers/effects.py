@@ -1,4 +1,4 @@
-"""What the ``dispatcher`` exchanges with its worker: a session in memory, the result of a call, and the effects."""
+"""The types that the ``dispatcher`` exchanges with its worker: in-memory session state, call results and effects."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from trilogue.client.handlers.commits import Claim, Commit, Parked, Send, Timers
 
 
 class Waiting(NamedTuple):
-    """A run of messages that wait for their handler."""
+    """A run of messages that are waiting to be handled."""
 
     first_seq: int
     sender_id: str
@@ -20,7 +20,7 @@ class Waiting(NamedTuple):
 
 
 class Result(NamedTuple):
-    """What a call has done since its last result. With a `waiter` the call resumes when it is told to (`Resume`)."""
+    """A call's output since its last result. If `waiter` is set, the call is suspended until a `Resume` effect."""
 
     cursor: int
     state: bytes
@@ -30,20 +30,20 @@ class Result(NamedTuple):
     sends: Sequence[tuple[str, bytes]]
     failure: Parked | None = None
     waiter: Any = None
-    is_claim: bool = False  # the call only needs the session to be claimed
-    attempts_max: int | None = None  # the limit that the failure puts on the retry policy
+    is_claim: bool = False  # True if the call only needs to claim the session.
+    attempts_max: int | None = None  # The cap that the failure puts on the retry policy's attempts.
 
 
 class Claiming(Enum):
     """When a call claims its session."""
 
-    ON_DEMAND = auto()  # before its first step, or when it turns out to be slow
-    FIRST = auto()  # before the handler runs, which may kill the worker
-    NEVER = auto()  # an unresponsive worker has a claim and may still finish: the first commit wins
+    ON_DEMAND = auto()  # Before the first step, or when the call turns out to be slow.
+    FIRST = auto()  # Before the handler runs, because it may kill the worker.
+    NEVER = auto()  # An unresponsive worker has a claim and may still finish, so the first commit wins.
 
 
 class Cell:
-    """One session in memory. Others only read it."""
+    """The in-memory state of one session. Only the dispatcher modifies it."""
 
     __slots__ = (
         "awaited", "begins_after", "called_us", "commit", "commit_bytes", "dead_claim", "echoes", "expired_claim", "failed_us",
@@ -55,37 +55,37 @@ class Cell:
     def __init__(self, session: str, name: str, sender: str, handler: Any) -> None:
         self.session, self.name, self.sender, self.handler = session, name, sender, handler
         self.number = self.commit_bytes = 0
-        self.commit: Commit | None = None  # number `number` of the session `name`; None: it must be loaded
-        self.is_new = False  # there is none, and `commit` only says where to begin
-        self.is_stale = False  # an alarm has rung since it was loaded
-        self.rang_us = 0  # the latest alarm that has rung
-        self.begins_after: int | None = None  # the seq before the first message that was seen
-        self.head = 0  # the last seq that is known
-        self.waiting: list[Waiting] = []  # without a hole
+        self.commit: Commit | None = None  # Message `number` of the session `name`, or None if it must be loaded.
+        self.is_new = False  # True if no commit is stored, and `commit` only holds the starting cursor.
+        self.is_stale = False  # True if an alarm has fired since the commit was loaded.
+        self.rang_us = 0  # Due time of the latest alarm that has fired.
+        self.begins_after: int | None = None  # The seq before the first message that this worker has seen.
+        self.head = 0  # The last known seq.
+        self.waiting: list[Waiting] = []  # Consecutive runs, without gaps.
         self.waiting_bytes = 0
-        self.awaited = 0  # answers: nothing happens before all have come
+        self.awaited = 0  # Number of outstanding responses; the session is blocked until it is 0.
         self.is_called = False
         self.results: list[Result] = []
         self.unsent: Sequence[Send] = ()
-        self.refused = False  # whether one of them was
+        self.refused = False  # True if one of the sends was refused.
         self.tries = self.rest_ms = 0
-        self.called_us = self.failed_us = 0  # when the call began, and when the event first failed
-        self.must_check = self.must_renew = False  # for the running call
-        self.watched: tuple[int, int] | None = None  # a commit with another worker's claim, and when it was first seen
-        self.dead_claim = self.expired_claim = -1  # the number of a commit whose claim has ended in this way
-        self.singly_upto = 0  # messages up to this one may have killed a worker
-        self.echoes = 0  # commits in a row in which the handler only fed itself
+        self.called_us = self.failed_us = 0  # When the call began, and when the event first failed.
+        self.must_check = self.must_renew = False  # Pending commit check and claim renewal for the running call.
+        self.watched: tuple[int, int] | None = None  # A commit with another worker's claim, and when it was first seen.
+        self.dead_claim = self.expired_claim = -1  # The number of the commit whose claim's worker died or timed out.
+        self.singly_upto = 0  # Messages up to this seq may have killed a worker.
+        self.echoes = 0  # Consecutive commits in which the handler only triggered itself.
 
 
 class Load(NamedTuple):
-    """Read the session's newest commit; `with_head`: and its last seq. Answered by `loaded`."""
+    """Read the session's newest commit, and its last seq if `with_head` is set. The response event is `loaded`."""
 
     cell: Cell
     with_head: bool
 
 
 class Read(NamedTuple):
-    """Read the messages after `after`, up to `upto`, or the first of them. Answered by `read`."""
+    """Read the messages with `after` < seq <= `upto`, or a prefix of them. The response event is `read`."""
 
     cell: Cell
     after: int
@@ -93,45 +93,46 @@ class Read(NamedTuple):
 
 
 class Handle(NamedTuple):
-    """Call the handler, from this commit on, with a timer or with these messages. Answered by `handled`."""
+    """Call the handler on a timer or on these messages, starting from `commit`. The response event is `handled`."""
 
     cell: Cell
     commit: Commit
     timer: str
     runs: Sequence[Waiting]
     claiming: Claiming = Claiming.ON_DEMAND
-    deaths: int = 0  # workers that have died during this event
+    deaths: int = 0  # Number of workers that have died during this event.
 
 
 class Cancel(NamedTuple):
-    """End the session's call, whose results cannot count any more. Answered by `handled`."""
+    """Cancel the session's call, whose results can no longer be committed. The response event is `handled`."""
 
     cell: Cell
 
 
 class Check(NamedTuple):
-    """Find the number of the session's newest commit, and whether this claim's worker is alive. Answered by `checked`."""
+    """Get the number of the session's newest commit, and whether the claim's worker is alive. The response event is
+    `checked`."""
 
     cell: Cell
     claim: Claim | None
 
 
 class Warn(NamedTuple):
-    """Report a probable mistake in a handler, once for each `key`. It is not answered."""
+    """Report a probable mistake in a handler, once per `key`. There is no response event."""
 
     key: str
     text: str
 
 
 class Resume(NamedTuple):
-    """Tell a call that waits whether its step is stored. If not, it must end."""
+    """Notify a suspended call whether its step was stored. If it was not, the call must abort."""
 
     waiter: Any
     is_stored: bool
 
 
 class Write(NamedTuple):
-    """Write a run. Answered by `written`. `what` it is, is for the dispatcher alone."""
+    """Write a run. The response event is `written`. `what` is context that only the dispatcher uses."""
 
     session: str
     sender_id: str
@@ -143,27 +144,27 @@ class Write(NamedTuple):
 
 
 class Rest(NamedTuple):
-    """Wait. Answered by `rested`."""
+    """Wait for `ms` milliseconds. The response event is `rested`."""
 
     cell: Cell
     ms: int
 
 
 class Trim(NamedTuple):
-    """Trim a session. It may fail, and is not answered."""
+    """Trim a session on a best-effort basis. There is no response event."""
 
     session: str
     before: int
 
 
 class LoadCheckpoint(NamedTuple):
-    """Read the newest message of this session. Answered by `checkpoint_loaded`."""
+    """Read the newest message of the checkpoint session. The response event is `checkpoint_loaded`."""
 
     session: str
 
 
 class LoadAlarms(NamedTuple):
-    """Read the first of these spans that has alarms, or else the last one. Answered by `alarms_loaded`."""
+    """Read the first of these time spans that has alarms, or else the last. The response event is `alarms_loaded`."""
 
     first: int
     last: int

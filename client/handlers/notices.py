@@ -19,14 +19,14 @@ from trilogue.client.handlers.commits import Names, pack, unpack
 
 logger = logging.getLogger(__name__)
 
-WARNINGS_MAX: Final = 32  # of one worker
+WARNINGS_MAX: Final = 32  # Per worker.
 NOTICES_KEPT_MAX: Final = 1_024
 REFRESH_S: Final = 600.0
 COMPARE_AFTER_S: Final = 1.0
 
 
 class Notice(NamedTuple):
-    """What a worker says about itself. A later version may add items."""
+    """The patterns and warnings that a worker publishes. Later versions may append fields."""
 
     worker: str
     patterns: Sequence[str]

@@ -1,7 +1,7 @@
-"""What programs and people do to a group of handlers: begin it, read a state, see what is behind, unpark, remove.
+"""Operations on a handler group: create it, read a session's state, report its backlog, unpark a session, remove the group.
 
-None of it needs a worker. An operator changes a session as a worker does, by the next commit, and then sets an alarm, so that
-whoever works looks at the session. All of it may be done again after a failure.
+None needs a worker. An operator changes a session by writing its next commit, as a worker does, and then sets an alarm so that
+the current worker reloads it. Every operation can be repeated after a failure.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ async def _wake(access: Access, names: Names, session: str) -> None:
     await access.note(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
 
 
-# ---------------------------------------------------------------------- a group's beginning and end
+# ---------------------------------------------------------------------- creating and removing a group
 
 
 async def begin_group(client: Client, group: Group) -> None:
@@ -86,12 +86,12 @@ async def begin_group(client: Client, group: Group) -> None:
 
 
 async def has_retention(client: Client) -> bool:
-    """Whether the system removes old messages by itself."""
+    """Return whether the system deletes old messages automatically."""
     return await Access(client, 0).links.ask(0, lambda said: bool(said["keep_s"] or said["keep_bytes"]), Say.STATUS)
 
 
 async def groups(client: Client) -> list[str]:
-    """The names of all groups that have begun, and were not removed."""
+    """Return the names of all groups that were created and not removed."""
     access = Access(client, 0)
     access.links.routes.trust.need_all_rights("look after handlers")
     sessions = [one.session async for one in access.named(CHECKPOINTS)]
@@ -100,16 +100,16 @@ async def groups(client: Client) -> list[str]:
 
 
 async def remove(client: Client, group: str) -> int:
-    """Delete all states and timers of the group; return of how many sessions. Raises `UsageError` while it has workers."""
+    """Delete the group's states and timers, and return the number of sessions. Raises `UsageError` if it has workers."""
     places, removed = await _places(client, group), 0
     if any(await asyncio.gather(*(workers_of(*place) for place in places))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
-    for access, names in reversed(places):  # `groups` names it until all is done
+    for access, names in reversed(places):  # Partition 0 goes last, so that `groups` lists the group until the end.
         removed += await _trim_all(access, names.all_commits)
         await _trim_all(access, names.all_alarms)
         heads = await access.heads([names.checkpoints, names.parked, names.takeovers, names.workers])
         if not await access.write_next(names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
-            raise UsageError(f"a worker of {group} has begun meanwhile: stop it, and remove the group again")
+            raise UsageError(f"a worker of {group} has started meanwhile: stop it, and remove the group again")
         for session, head in heads.items():
             await access.history.trim(session, head + 1)
     return removed
@@ -136,7 +136,7 @@ async def _trim_all(access: Access, prefix: str) -> int:
 
 
 async def state(client: Client, group: Group, session: str, after: int, timeout_s: float | None) -> Any:
-    """As `App.state`."""
+    """Implement `App.state`."""
     access, names = await _place_of(client, group.name, session)
     handler = group.handler_of(session)
     if handler is None:
@@ -146,7 +146,7 @@ async def state(client: Client, group: Group, session: str, after: int, timeout_
             commit = await _commit_with(client, access, names.commits(session), after)
     except TimeoutError:
         text = f"{group.name} has not handled message {after} of session {session!r} within {timeout_s:g} s"
-        raise Unavailable(f"{text}: does a worker run? `trilogue handlers status` says") from None
+        raise Unavailable(f"{text}: is a worker running? See `trilogue handlers status`") from None
     if commit.cursor < after and commit.parked is not None:
         parked = commit.parked
         *traceback, why = parked.reason.splitlines() or [""]
@@ -164,7 +164,7 @@ def _is_stuck(commit: Commit) -> bool:
 
 
 async def _commit_with(client: Client, access: Access, name: str, seq: int) -> Commit:
-    """The newest commit, as soon as it has the message `seq`, or is parked."""
+    """Wait until the newest commit covers message `seq` or is parked, and return it."""
     while True:
         [(number, body)] = await access.newest([name])
         commit = commit_of(body) if body is not None else Commit(0)
@@ -179,7 +179,7 @@ async def _commit_with(client: Client, access: Access, name: str, seq: int) -> C
 
 
 async def order(client: Client, group: str, session: str, what: Order) -> bool:
-    """Retry, skip, pause or resume a session; return whether that has changed it. Raises `UsageError` if it cannot be done."""
+    """Retry, skip, pause or resume a session, and return whether it changed. Raises `UsageError` if that is impossible."""
     access, names = await _place_of(client, group, session)
     name, seen = names.commits(session), list[tuple[object, ...]]()
 
@@ -188,12 +188,12 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
         commit = commit_of(body) if body is not None else await _beginning(access, names, session)
         head = (await access.heads([session]))[session]
         seen.append(_obstacle(commit))
-        is_same = what == "pause" or seen[-1] == seen[0]  # a second try must not skip a second message
+        is_same = what == "pause" or seen[-1] == seen[0]  # A retry must not skip a second message.
         changed = _changed(commit, what, head) if is_same else None
         counts = changed is None or await access.write_next(name, number + 1, pack(changed))
         await _wake(access, names, session)
         if not counts:
-            raise Unavailable(f"a worker was faster each time with session {session!r}: try again")
+            raise Unavailable(f"a worker kept changing session {session!r} concurrently: try again")
         return changed is not None
 
     has_changed = await ask_until(access.links.deadline(), once)
@@ -203,15 +203,15 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
 
 
 async def _beginning(access: Access, names: Names, session: str) -> Commit:
-    """Where a session begins that has no commit yet."""
+    """Return the initial commit of a session that has no stored commit."""
     begins_after = (await _unfinished(access, names))[0].get(session)
     if begins_after is None:
-        raise UsageError(f"{names.group} knows no message of session {session!r}: see `trilogue handlers status`")
+        raise UsageError(f"{names.group} has seen no message of session {session!r}: see `trilogue handlers status`")
     return Commit(begins_after)
 
 
 def _obstacle(commit: Commit) -> tuple[object, ...]:
-    """Identify what holds the session up. Further attempts at one event, and renewals of a claim, do not change the result."""
+    """Identify what blocks the session. Further attempts at one event, and renewals of a claim, do not change the result."""
     if commit.parked is not None:
         return commit.cursor, commit.parked.since_us, commit.parked.is_paused
     return commit.cursor, commit.claim and commit.claim.since_us
@@ -233,12 +233,11 @@ def _changed(commit: Commit, what: Order, head: int) -> Commit | None:
     return commit.skipped() if what == "skip" else commit.retried()
 
 
-# ---------------------------------------------------------------------- how a group is
+# ---------------------------------------------------------------------- group status
 
 
 async def status(client: Client, group: str) -> dict[str, Any]:
-    """The group as `trilogue handlers status --json` shows it. If it is far behind, the figures of `behind` are not `exact`:
-    there is more."""
+    """Return the data of `trilogue handlers status --json`. For a large backlog, `behind` is a lower bound (not `exact`)."""
     places = await _places(client, group)
     workers: dict[str, list[int]] = {}
     for number, found in enumerate(await asyncio.gather(*(workers_of(*place) for place in places))):
@@ -262,12 +261,12 @@ async def status(client: Client, group: str) -> dict[str, Any]:
 
 
 async def workers_of(access: Access, names: Names) -> dict[str, bool]:
-    """The group's workers that follow the partition, and whether each has the turn."""
+    """Return the group's workers that follow the partition, and whether each owns it."""
     return (await access.workers()).get(names.group, {})
 
 
 async def _behind(access: Access, names: Names) -> dict[str, Any]:
-    """What waits in one partition, parked sessions included."""
+    """Return the backlog of one partition, including parked sessions."""
     begins_after, exact = await _unfinished(access, names)
     sessions = [*dict.fromkeys([*begins_after, *await _noted(access, names)])]
     heads = await access.heads(sessions)
@@ -294,7 +293,7 @@ async def _behind(access: Access, names: Names) -> dict[str, Any]:
 
 
 async def _unfinished(access: Access, names: Names) -> tuple[dict[str, int | None], bool]:
-    """The sessions that a new worker would look at, as in `Checkpoint.busy`; and whether these are all."""
+    """Return the sessions that a new worker would check, as in `Checkpoint.busy`, and whether the list is complete."""
     [(_, body)] = await access.newest([names.checkpoints])
     checkpoint, upto = checkpoint_of(body, _now_us()), await access.committed()
     found, frame = dict(checkpoint.busy), checkpoint.frame
@@ -310,7 +309,7 @@ async def _unfinished(access: Access, names: Names) -> tuple[dict[str, int | Non
 
 
 async def _cursors(access: Access, names: Names, sessions: list[str]) -> dict[str, tuple[int, Parked | None]]:
-    """The cursor of each session that has a commit, and why it is parked."""
+    """Return the cursor and the parking record of each session that has a commit."""
     found, step = dict[str, tuple[int, Parked | None]](), access.limits.subscribe_sessions_max
     for some in (sessions[at : at + step] for at in range(0, len(sessions), step)):
         for session, (_, body) in zip(some, await access.newest([*map(names.commits, some)]), strict=True):
@@ -321,7 +320,7 @@ async def _cursors(access: Access, names: Names, sessions: list[str]) -> dict[st
 
 
 async def _noted(access: Access, names: Names) -> dict[str, int]:
-    """The sessions that may be parked, each with the seq of its last note."""
+    """Return the sessions that may be parked, each with the seq of its last parking note."""
     runs = await access.whole(names.parked, (await access.heads([names.parked]))[names.parked])
     return {body.decode(): seq for run in runs for seq, body in enumerate(run.bodies, run.first_seq)}
 
@@ -333,9 +332,9 @@ async def forget_unparked(client: Client, group: str) -> None:
 
 
 async def review_parked(access: Access, names: Names) -> None:
-    """Trim the oldest notes, up to the first one of a session that is still parked, and wake sessions that may lack an alarm.
+    """Trim the parking notes before the oldest session that is still parked, and wake sessions that may lack an alarm.
 
-    An order may have been interrupted before its alarm, and a worker that does not know retries may have used up a retry's.
+    An operator command may have been interrupted before its alarm, and an older worker may have consumed a retry's alarm.
     """
     if not (noted := await _noted(access, names)):
         return

@@ -11,7 +11,7 @@ _TOKEN = re.compile(r"\[!?+\]?+[^\]]*\]|.", re.DOTALL)
 def covers(wide: str, narrow: str) -> bool:
     """Return whether `wide` matches every name that `narrow` matches. It may miss an exotic case, but True is always right."""
     tokens = _TOKEN.findall(narrow)
-    reached = {0}  # the lengths of the prefixes of `tokens` that the part of `wide` seen so far covers
+    reached = {0}  # Lengths of the prefixes of `tokens` that `wide` covers so far.
     for token in _TOKEN.findall(wide):
         if token == "*":
             reached = {*range(min(reached), len(tokens) + 1)}

@@ -1,4 +1,4 @@
-"""Notices that workers keep dying with a partition's backlog, at no cost per message.
+"""Detects that workers keep dying during a partition's backlog, at no cost per message.
 
 A worker that takes a partition increments a stored counter before it calls a handler, and resets it once the backlog is
 handled. A worker that finds it above zero is *careful*: its calls claim first, so the next death is attributed to a session.

@@ -1,4 +1,4 @@
-"""What happens when an event fails: the retry policy, and the message that a dead-letter session receives."""
+"""The retry policy for failed events, and the message that a dead-letter session receives."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class DeadLetter:
     body: bytes | None
 
     def to_bytes(self) -> bytes:
-        """Encode it as a JSON object. A body that is not UTF-8 is stored under "body_base64"."""
+        """Encode the dead letter as a JSON object. A body that is not UTF-8 is stored under "body_base64"."""
         fields = asdict(self)
         if self.body is not None:
             try:

@@ -20,24 +20,24 @@ SWEEP_S: Final = 0.5
 """A call that has run this long claims its session, and a worker that has lost the partition renews its claims this often."""
 SUSPECTS_AT_ONCE_MAX: Final = 32
 ISOLATION_S_MAX: Final = 30.0
-STRAY_GRACE_S: Final = 0.1  # for a task that its handler has cancelled, but not awaited
+STRAY_GRACE_S: Final = 0.1  # Grace period for a task that its handler has cancelled but not awaited.
 
 spawned: ContextVar[Callable[[asyncio.Task[Any], str], None] | None] = ContextVar("spawned", default=None)
 """Receives each task that is created in this context, with the module that creates it."""
 
 
 class CallHost(Host, Protocol):
-    """The partition, as its running calls see it."""
+    """The partition's interface to its running calls."""
 
     @property
     def is_on(self) -> bool:
-        """Whether this worker has the partition."""
+        """Whether this worker owns the partition."""
 
     def report(self, cell: Cell, result: Result | None) -> None:
-        """Pass the end of a call to the dispatcher."""
+        """Report the result of a finished call to the dispatcher."""
 
     def still_running(self, cell: Cell) -> None:
-        """Tell the dispatcher that the session's call has not ended."""
+        """Notify the dispatcher that the session's call is still running."""
 
     async def committed(self, cell: Cell) -> None:
         """Wait until the result that was reported last has been written."""
@@ -47,9 +47,9 @@ class CallHost(Host, Protocol):
 
 
 class Isolation:
-    """Separates a worker's calls that claim first, so that bystanders do not share the death that parks a session.
+    """Limits the concurrency of calls that claim first, so that a crash is not blamed on unrelated sessions.
 
-    Two deaths before the limit, only a few run at once. One death before it, a call runs alone.
+    Calls that are two deaths from the limit run a few at a time. A call that is one death from it runs alone.
     """
 
     def __init__(self) -> None:
@@ -87,12 +87,12 @@ class Isolation:
 class _Running:
     call: Call
     task: asyncio.Task[None] = field(init=False)
-    began_s: float | None = None  # None while it waits for a slot
+    began_s: float | None = None  # None while the call waits for a slot.
     timeout: asyncio.TimerHandle | None = None
 
 
 class RunningCalls:
-    """Each call that is started is reported exactly once, even if its handler ignores a cancellation."""
+    """Runs calls in tasks, and reports each call exactly once, even if its handler ignores a cancellation."""
 
     def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation) -> None:
         self._host, self._tasks, self._isolation = host, tasks, isolation
@@ -110,18 +110,18 @@ class RunningCalls:
             self._sweep_timer.after(SWEEP_S)
 
     def cancel(self, cell: Cell) -> None:
-        """End the session's call, if it still runs, and discard what it has done."""
+        """Cancel the session's call if it is still running, and discard its results."""
         if (one := self._running.get(cell)) is not None:
             one.call.end()
             self._interrupt(one, None)
 
     def abandon(self) -> None:
-        """End all calls. Their finished events and steps are committed, without a claim."""
+        """Cancel all calls. Their finished events and steps are committed, without a claim."""
         for one in [*self._running.values()]:
             self._interrupt(one, None if one.began_s is None else one.call.end())
 
     def close(self) -> None:
-        """Report nothing more."""
+        """Stop tracking all calls without reporting them."""
         self._sweep_timer.stop()
         for one in [*self._running.values()]:
             self._forget(one)
@@ -165,7 +165,7 @@ class RunningCalls:
         one.task.cancel()
 
     def _finish(self, one: _Running, result: Result | None) -> bool:
-        """Report the call's end, and return True, unless that was done before."""
+        """Report the call's result unless it was already reported. Return whether this call reported it."""
         if self._running.get(one.call.cell) is not one:
             return False
         self._forget(one)
@@ -179,7 +179,7 @@ class RunningCalls:
             one.timeout.cancel()
 
     def _sweep(self) -> None:
-        """A claim lets a slow call finish during a handover, shows operators which event hangs, and counts deaths."""
+        """Claim the sessions of slow calls, so that they survive a handover, show in the status, and count deaths."""
         slow_s = self._loop.time() - SWEEP_S
         for cell, one in [*self._running.items()]:
             if one.began_s is not None and one.began_s <= slow_s and one.call.can_claim:

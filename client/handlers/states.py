@@ -1,4 +1,4 @@
-"""How a handler's state becomes the bytes in a commit, and back. Fields that the state's classes lack are written back.
+"""Serializes a handler's state for commits. Stored fields that the state's classes lack are preserved.
 
 The value codec needs pydantic, so it is imported on first use: every command of the command line imports this module.
 """
@@ -34,12 +34,12 @@ class StateCodec:
         """Return the state in a commit, or a new state if `packed` is empty. Raises `UsageError` with the field's name."""
         if not packed:
             return self._kind()
-        if 0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE:  # a map without marks
+        if 0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE:  # A msgpack map, so there are no type marks.
             try:
                 data = _unpack(packed, strict_map_key=False)
                 return data if self._kind is dict else _shortcut_of(self._kind).load(data)
             except Exception:
-                pass  # the full codec loads the state, or reports the error
+                pass  # Fall back to the full codec, which also reports errors.
         try:
             return self._load(packed)
         except BadValue as error:
@@ -56,7 +56,7 @@ class StateCodec:
                 packed = pack_exact(dump(state))
                 return packed, load(_unpack(packed, strict_map_key=False))
         except Exception:
-            pass  # the full codec saves the state, or reports the error
+            pass  # Fall back to the full codec, which also reports errors.
         memory = self._memory = self._memory or Memory()
         try:
             if self._owners:
@@ -84,7 +84,7 @@ def check_state_class(kind: type) -> None:
     try:
         StateCodec(kind).save(kind())
     except Exception as error:
-        text = "take dict, a dataclass or a pydantic model, with a default for each field"
+        text = "use dict, a dataclass or a pydantic model, with a default for each field"
         raise UsageError(f"state={kind!r} cannot be kept ({str(error).splitlines()[0]}): {text}") from None
 
 

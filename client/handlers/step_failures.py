@@ -1,4 +1,4 @@
-"""The record of a step's exception, and the exception that a later attempt gets for it. No constructor of the user runs."""
+"""Records a step's exception, and rebuilds it for later attempts without running any user-defined constructor."""
 
 from __future__ import annotations
 

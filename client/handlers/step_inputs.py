@@ -43,7 +43,7 @@ class Inputs:
         return found
 
     def accept_changes(self, inputs: list[Input]) -> None:
-        """Note what a step that has just run did to its inputs."""
+        """Record the changes that a step has just made to its own inputs."""
         for one in inputs:
             self._latest[id(one.value)] = self._latest[id(one.value)]._replace(snapshot=_snapshot(one.value, {}))
 

@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 in_step = ContextVar("in_step", default=False)
 _NOTES: Final = ""
 _UNSTORABLE: Final = SEALED + SEALED
-"""Begins the record of a result that could not be stored. The reason follows."""
+"""The prefix of the record for a result that could not be stored. The reason follows it."""
 _REASON_CHARS_MAX: Final = 400
 _CANCELLATION_MARGIN_S: Final = 5
 
 
 class StepHost(Protocol):
-    """The call, as its steps see it. `event` identifies the event that a step belongs to."""
+    """The call's interface to its steps. `event` identifies the event that a step belongs to."""
 
     async def check_newest(self, event: Any) -> None:
         """Raise `Superseded` if another worker has continued the session."""
@@ -55,12 +55,12 @@ class StepHost(Protocol):
         """Put these records into the call's next commit. Raises `MessageTooLarge`, and changes nothing, if they do not fit."""
 
     async def keep(self, event: Any) -> None:
-        """Commit the records. Raises `Superseded` if the commit does not count."""
+        """Commit the records. Raises `Superseded` if the commit fails."""
 
 
 @dataclass
 class _Use:
-    """What this attempt has done with one name."""
+    """The state of one step name within an attempt."""
 
     inputs: list[Input]
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -79,7 +79,7 @@ class _Failure:
     task: asyncio.Task[Any] | None
 
     def was_seen(self) -> bool:
-        """False while the failure sits in a task that nobody has awaited. Asyncio has no public way to ask."""
+        """Return False while the failure is in a task that was not awaited. Asyncio has no public API for this."""
         return self.task is None or not (self.task.done() and getattr(self.task, "_log_traceback", False))
 
 
@@ -139,7 +139,7 @@ class StepLog:
                 await self._host.check_newest(self._event)
                 self.finish()
                 self._record_result(name, await self._work(name, use, work))
-            if name not in self._committed:  # also if an earlier wait for the commit was cancelled
+            if name not in self._committed:  # Also true if an earlier wait for the commit was cancelled.
                 await self._commit()
         except asyncio.CancelledError:
             if task is not None and task.cancelling():
@@ -156,7 +156,7 @@ class StepLog:
             self._unrecorded.append(_Failure(name, use.inputs, describe(error), _current_task()))
             raise
         finally:
-            with contextlib.suppress(ValueError):  # the call was dropped, and is collected elsewhere
+            with contextlib.suppress(ValueError):  # A dropped call is garbage-collected in another context.
                 in_step.reset(outside)
             self._inputs.accept_changes(use.inputs)
 
@@ -167,7 +167,7 @@ class StepLog:
             _results().load(packed, self._memory)
             records = {**self._records, name: packed}
             data, mark = split(packed)
-            if mark is not None and _is_msgpack(result):  # workers that know no marks can read the data
+            if mark is not None and _is_msgpack(result):  # Older workers without type marks can still read the data.
                 marks, failures = self._notes()
                 records |= {name: join(data, None), _NOTES: pack([{**marks, name: pack_mark(mark)}, failures])}
             self._record(records)
@@ -225,7 +225,7 @@ class StepLog:
                     from trilogue.client.handlers.step_failures import restore
 
                     error = restore(record)
-                else:  # wait for whatever cancelled the step to do so again
+                else:  # The step was cancelled, so wait for the same cancellation to recur.
                     await asyncio.sleep(2 * record + _CANCELLATION_MARGIN_S)
                     error = TimeoutError(f"step {name!r} was cancelled")
                 error.add_note(f"Step {name!r} failed in an earlier attempt, which then continued with another step.")

@@ -1,10 +1,10 @@
-"""A worker: follows the feed of every partition, and does what the ``dispatcher`` says where it has the turn. Rules:
+"""The worker follows every partition's feed, and executes the ``dispatcher``'s effects for the partitions it owns. Rules:
 
-1. Handlers run in the worker's event loop: plain ones at once, async ones as tasks.
-2. What it reads is asked for again until the system answers. Sessions that wait for the same kind of read share one.
-3. When it is stopped, it begins no call, and waits `worker_end_ms` for those that have begun, and for their commits and sends.
-   Its partitions move at once; only sessions that it has claimed wait. Calls that are still running then are abandoned.
-4. Any error of its own ends it: the next worker begins with what is stored.
+1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
+2. Reads are retried until the system responds. Reads of the same kind are batched across sessions.
+3. A stopped worker starts no call, and waits `worker_end_ms` for running calls and their commits and sends. Its partitions move
+   immediately; only sessions that it has claimed wait. Calls that are still running after that time are abandoned.
+4. Any internal error stops the worker. The next worker resumes from the stored state.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ T = TypeVar("T")
 
 REVIEW_FIRST_S: Final = 15.0
 REVIEW_S: Final = 600.0
-_live_tokens: set[bytes] = set()  # of this process's workers
+_live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
 
 
 class Worker:
@@ -85,7 +85,7 @@ class Worker:
         self._error: BaseException | None = None
 
     async def run(self, on_ready: Callable[[], object] = lambda: None) -> None:
-        """Work until `stop` is called, or an operator stops the group. All that is stored after `on_ready` will be handled."""
+        """Run until `stop` is called or an operator stops the group. Messages stored after `on_ready` will be handled."""
         await begin_group(self.client, self.group)
         if await has_retention(self.client):
             logger.warning(
@@ -111,15 +111,15 @@ class Worker:
             raise self._error
 
     def stop(self, error: BaseException | None = None) -> None:
-        """Let `run` return, or raise the error."""
+        """Make `run` return, or raise `error` if it is given."""
         self._error = self._error or error
         self.stopped.set()
 
 
 class _Together(Generic[T]):
-    """Does `work` with all that waits, then with all that has come meanwhile. `work` returns how many it has done.
+    """Batches items for `work`, which returns how many it has processed. Items that arrive meanwhile form the next batch.
 
-    It gets them in the order of their sessions, in which a store finds them fastest.
+    Each batch is sorted by session, which is the fastest order for a store.
     """
 
     def __init__(self, tasks: Tasks, work: Callable[[list[T]], Awaitable[int]], at_once_max: int) -> None:
@@ -149,16 +149,16 @@ class _Partition:
         group, self.warn = worker.group, worker.notices.warn
         self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.seat.worker, worker.token)
         self._loop = asyncio.get_running_loop()
-        self._context = copy_context()  # no call inherits the context variables of another one
+        self._context = copy_context()  # No call may inherit another call's context variables.
         self._context.run(spawned.set, self._plain_call_spawned)
-        self._plain_cell: Cell | None = None  # whose plain handler is running
+        self._plain_cell: Cell | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
         self._is_due = self._has_ended = False
-        self._progress = asyncio.Event()  # set whenever all effects are carried out
+        self._progress = asyncio.Event()  # Set whenever all effects have been executed.
         self._timer = Timer(self._soon)
         self._calls = RunningCalls(self, self._tasks, worker.isolation)
-        self._owning: asyncio.Task[None] | None = None  # runs while this worker has the partition
-        self._counted = asyncio.Event()  # see `recover`
+        self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns the partition.
+        self._counted = asyncio.Event()  # Set once `recover` has counted the takeover.
         self._checks = _Together(self._tasks, self._check, limits.records_sessions_max)
         self._threads = asyncio.Semaphore(limits.step_threads_max)
         self._loads = _Together(self._tasks, self._load, limits.records_sessions_max)
@@ -167,7 +167,7 @@ class _Partition:
         self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
 
     async def finish(self) -> None:
-        """Give the turn away, and wait for the calls that have begun."""
+        """Give up the partition, and wait for the running calls."""
         leave = partial(self._access.links.ask, self._names.partition, lambda _: None, Say.DISMISS, self._names.group, True)
         self._tasks.spawn(insist(leave), "trilogue-leave")
         self._turn(False, 0)
@@ -176,7 +176,7 @@ class _Partition:
         await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
 
     def end(self) -> None:
-        """Carry nothing out any more."""
+        """Stop executing effects."""
         self._has_ended = True
         self._timer.stop()
         self._calls.close()
@@ -209,7 +209,7 @@ class _Partition:
             else:
                 dispatcher.news(above, upto, chain.from_iterable(map(unpack_items, pages)))
                 self._carry_out()
-                await asyncio.sleep(0)  # the commits leave first
+                await asyncio.sleep(0)  # Let the commits go out before the next feed request.
 
     def _turn(self, is_on: bool, upto: int) -> None:
         if is_on != self._dispatcher.is_on:
@@ -234,13 +234,13 @@ class _Partition:
         link, seat = self._access.links.link(self._names.partition), self._worker.seat
         if link.connection is None and (seat.place - link.partition) % seat.places and not self._dispatcher.is_on:
             await link.readable(self._access.links.deadline())
-            await asyncio.sleep(self.limits.look_ms / 1000)  # after a failover, let the worker that had the turn ask first
+            await asyncio.sleep(self.limits.look_ms / 1000)  # After a failover, let the previous owner request the feed first.
         return await link.poll(self.limits.feed_wait_ms, Say.FEED, above, *seat)
 
     # ------------------------------------------------------------------ effects
 
     def _now(self) -> Dispatcher:
-        """The dispatcher, ready for an event. What it decides is carried out soon."""
+        """Return the dispatcher with its clock updated, and schedule the execution of its effects."""
         if not self._is_due:
             self._soon()
         return self._dispatcher
@@ -259,7 +259,7 @@ class _Partition:
         try:
             dispatcher.tick()
             while effects or dispatcher.effects:
-                effects.extendleft(reversed(dispatcher.effects))  # first what follows from the last one
+                effects.extendleft(reversed(dispatcher.effects))  # Follow-up effects run before older effects.
                 dispatcher.effects.clear()
                 self._do(effects.popleft())
                 if clock() > end_s:
@@ -321,7 +321,7 @@ class _Partition:
     async def _load(self, loads: list[Load]) -> int:
         heads = await self._access.heads(one.cell.session for one in loads if one.with_head)
         newest = await self._access.newest([one.cell.name for one in loads])
-        await self._counted.wait()  # no handler runs before the takeover is counted
+        await self._counted.wait()  # No handler may run before the takeover is counted.
         for (cell, _), (number, body) in zip(loads, newest, strict=True):
             self._now().loaded(cell, number, body, heads.get(cell.session, 0))
         return len(loads)
@@ -366,7 +366,7 @@ class _Partition:
         await self._until(lambda: cell.number != number or not cell.awaited, self.limits.settle_ms)
 
     def _call_at_once(self, order: Handle) -> None:
-        """Without a task, which would take as long as all the rest of a commit."""
+        """Run a non-async handler inline, because a task would cost as much as the rest of the commit."""
         began_s, self._plain_cell = self._loop.time(), order.cell
         try:
             Call(order, self).run().send(None)
@@ -374,7 +374,7 @@ class _Partition:
             self._plain_cell = None
             self._handled(self._dispatcher, order.cell, end.value)
         else:
-            violated("the call of a plain handler has waited for something")
+            violated("the call of a non-async handler was suspended")
         if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
             text = f"the handler of session {order.cell.session!r} has held up its worker for {took_s:.1f} s"
             self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")
@@ -402,7 +402,8 @@ class _Partition:
         return await result if inspect.isawaitable(result) else result
 
     async def _in_thread(self, function: Callable[[], Any]) -> Any:
-        """Not `asyncio.to_thread`: a step that hangs there keeps the program from ending, and a `StopIteration` is lost."""
+        """Run `function` in a daemon thread. `asyncio.to_thread` would block exit on a hung step, and lose a
+        `StopIteration`."""
         outcome: Future[tuple[Any, BaseException | None]] = Future()
         outcome.set_running_or_notify_cancel()
 
@@ -431,11 +432,10 @@ class _Partition:
 
 
 class WorkerThread:
-    """A worker with a client and a thread of its own. `ready` is done when it works, `ended` when it does not any more; both
-    have its error."""
+    """A worker with its own client and thread. `ready` resolves when it starts and `ended` when it stops, or with its error."""
 
     def __init__(self, group: Group, client: Client, place: int = 0, places: int = 1) -> None:
-        """`client` is not open yet."""
+        """Start the thread, which opens `client`."""
         self.ready: Future[None] = Future()
         self.ended: Future[None] = Future()
         self._loop = new_loop()
@@ -444,12 +444,12 @@ class WorkerThread:
         threading.Thread(target=self._run, name="trilogue-worker", daemon=True).start()
 
     def stop(self) -> None:
-        """Let it end after its commits. Returns at once."""
-        with contextlib.suppress(RuntimeError):  # it has ended
+        """Ask the worker to stop after its pending commits, and return immediately."""
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
             self._loop.call_soon_threadsafe(self._worker.stop)
 
     def retire(self, timeout_s: float) -> None:
-        """Stop it, and wait until it begins no more calls. It finishes the running ones in the background."""
+        """Stop the worker, and wait until it starts no more calls. Running calls finish in the background."""
         retired = threading.Event()
         self.ended.add_done_callback(lambda _: retired.set())
 
@@ -457,17 +457,17 @@ class WorkerThread:
             self._worker.stop()
             self._loop.call_later(DEFAULT_LIMITS.wait_look_ms / 1000, retired.set)
 
-        with contextlib.suppress(RuntimeError):  # it has ended
+        with contextlib.suppress(RuntimeError):  # The loop is already closed.
             self._loop.call_soon_threadsafe(stop)
             retired.wait(timeout_s)
 
     @property
     def cluster(self) -> str | None:
-        """The id of the system that it works for, once it is ready."""
+        """The system's id, or None until the worker is ready."""
         return self._cluster
 
     def wait(self) -> None:
-        """Wait until it has ended. Raises its error."""
+        """Wait until the worker has stopped, and raise its error if it failed."""
         self.ended.result()
 
     def _run(self) -> None:
@@ -475,13 +475,14 @@ class WorkerThread:
         try:
             with contextlib.closing(self._loop):
                 while not work.done():
-                    with contextlib.suppress(SystemExit, KeyboardInterrupt):  # of a handler's task: that handler gets it, too
+                    # Raised in a handler's task; the handler gets it too.
+                    with contextlib.suppress(SystemExit, KeyboardInterrupt):
                         self._loop.run_until_complete(work)
         except BaseException as error:
             if not self.ready.done():
                 self.ready.set_exception(error)
             else:
-                logger.exception("a worker of %s has ended", self._worker.group.name)
+                logger.exception("a worker of %s has failed", self._worker.group.name)
             self.ended.set_exception(error)
         else:
             self.ended.set_result(None)

@@ -1,6 +1,6 @@
-"""LangGraph and the OpenAI Agents SDK keep their threads in real processes. Only the model is scripted.
+"""LangGraph and the OpenAI Agents SDK store their threads in a real system. Only the model is scripted.
 
-The libraries take seconds to import, so the tests import them: collecting this file costs nothing.
+The libraries take seconds to import, so each test imports them itself, which keeps collection fast.
 """
 
 import asyncio
@@ -96,7 +96,7 @@ def saver_on(client: Client | SyncClient, **options: Any) -> Any:
 
 
 def graph_of(saver: Any, *branches: Callable[[], str], state: Any = State) -> Any:
-    """The branches run in parallel, and each says one thing."""
+    """Build a graph whose branches run in parallel, each appending one string to the state."""
     from langgraph.graph import START, StateGraph
 
     builder = StateGraph(state)
@@ -123,7 +123,7 @@ def resume(answer: str) -> Any:
 
 
 def apart(call: Callable[..., Any], *arguments: Any) -> str:
-    """Call it outside of the graph that is running."""
+    """Run the call in another thread, outside the context of the running graph."""
     with ThreadPoolExecutor(1) as pool:
         pool.submit(call, *arguments).result()
     return "outdated"
@@ -148,7 +148,7 @@ def test_saver_passes_the_conformance_suite(bare: BareSystem) -> None:
 def test_another_saver_resumes_parallel_branches_and_repeats_none(
     bare: BareSystem, client: SyncClient, thread: Any, kind: str, durability: str
 ) -> None:
-    branches = ["outer"].pop, nested(["inner"].pop, ask), nested(["beside"].pop)  # a second pop would fail
+    branches = ["outer"].pop, nested(["inner"].pop, ask), nested(["beside"].pop)  # Each `pop` fails if it runs twice.
 
     async def turn(given: Any) -> Any:
         async with bare.client("test") as own:
@@ -164,7 +164,7 @@ def test_another_saver_resumes_parallel_branches_and_repeats_none(
 
 @DURABILITIES
 @pytest.mark.parametrize("deltas", [False, True])
-def test_savers_take_turns_and_prune_keeps_the_state(
+def test_savers_can_alternate_and_prune_keeps_the_state(
     client: SyncClient, thread: Any, name: str, deltas: bool, durability: str
 ) -> None:
     graphs = [graph_of(saver_on(client), nested(), state=state_of_deltas() if deltas else State) for _ in range(2)]
@@ -176,7 +176,7 @@ def test_savers_take_turns_and_prune_keeps_the_state(
     assert "".join(graphs[0].invoke({"said": ["4"]}, thread)["said"]) == "0ok1ok2ok3ok4ok"
 
 
-def test_delta_channel_that_has_lost_its_beginning_says_so(client: SyncClient, thread: Any, name: str) -> None:
+def test_delta_channel_with_trimmed_ancestors_raises(client: SyncClient, thread: Any, name: str) -> None:
     graph = graph_of(saver_on(client), state=state_of_deltas())
     graph.invoke({"said": ["1"]}, thread)
     head = client.heads([f"langgraph/{name}"])[f"langgraph/{name}"]
@@ -201,7 +201,7 @@ def test_graph_is_refused_after_a_second_writer(
         while True:
             try:
                 return other.invoke({"said": ["second"]}, thread)
-            except ConflictingRetry:  # the first run still had writes on their way
+            except ConflictingRetry:  # The first run still had writes in flight.
                 continue
 
     with pytest.raises(ConflictingRetry, match="Run the turn again"):
@@ -230,7 +230,7 @@ def test_second_writer_that_answers_the_same_interrupt_is_refused(
     assert graph.get_state(thread).values == {"said": ["yes"]}
 
 
-def test_sync_call_in_the_loop_of_a_client_says_what_to_do(bare: BareSystem, thread: Any) -> None:
+def test_sync_call_inside_the_loop_of_an_async_client_raises_with_advice(bare: BareSystem, thread: Any) -> None:
     async def call() -> None:
         async with bare.client("test") as client:
             await (saver := saver_on(client)).aget_tuple(thread)
@@ -245,7 +245,7 @@ def test_reader_does_not_disturb_a_run(client: SyncClient, thread: Any) -> None:
     assert graph.invoke({"said": []}, thread) == {"said": ["ok"]}
 
 
-def test_thread_goes_on_from_an_old_checkpoint_on_purpose(client: SyncClient) -> None:
+def test_thread_can_be_forked_from_an_old_checkpoint(client: SyncClient) -> None:
     graph, thread = graph_of(saver_on(client), nested()), {"configurable": {"thread_id": uuid4()}}
     graph.invoke({"said": ["hi"]}, thread)
     old = [*graph.get_state_history(thread)][1].config
@@ -367,7 +367,7 @@ class Picture(TypedDict):
 
 
 def counter_on(saver, step=lambda state: {"count": state["count"] + 1}):
-    """Each turn counts up to the next multiple of three."""
+    """Build a graph that counts up to the next multiple of three on each invocation."""
     from langgraph.graph import END, START, StateGraph
 
     builder = StateGraph(Picture).add_node("step", step).add_edge(START, "step")
@@ -377,7 +377,7 @@ def counter_on(saver, step=lambda state: {"count": state["count"] + 1}):
 
 
 def salted_serializer():
-    """Like encryption, it never gives the same bytes twice."""
+    """Return a serializer that, like encryption, never produces the same bytes twice."""
     from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
     return EncryptedSerializer(
@@ -490,7 +490,7 @@ def held(session: TrilogueSession, limit: int | None = None) -> list[str]:
 
 
 async def turn(session: TrilogueSession, text: str, meanwhile: Any = None, streamed: bool = False) -> list[str]:
-    """The model answers in capitals. Returns what it was shown."""
+    """Run one turn in which the model echoes the text in capitals, and return the model's input."""
     from agents import Agent, RunConfig, Runner
     from agents.testing import ModelStep, ScriptedModel, assistant_message
 
@@ -509,7 +509,7 @@ async def turn(session: TrilogueSession, text: str, meanwhile: Any = None, strea
     return texts_of(model.calls[0].input)
 
 
-def test_runners_take_turns_and_the_model_sees_all(client: SyncClient, name: str) -> None:
+def test_runners_can_alternate_and_the_model_sees_all_items(client: SyncClient, name: str) -> None:
     one, other = TrilogueSession(name, client), TrilogueSession(name, client)
     asyncio.run(turn(one, "a"))
     asyncio.run(turn(other, "b"))
@@ -524,7 +524,7 @@ def test_runner_is_refused_after_a_second_writer(client: SyncClient, name: str, 
     assert asyncio.run(turn(one, "c")) == [*"abBc"]
 
 
-def test_each_second_writer_of_a_race_is_refused_even_with_equal_items(bare: BareSystem, name: str) -> None:
+def test_only_one_racing_writer_succeeds_even_with_equal_items(bare: BareSystem, name: str) -> None:
     async def race() -> None:
         async with bare.client("one") as one, bare.client("other") as other:
             sessions = [TrilogueSession(name, client) for client in (one, other) * 3]
@@ -537,7 +537,7 @@ def test_each_second_writer_of_a_race_is_refused_even_with_equal_items(bare: Bar
 
 
 @pytest.mark.parametrize("cache_bytes_max", [0, 1000])
-def test_reader_sees_what_another_one_pops_and_clears(client: SyncClient, name: str, cache_bytes_max: int) -> None:
+def test_reader_sees_the_pops_and_clears_of_another_session_object(client: SyncClient, name: str, cache_bytes_max: int) -> None:
     writer, reader = TrilogueSession(name, client), TrilogueSession(name, client, cache_bytes_max=cache_bytes_max)
     asyncio.run(writer.add_items(items("secret", "b", "c")))
     assert held(reader) == ["secret", "b", "c"]
@@ -549,7 +549,7 @@ def test_reader_sees_what_another_one_pops_and_clears(client: SyncClient, name: 
     assert (held(reader), asyncio.run(reader.pop_item())) == ([], None)
 
 
-def test_session_reads_only_what_is_new_or_asked_for(client: SyncClient, name: str, seqs_read: list[int]) -> None:
+def test_session_reads_only_new_or_requested_items(client: SyncClient, name: str, seqs_read: list[int]) -> None:
     session = TrilogueSession(name, client)
     for k in range(20):
         seqs_read.clear()
@@ -559,7 +559,7 @@ def test_session_reads_only_what_is_new_or_asked_for(client: SyncClient, name: s
     assert min(seqs_read) > 10
 
 
-def test_thread_goes_on_after_a_stray_message_and_after_all_has_expired(client: SyncClient, name: str) -> None:
+def test_thread_continues_after_a_foreign_message_and_after_a_full_trim(client: SyncClient, name: str) -> None:
     session = TrilogueSession(name, client)
     asyncio.run(session.add_items(items("a")))
     stray = client.send(f"openai/{name}", b"stray")
@@ -570,7 +570,7 @@ def test_thread_goes_on_after_a_stray_message_and_after_all_has_expired(client: 
     assert held(session) == ["b"]
 
 
-def test_write_whose_answer_is_lost_is_stored_once(client: SyncClient, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_whose_response_is_lost_is_stored_once(client: SyncClient, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     session, write = TrilogueSession(name, client), Client.write
 
     async def lossy(*arguments: Any, **named: Any) -> Any:
@@ -583,7 +583,7 @@ def test_write_whose_answer_is_lost_is_stored_once(client: SyncClient, name: str
     assert held(session) == [LARGE]
 
 
-def test_large_value_that_is_cut_off_never_appears(client: SyncClient, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partially_written_large_value_is_never_visible(client: SyncClient, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     session, write = TrilogueSession(name, client), Client.write
     asyncio.run(session.add_items(items("a")))
 
@@ -622,7 +622,7 @@ class ReversingSession(TrilogueSession):
 
 
 def compacting(session, automatic, meanwhile=None, mode="input"):
-    """The summary is the input's texts in brackets. `meanwhile` is awaited while it is made."""
+    """Wrap a session for compaction. The summary is the input's texts in brackets; `meanwhile` runs during summarizing."""
     from agents.memory import OpenAIResponsesCompactionSession
 
     async def compact(input=(), **_):
@@ -723,11 +723,11 @@ def test_threads_of_release_8c22d5b_load_and_continue(client):
     assert asyncio.run(turn(TrilogueSession("golden", client), "d")) == [*"abd"]
 
 
-# ------------------------------------------------------------------ the document
+# ------------------------------------------------------------------ the examples in docs/agents.md
 
 
 @pytest.mark.parametrize(("k", "printed"), [*zip(range(len(PROGRAMS)), ["{'items': ['tea', 'milk']}", "4 items"], strict=True)])
-def test_program_of_the_document_runs_as_pasted(bare: BareSystem, tmp_path: Path, k: int, printed: str) -> None:
+def test_documented_example_runs_unchanged(bare: BareSystem, tmp_path: Path, k: int, printed: str) -> None:
     (token := tmp_path / "token").touch(0o600)
     token.write_text(TOKEN)
     env = {**os.environ, "TRILOGUE_ADDRESS": ",".join(bare.addresses), "TRILOGUE_TOKEN_FILE": str(token)}

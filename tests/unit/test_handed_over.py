@@ -1,4 +1,4 @@
-"""What Ray hands from a process to one of another version: nothing breaks when a field is added."""
+"""Objects that Ray passes between processes of different versions tolerate added fields."""
 
 from __future__ import annotations
 
@@ -27,24 +27,24 @@ STORE = StoreConfig("store-1", "/data/store-1", "c", 7, 2, "secret", "127.0.0.1:
     ],
     ids=lambda sent: type(sent).__name__,
 )  # fmt: skip
-def test_it_arrives_as_it_was(sent: Any) -> None:
+def test_objects_survive_a_pickle_round_trip(sent: Any) -> None:
     arrived = pickle.loads(pickle.dumps(sent))  # noqa: S301
     assert (type(arrived), arrived) == (type(sent), sent)
 
 
-def test_fields_of_another_version_are_passed_over_and_missing_ones_get_their_default() -> None:
+def test_unknown_fields_are_ignored_and_missing_fields_get_their_defaults() -> None:
     required = {name: getattr(STORE, name) for name in StoreConfig.__match_args__[:7]}
     assert made_of(StoreConfig, {**required, "phase": "full"}) == StoreConfig(**required)
     with pytest.raises(TypeError, match="directory"):
         made_of(StoreConfig, {"name": "store-1"})
 
 
-def test_limits_stay_behind_so_that_each_version_has_its_own() -> None:
+def test_limits_are_not_pickled_so_each_version_uses_its_own() -> None:
     assert STORE.limits == DEFAULT_LIMITS
     assert b"limits" not in pickle.dumps(STORE)
 
 
-def test_what_a_later_version_has_added_to_the_record_is_written_down_again_by_this_one() -> None:
+def test_record_fields_from_a_later_version_are_preserved() -> None:
     later = fields_of(RECORD) | {"phase": "full"}
     record = record_of(later)
     assert record is not None

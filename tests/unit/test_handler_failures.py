@@ -112,13 +112,13 @@ def test_the_default_policy_backs_off_for_about_an_hour() -> None:
     [{"attempts": 0}, {"attempts": 1.5}, {"first_delay_s": -1}, {"max_delay_s": math.nan}, {"backoff": 0.5}, {"jitter": 2},
      {"timeout_s": "3"}, {"dead_letter": ""}, {"dead_letter": "$trilogue/x"}, {"timeout_s": 1}],
 )  # fmt: skip
-def test_a_policy_that_cannot_work_is_refused(wrong: dict[str, Any]) -> None:
+def test_an_invalid_retry_policy_is_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(UsageError):
         app_of(note, **wrong)
 
 
 @in_system
-async def test_an_outage_heals_by_itself_across_a_restart_and_is_visible_meanwhile(system: System) -> None:
+async def test_retries_outlast_an_outage_and_a_restart_and_show_in_the_status(system: System) -> None:
     def ask(event: Event, ctx: Context) -> None:
         attempts.append(now())
         if now() < began + 10:
@@ -159,7 +159,7 @@ async def test_a_session_parks_after_its_last_attempt_and_a_retry_starts_over(sy
     ("error", "attempts"), [(TerminalError("no"), 1), (ExceptionGroup("", [TerminalError()]), 1), (UsageError("no"), 3)]
 )
 @in_system
-async def test_errors_that_waiting_cannot_fix_end_the_retries(system: System, error: Exception, attempts: int) -> None:
+async def test_terminal_and_usage_errors_limit_the_attempts(system: System, error: Exception, attempts: int) -> None:
     def pay() -> None:
         calls.append(1)
         raise error
@@ -190,7 +190,7 @@ async def test_failed_messages_and_timers_become_dead_letters_and_the_session_co
     assert {(one.app, one.session, one.attempts, one.error[-15:]) for one in letters} == {("g", "s", 2, "ValueError: bad")}
 
 
-def test_a_commit_without_the_newer_items_loads() -> None:
+def test_a_commit_without_the_newer_fields_loads() -> None:
     commit = commit_of(msgpack.packb([3, b"", {}, 0, {}, "", [], 0, {}, ["why", 1, 4, "", [], False]]))
     assert (commit.cursor, commit.needs_operator, commit.claim) == (3, True, None)
     assert Commit._fields.index("parked") == 9

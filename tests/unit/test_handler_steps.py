@@ -82,7 +82,7 @@ class Receipt:
 
 
 def failing(*errors):
-    """A function that raises these errors, and then returns how often it was called."""
+    """Return a function that raises these errors in turn, and afterwards returns its number of calls."""
     calls = []
 
     def work(*_):
@@ -219,7 +219,7 @@ async def test_a_failure_is_not_recorded_unless_it_is_caught_and_another_step_fo
 
 
 @in_loop
-async def test_a_time_out_that_led_to_another_step_happens_again():
+async def test_a_timeout_that_led_to_another_step_is_replayed():
     delays_s, disk = [0, 60], Disk()
 
     async def handler(once):
@@ -250,7 +250,7 @@ async def test_a_step_whose_result_cannot_be_stored_never_runs_again(result, cra
 
 
 @in_loop
-async def test_results_keep_their_types_and_the_first_release_reads_those_that_it_could_store():
+async def test_results_keep_their_types_and_msgpack_values_stay_readable_by_the_first_release():
     results, disk = {"rich": [Receipt(Decimal("19.90")), datetime.now(UTC)], "level": Level.HIGH, "text": "a"}, Disk(2, 4)
 
     async def handler(once):

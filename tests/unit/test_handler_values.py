@@ -84,7 +84,7 @@ def holder(hint, default=None):
 
 
 def restarted(kind, state):
-    """The state that a new worker loads, which must be what the next event of the same call sees."""
+    """Save and reload a state, and check that a new worker gets the same value as the next event of the call."""
     packed, following = StateCodec(kind).save(state)
     loaded = StateCodec(kind).load(packed)
     assert described(loaded) == described(following)
@@ -92,7 +92,7 @@ def restarted(kind, state):
 
 
 def described(value):
-    """The value with all its types, and with the details that `==` ignores."""
+    """Describe a value with all its types, and with the details that `==` ignores."""
     if dataclasses.is_dataclass(value):
         return type(value), [described(getattr(value, one.name)) for one in dataclasses.fields(value)]
     if isinstance(value, dict | pydantic.BaseModel):
@@ -105,7 +105,7 @@ def described(value):
 
 
 def released_save(kind, state):
-    """What the first release with handlers stores."""
+    """Serialize a state as the first release with handlers did."""
 
     def plain(value):
         if hasattr(value, "get_secret_value"):
@@ -214,7 +214,7 @@ class Seasonal(tzinfo):
         (Cat, Cat.model_construct(kind="dog"), "state.kind"),
     ],
 )
-def test_a_value_that_cannot_be_stored_is_named(kind, state, path):
+def test_the_error_for_an_unstorable_value_has_its_path(kind, state, path):
     with pytest.raises(UsageError) as caught:
         StateCodec(kind).save(state)
     assert f"{path}: " in str(caught.value)
@@ -370,7 +370,7 @@ def test_a_before_validator_still_converts_older_data():
     assert StateCodec(Renamed).load(msgpack.packb({"name": "a"})).title == "a"
 
 
-def test_a_field_whose_type_has_changed_is_converted_or_named():
+def test_a_field_whose_type_has_changed_is_converted_or_raises_with_its_path():
     packed = msgpack.packb({"value": "12"})
     assert StateCodec(holder(int)).load(packed).value == 12
     with pytest.raises(UsageError, match=r"cannot be loaded: state\.value"):

@@ -1,4 +1,4 @@
-"""What docs/handlers.md promises, with real workers on a virtual clock. Crashes at every step are the simulation's."""
+"""The guarantees of docs/handlers.md, with real workers on a virtual clock. The simulation covers crashes at every step."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def app_of(function: Any = note, name: str = "g", state: type = dict, **options:
 
 
 async def handled(system: System, app: App, *bodies: bytes, session: str = "s") -> Any:
-    """Send these at once; the state with the last of them."""
+    """Send the bodies concurrently, and return the state after the last one."""
     acks = await asyncio.gather(*(system.client.post(session, body) for body in bodies))
     return await app.state(system.client, session, after=acks[-1])
 
@@ -56,7 +56,7 @@ def now() -> float:
 
 
 @in_system
-async def test_messages_that_wait_are_one_commit_and_old_commits_are_trimmed(system: System) -> None:
+async def test_pending_messages_share_one_commit_and_old_commits_are_trimmed(system: System) -> None:
     async with system.working(app := app_of(), limits=Limits(commits_kept_max=3)):
         assert await handled(system, app, *[b""] * 300) == {"seen": [*range(1, 301)]}
         for _ in range(3):
@@ -78,7 +78,7 @@ class Cart(pydantic.BaseModel):
 
 
 @in_system
-async def test_new_code_goes_on_with_the_state_and_new_fields_get_their_defaults(system: System) -> None:
+async def test_new_code_keeps_the_state_and_new_fields_get_their_defaults(system: System) -> None:
     def add(event: Event, ctx: Context) -> None:
         ctx.state.items.add(event.body)
         ctx.state.day = ctx.state.day or datetime.date(2026, 1, event.seq)
@@ -91,7 +91,7 @@ async def test_new_code_goes_on_with_the_state_and_new_fields_get_their_defaults
 
 
 @in_system
-async def test_groups_have_states_of_their_own_and_begin_counts_only_at_the_first_start(system: System) -> None:
+async def test_groups_have_separate_states_and_begin_applies_only_to_the_first_start(system: System) -> None:
     await system.client.send("s", b"")
     first, late = app_of(), app_of(name="late", begin="now")
     async with system.working(late):
@@ -103,7 +103,7 @@ async def test_groups_have_states_of_their_own_and_begin_counts_only_at_the_firs
 
 
 @in_system
-async def test_sessions_of_any_name_are_handled_and_lists_leave_their_commits_out(system: System) -> None:
+async def test_sessions_with_unusual_names_are_handled_and_listings_omit_commit_sessions(system: System) -> None:
     sessions = ["s", "s~0", "s\n", "s" + "ü" * 127]
     async with system.working(app := app_of(name="g" * 64)):
         for session in sessions:
@@ -114,7 +114,7 @@ async def test_sessions_of_any_name_are_handled_and_lists_leave_their_commits_ou
 
 
 @in_system
-async def test_a_worker_that_comes_late_reads_thousands_of_cold_sessions_in_a_few_requests(system: System) -> None:
+async def test_a_late_worker_reads_thousands_of_cold_sessions_in_a_few_requests(system: System) -> None:
     sessions, reads, read = [f"s{k}" for k in range(2_000)], [], Access.read
     app = app_of(lambda event, ctx: ctx.state.update(count=ctx.state.get("count", 0) + 1))
     with pytest.MonkeyPatch.context() as patch:
@@ -139,7 +139,7 @@ async def test_an_idle_group_writes_nothing(system: System) -> None:
 
 
 @in_system
-async def test_wrong_use_is_refused_with_what_to_do(system: System) -> None:
+async def test_misuse_of_app_raises(system: System) -> None:
     for wrong in (
         lambda: App("a/b"), lambda: App("g", begin="last"), lambda: App("g").on(note), lambda: App("g").start(),
         lambda: app_of(state=datetime.date), lambda: app_of().start(num_gpus=1), lambda: app_of().start(-1),
@@ -150,7 +150,7 @@ async def test_wrong_use_is_refused_with_what_to_do(system: System) -> None:
     ack = await system.client.send("s", b"")
     with pytest.raises(InvalidRange, match="an ack of session 's'"):
         await app_of().state(system.client, "s2", after=ack)
-    with pytest.raises(Unavailable, match="does a worker run"):
+    with pytest.raises(Unavailable, match="is a worker running"):
         await app_of().state(system.client, "s", after=ack, timeout_s=1)
 
 
@@ -158,7 +158,7 @@ async def test_wrong_use_is_refused_with_what_to_do(system: System) -> None:
 
 
 @in_system
-async def test_a_stored_step_is_not_done_again_after_a_kill_and_what_came_before_it_counts(system: System) -> None:
+async def test_a_stored_step_and_earlier_events_are_not_repeated_after_a_kill(system: System) -> None:
     paid, calls, is_paid = [], [], asyncio.Event()
 
     async def pay(event: Event, ctx: Context) -> None:
@@ -180,7 +180,7 @@ async def test_a_stored_step_is_not_done_again_after_a_kill_and_what_came_before
 
 
 @in_system
-async def test_a_worker_that_was_overtaken_begins_no_step(system: System) -> None:
+async def test_a_superseded_worker_starts_no_step(system: System) -> None:
     paid, waits_s = [], [0, 1]
 
     async def pay(event: Event, ctx: Context) -> None:
@@ -193,7 +193,7 @@ async def test_a_worker_that_was_overtaken_begins_no_step(system: System) -> Non
 
 
 @in_system
-async def test_steps_run_side_by_side_and_only_the_one_that_has_failed_is_done_again(system: System) -> None:
+async def test_steps_run_concurrently_and_only_the_failed_one_is_repeated(system: System) -> None:
     done = []
 
     async def tool(name: str) -> str:
@@ -211,7 +211,7 @@ async def test_steps_run_side_by_side_and_only_the_one_that_has_failed_is_done_a
 
 
 @in_system
-async def test_an_agent_answers_the_newest_message_also_if_its_own_answer_came_after_that(system: System) -> None:
+async def test_ctx_newer_ignores_the_handlers_own_later_messages(system: System) -> None:
     async def turn(event: Event, ctx: Context) -> None:
         if not (event.own or ctx.newer):
             talk = await ctx.history(last=2)
@@ -227,7 +227,7 @@ async def test_an_agent_answers_the_newest_message_also_if_its_own_answer_came_a
 
 
 @in_system
-async def test_timers_ring_once_at_their_time_in_another_worker_and_can_be_moved_and_cancelled(system: System) -> None:
+async def test_timers_fire_once_on_time_after_a_restart_and_can_be_moved_or_cancelled(system: System) -> None:
     rung = []
 
     def remind(event: Event, ctx: Context) -> None:
@@ -249,11 +249,11 @@ async def test_timers_ring_once_at_their_time_in_another_worker_and_can_be_moved
     assert rung == [("kept", b"x", 3), ("moved", b"", 6)]
 
 
-# ---------------------------------------------------------------------- failures, and operators
+# ---------------------------------------------------------------------- failures and operator commands
 
 
 @in_system
-async def test_a_message_that_always_fails_parks_its_session_alone_until_it_is_skipped(system: System) -> None:
+async def test_a_message_that_always_fails_parks_only_its_session_until_it_is_skipped(system: System) -> None:
     calls = []
     async with system.working(app := app_of(lambda event, ctx: calls.append(event.body) or note(event, ctx))):
         with pytest.raises(SessionParked, match="it is poison"):
@@ -296,7 +296,7 @@ async def cancelled(event: Event, ctx: Context) -> None:
     ],
 )
 @in_system
-async def test_a_mistake_of_a_handler_parks_its_session_and_mended_code_goes_on_after_a_retry(
+async def test_a_handler_bug_parks_its_session_and_fixed_code_continues_after_a_retry(
     system: System, function: Any, state: type, reason: str
 ) -> None:
     async with system.working(app := app_of(function, state=state), limits=Limits(call_tries_max=1)):
@@ -309,7 +309,7 @@ async def test_a_mistake_of_a_handler_parks_its_session_and_mended_code_goes_on_
 
 
 @in_system
-async def test_messages_that_were_trimmed_before_they_were_handled_are_not_passed_over_in_silence(system: System) -> None:
+async def test_messages_trimmed_before_they_were_handled_park_the_session(system: System) -> None:
     async with system.working(app := app_of()):
         await handled(system, app, b"")
     await asyncio.gather(*(system.client.post("s", b"") for _ in range(6)))
@@ -322,7 +322,7 @@ async def test_messages_that_were_trimmed_before_they_were_handled_are_not_passe
 
 
 @in_system
-async def test_a_send_whose_number_is_taken_as_after_a_restored_backup_parks_its_session(system: System) -> None:
+async def test_a_send_whose_number_is_already_taken_parks_its_session(system: System) -> None:
     await Access(system.client, 0).writes.write("out", "@g/s", 1, b"of another past", f"{1:032x}")
     async with system.working(app := app_of()):
         await handled(system, app, b"a")
@@ -334,7 +334,7 @@ async def test_a_send_whose_number_is_taken_as_after_a_restored_backup_parks_its
 
 
 @in_system
-async def test_a_session_that_sends_to_itself_without_end_can_be_paused_and_resumed(system: System) -> None:
+async def test_a_session_in_an_endless_send_loop_can_be_paused_and_resumed(system: System) -> None:
     async with system.working(app := app_of(lambda event, ctx: ctx.send("s", b""))):
         await handled(system, app, b"")
         assert await operating.order(system.client, "g", "s", "pause")
@@ -347,7 +347,7 @@ async def test_a_session_that_sends_to_itself_without_end_can_be_paused_and_resu
 
 
 @in_system
-async def test_a_slow_session_holds_up_no_other_and_a_stop_waits_for_its_commit(system: System) -> None:
+async def test_a_slow_session_blocks_no_other_and_stop_waits_for_its_commit(system: System) -> None:
     async def slow(event: Event, ctx: Context) -> None:
         await asyncio.sleep(int(event.body))
         note(event, ctx)
@@ -364,7 +364,7 @@ async def test_a_slow_session_holds_up_no_other_and_a_stop_waits_for_its_commit(
 
 
 @in_system
-async def test_the_partitions_of_a_killed_worker_go_to_its_neighbour_at_once(system: System) -> None:
+async def test_the_partitions_of_a_killed_worker_move_to_another_worker_immediately(system: System) -> None:
     async with system.working(app := app_of(), 0, 2) as first, system.working(app, 1, 2):
         await asyncio.sleep(1)
         assert (await operating.status(system.client, "g"))["workers"] == {"w0": [0], "w1": [1]}
@@ -375,7 +375,7 @@ async def test_the_partitions_of_a_killed_worker_go_to_its_neighbour_at_once(sys
 
 
 @in_system
-async def test_a_group_that_was_removed_begins_anew(system: System) -> None:
+async def test_a_removed_group_starts_from_scratch(system: System) -> None:
     async with system.working(app := app_of()):
         await handled(system, app, b"a")
         with pytest.raises(UsageError, match="handlers stop g"):
@@ -389,7 +389,7 @@ async def test_a_group_that_was_removed_begins_anew(system: System) -> None:
 
 
 @in_system
-async def test_a_worker_that_is_stopped_in_a_slow_call_gives_its_partitions_away_at_once(system: System) -> None:
+async def test_a_worker_stopped_during_a_slow_call_releases_its_partitions_immediately(system: System) -> None:
     async def slow(event: Event, ctx: Context) -> None:
         await asyncio.sleep(int(event.body))
 
@@ -408,7 +408,7 @@ async def test_a_worker_that_is_stopped_in_a_slow_call_gives_its_partitions_away
 
 
 @in_system
-async def test_a_first_message_that_no_worker_survives_can_be_skipped(system: System) -> None:
+async def test_an_operator_can_skip_the_first_message_of_a_session_without_a_commit(system: System) -> None:
     await operating.begin_group(system.client, (app := app_of()).group)
     await system.client.send("s", b"deadly")
     assert (await operating.status(system.client, "g"))["behind"]["sessions"] == 1

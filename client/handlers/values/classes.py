@@ -69,7 +69,7 @@ def attributes_of(value: object) -> dict[str, Any]:
 
 
 def set_attributes(value: object, attributes: dict[str, Any]) -> None:
-    """The inverse of `attributes_of`. It runs no property or `__setattr__` of the class."""
+    """Restore the attributes from `attributes_of`, without running any property or `__setattr__` of the class."""
     slots = _slots_of(type(value)) if attributes else {}
     for name, one in attributes.items():
         if name in slots:

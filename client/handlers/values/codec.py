@@ -1,6 +1,6 @@
-"""The value codec: a value comes back equal and with its type, or `BadValue` names the part that cannot be stored.
+"""The value codec: a value is restored equal and with its type, or `BadValue` names the part that cannot be stored.
 
-`ValueCodec` serves any type hint. It pickles nothing and imports nothing. docs/state.md lists the supported types.
+`ValueCodec` supports any type hint. It pickles nothing and imports nothing. docs/state.md lists the supported types.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class ValueCodec:
         memory = memory or Memory()
         try:
             return self._dump(value, Encoder(memory, False, self._msgpack_compatible))
-        except Exception:  # the careful pass stores a huge integer or invalid text, or else reports the error
+        except Exception:  # The careful pass handles huge integers and invalid text, or else reports the error.
             with self._naming():
                 return self._dump(value, Encoder(memory, True, self._msgpack_compatible))
 

@@ -59,7 +59,7 @@ class Decoder:
             declared = " | ".join(one.__qualname__ for one in hint.by_class)
             raise Mismatch(f"the stored value is a {tag or type(data).__name__}, but {declared} is declared")
         if mark is None and hint.is_ambiguous and cls in COLLECTIONS:
-            with contextlib.suppress(Mismatch):  # only pydantic can choose between list[int] and list[date]
+            with contextlib.suppress(Mismatch):  # Only pydantic can choose between list[int] and list[date].
                 return validated(data, hint)
         value = self._build(cls, data, detail, marks, option)
         if hint.checks or hint.literals:
@@ -79,7 +79,7 @@ class Decoder:
             try:
                 return SCALARS[cls].load(data, detail)
             except (ValueError, ArithmeticError, LookupError) as error:
-                raise Mismatch(f"the stored value is no valid {cls.__name__}: {error}") from None
+                raise Mismatch(f"the stored value is not a valid {cls.__name__}: {error}") from None
         if cls is list:
             return self._items(data, marks, option, cls)
         if cls is dict:
@@ -236,7 +236,7 @@ class Decoder:
         return value
 
     def _keep_unknown(self, value: Any, data: Any, marks: dict[str, Mark] | None = None) -> None:
-        """Remember the fields that pydantic has ignored when it made `value` of `data`."""
+        """Remember the fields that pydantic ignored when it converted `data` to `value`."""
         if isinstance(value, list | tuple | deque) and type(data) is list:
             for one, item in zip(value, data, strict=False):
                 self._keep_unknown(one, item)
@@ -250,12 +250,12 @@ class Decoder:
                 self._keep_unknown(fields[name], data[name])
 
     def _migrated(self, data: dict[str, Any], marks: dict[str, Mark], migrate: Any) -> tuple[dict[str, Any], dict[str, Mark]]:
-        """Pass the stored fields through a function of the user. Nested instances appear as they are stored, as dicts."""
+        """Pass the stored fields through the user's migration function. Nested instances appear as plain dicts."""
         shown, stored = {}, {}
         for name, one in data.items():
             mark, shown[name] = marks.get(name), copy.deepcopy(one)
             if mark is not None and _is_self_contained(mark):
-                with contextlib.suppress(BadValue):  # the function can still drop or rename the field
+                with contextlib.suppress(BadValue):  # The migration can still drop or rename an undecodable field.
                     shown[name] = self.decode(shown[name], mark, ANY)
             stored[name] = shown[name], copy.deepcopy(shown[name]), Raw(one, mark)
         untouched = dict(shown)
@@ -272,7 +272,7 @@ class Decoder:
         return data, marks
 
     def _initialize(self, value: Any, record: Record, stored: list[str]) -> None:
-        """Let the class compute the attributes that are not stored, and undo what that does to the stored fields."""
+        """Run the class's initializers to compute unstored attributes, and revert their changes to stored fields."""
         encoder = Encoder(self._memory)
         before = {name: copy.deepcopy(encoder.encode(getattr(value, name), record.hints[name])) for name in stored}
         for initialize in record.initializers:
@@ -285,7 +285,7 @@ class Decoder:
 
 
 def validated(data: Any, hint: Hint) -> Any:
-    """Return what pydantic makes of the data, or raise `Mismatch`."""
+    """Convert the data with pydantic, or raise `Mismatch`."""
     try:
         return hint.validate(data)
     except pydantic.ValidationError as error:

@@ -34,7 +34,7 @@ Encoded = tuple[Any, Mark]
 
 
 def record_for(cls: type, option: Option) -> Record:
-    """Return the description of a dataclass or model in a position of this option."""
+    """Return the description of a dataclass or model that is stored where `option` is declared."""
     return record_of(cls, option.source or cls if cls is option.cls else cls, option is not UNDECLARED)
 
 
@@ -63,7 +63,7 @@ def check(value: Any, hint: Hint, option: Option) -> None:
 
 
 def enum_data(member: Enum) -> Any:
-    """Return the data of a member: its value, or its name if the value cannot be stored."""
+    """Return the stored form of an enum member: its value, or its name if the value cannot be stored."""
     try:
         return member.value if type(member.value) in PRIMITIVES else Encoder(Memory()).encode(member.value, ANY)[0]
     except BadValue:
@@ -71,7 +71,7 @@ def enum_data(member: Enum) -> Any:
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    """Whether two values are equal and have the same types throughout. An object without `==` is judged by its type."""
+    """Whether two values are equal and have the same types throughout. Objects without `==` are compared by type only."""
     cls: Any = type(one)
     if cls is not type(other) or type(getattr(one, "tzinfo", None)) is not type(getattr(other, "tzinfo", None)):
         return False
@@ -103,7 +103,7 @@ class Encoder:
         """Whether msgpack alone would have accepted the value."""
 
     def encode(self, value: Any, hint: Hint) -> Encoded:
-        """Return the data and the mark of a value in a position with this hint."""
+        """Return the data and the mark of a value that is declared with this hint."""
         cls = type(value)
         if cls in hint.exact and not self._is_careful:
             return value, None
@@ -168,7 +168,7 @@ class Encoder:
         return value, None, None
 
     def _derived(self, value: Any, cls: type, option: Option) -> tuple[Any, Any, Any]:
-        """Encode another collection, or an instance of a subclass of a built-in type. The detail is a dict."""
+        """Encode a collection other than list and dict, or an instance of a subclass of a built-in type."""
         base: Any = next((one for one in BASES if issubclass(cls, one)), None)
         if base is None:
             raise BadValue(f"a {cls.__module__}.{cls.__qualname__} cannot be stored: convert it to a dict or a dataclass")
@@ -216,7 +216,7 @@ class Encoder:
         return data, marks or None
 
     def _mapping(self, value: dict[Any, Any], option: Option) -> tuple[Any, Any, Any]:
-        """The marks are two tables by position: one for the keys and one for the values."""
+        """Encode a dict. Its marks are two tables by position: one for the keys and one for the values."""
         key_hint, hint, members = option.part(0), option.part(1), {} if option.parts else members_of(option.source)
         has_plain_keys = not self._is_careful and key_hint.exact.issuperset(map(type, value))
         if has_plain_keys and not members and hint.exact.issuperset(map(type, value.values())):
@@ -308,7 +308,7 @@ def _serialized(value: Any, hint: Hint) -> tuple[Any] | None:
         if hint.is_custom:
             raise Mismatch(error.errors()[0]["msg"]) from None
         return None
-    except Exception:  # the caller stores the value itself instead, or reports that it cannot
+    except Exception:  # The caller falls back to storing the value itself.
         return None
 
 

@@ -29,7 +29,7 @@ Variables = Mapping[Any, Any]
 
 
 class Option(NamedTuple):
-    """One class that a position may hold. `parts` are its type arguments; with `is_fixed`, one for each item of a tuple."""
+    """One class that a hint allows. `parts` are its type arguments; with `is_fixed`, one for each item of a tuple."""
 
     cls: type
     parts: tuple[Hint, ...] = ()
@@ -42,7 +42,7 @@ class Option(NamedTuple):
 
 
 class Hint:
-    """A type hint. Without `options`, any value fits. With `is_custom`, the user has told pydantic how to serialize it."""
+    """A type hint. Without `options`, any value fits. `is_custom` means that it has a user-defined pydantic serializer."""
 
     def __init__(self, source: Any = Any, variables: Variables | None = None, depth: int = 0) -> None:
         self.source = source
@@ -54,19 +54,19 @@ class Hint:
         self.is_open |= not self.options
         self.by_class = {one.cls: one for one in reversed(self.options)}
         self.is_ambiguous = len(self.by_class) < len(self.options)
-        if self.is_ambiguous:  # as in list[int] | list[date]: the items need marks
+        if self.is_ambiguous:  # As in list[int] | list[date], where the items need marks.
             repeated = (cls for cls, count in Counter(one.cls for one in self.options).items() if count > 1)
             self.by_class |= {cls: Option(cls) for cls in repeated if cls in COLLECTIONS}
         primitives = PRIMITIVES if self.is_open else PRIMITIVES & self.by_class.keys()
         self.exact = frozenset() if self.checks or self.literals or self.is_custom else primitives
-        """Values of these types are their own data, and need no check."""
+        """Values of these types are stored as they are, without a check."""
         self.is_any = self.is_open and not self.options and bool(self.exact)
         self.implied = {data_type: self._implied(data_type) for data_type in (*PRIMITIVES, list, dict)}
-        """What unmarked data of each type stands for. None means that the hint does not tell."""
+        """The class that unmarked data of each type decodes to, or None if the hint is ambiguous."""
 
     @cached_property
     def adapter(self) -> pydantic.TypeAdapter[Any]:
-        """Pydantic's view of the hint. It runs the user's validators."""
+        """The pydantic adapter for the hint, which runs the user's validators."""
         try:
             return pydantic.TypeAdapter(self.source)
         except pydantic.PydanticSchemaGenerationError:
@@ -83,7 +83,7 @@ class Hint:
         return unpack_plain(msgpack.packb(dumped, default=_plain))
 
     def validate(self, data: Any) -> Any:
-        """Return what pydantic makes of the data."""
+        """Convert the data with pydantic's lax validation."""
         return self.adapter.validate_python(data, strict=False, by_alias=False, by_name=True)
 
     def _implied(self, data_type: type) -> type | None:

@@ -19,8 +19,8 @@ _set = object.__setattr__
 
 
 class Record:
-    """One such class. Code and hints of the class are used only if it `is_declared`, that is, reached through type hints:
-    stored data alone must not choose code to run."""
+    """Describes a dataclass or model. Its code and hints are used only if it `is_declared`, that is, reached through type
+    hints: stored data alone must not choose code to run."""
 
     def __init__(self, cls: Any, source: Any, is_declared: bool) -> None:
         self.cls, self.is_declared = cls, is_declared
@@ -38,9 +38,9 @@ class Record:
         self.has_serializers = bool(decorators and (decorators.field_serializers or decorators.model_serializers))
         self.migrate: Callable[[Any], Any] | None = getattr(cls, "__migrate__", None) if is_declared else None
         self.upgrades = [one.func for one in reversed(validators) if one.info.mode == "before" and self.is_model]
-        """A "before" model validator may convert older data, so it sees data that it has not seen yet."""
+        """"before" model validators, which may convert older data. They run on data that has a different `stamp`."""
         self.initializers = self._initializers(validators) if is_declared else []
-        """These compute the attributes that are not fields, and so are not stored."""
+        """Functions that compute the attributes that are not fields, and so are not stored."""
         self.stamp = crc32(repr([_code_of(one) for one in self.upgrades]).encode())
         self.is_simple = is_declared and not (
             self.is_root or self.allows_extra or self.excluded or self.has_serializers or self.migrate
@@ -103,7 +103,7 @@ class Record:
         return {name: one for name, one in attributes_of(value).items() if name not in self._fields}
 
     def build(self, fields: dict[str, Any], others: dict[str, Any] | None = None) -> Any:
-        """Return an instance that owns `fields`."""
+        """Build an instance without running validators. It takes ownership of the `fields` dict."""
         value = object.__new__(self.cls)
         if self.is_model:
             extra = {name: fields.pop(name) for name in [*fields] if name not in self._fields} if self.allows_extra else None

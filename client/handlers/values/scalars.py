@@ -1,4 +1,4 @@
-"""The types without parts that msgpack lacks. Their data is the text that pydantic reads for them."""
+"""Scalar types that msgpack lacks, such as datetime and UUID. They are stored as text that pydantic can parse."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from trilogue.client.handlers.values.value_format import BadValue
 
 
 class Scalar(NamedTuple):
-    """`dump` returns the data and the detail of the mark; `load` takes both."""
+    """The codec of a scalar type. `dump` returns the data and the detail of the mark; `load` takes both."""
 
     dump: Callable[[Any], tuple[Any, Any]]
     load: Callable[[Any, Any], Any]
@@ -26,7 +26,7 @@ class Scalar(NamedTuple):
 
 
 def _dump_clock(value: datetime | time) -> tuple[str, Any]:
-    """The text has the UTC offset. The detail adds the fold, the zone's key, and the name of a fixed offset."""
+    """Return ISO text with the UTC offset, and a detail with the fold, the zone's key and the name of a fixed offset."""
     zone, fold, key, name = value.tzinfo, value.fold, None, None
     if zone is UTC and not fold:
         return value.isoformat(), None

@@ -19,7 +19,7 @@ _DEPTH_MAX: Final = 6
 
 
 class Shortcut(NamedTuple):
-    """`dump` returns data that the strict packer must still accept. `load` may change the data that it is given."""
+    """Fast conversion functions. The strict packer validates the output of `dump`, and `load` may modify its input."""
 
     dump: Convert
     load: Convert
@@ -51,7 +51,7 @@ def shortcut_for(hint: Hint, depth: int = 0) -> Shortcut:
         return _dict(option, depth)
     if is_record(cls):
         return _record(option, depth)
-    if not hint.exact <= {type(None)}:  # the data of a scalar could be taken for another member of the union
+    if not hint.exact <= {type(None)}:  # A scalar's data could be mistaken for another member of the union.
         return _NONE
     return _scalar(cls) if cls in SCALARS else _enum(cls) if issubclass(cls, Enum) else _NONE
 

@@ -1,11 +1,11 @@
-"""The stored form of a value: plain msgpack data, and a *mark* with whatever that data and the type hints do not tell.
+"""The stored form of a value: plain msgpack data, and a *mark* with the type information that data and hints lack.
 
 A mark is None or ``[tag, detail, {index or field: mark}]``. The tag names the type, and is None if the hint implies it.
 There are three layouts:
 
     plain       msgpack of the data; there is no mark
-    shadowed    a map32 whose first key occurs twice: first with the mark, then with its value. A reader that knows nothing of
-                marks sees only the data
+    shadowed    a map32 whose first key occurs twice: first with the mark, then with its value. A reader that does not
+                support marks sees only the data
     sealed      the byte 0xc1, which msgpack never uses, then ``[data, mark]``. Such a reader fails instead of losing types
 """
 
@@ -56,14 +56,14 @@ class Raw(NamedTuple):
 
 
 class Memory:
-    """What decoding and encoding one value share: the classes that were named, and the fields that the classes lack."""
+    """State shared between decoding and encoding one value: the named classes, and stored fields that the classes lack."""
 
     __slots__ = ("classes", "unknown")
 
     def __init__(self) -> None:
         self.classes: dict[str, type] = {}
         self.unknown: dict[int, tuple[Any, dict[str, Raw]]] = {}
-        """By the id of the instance that they belong to."""
+        """Unknown fields, by the `id` of the instance that they belong to."""
 
 
 def unpack_plain(packed: bytes) -> Any:
@@ -78,7 +78,7 @@ def pack_mark(mark: Mark) -> Mark:
 
 
 def unpack_mark(stored: Mark) -> Mark:
-    """The inverse of `pack_mark`."""
+    """Return the mark, decompressing it if `pack_mark` compressed it."""
     return unpack_plain(zlib.decompressobj().decompress(stored, _MARK_BYTES_MAX)) if type(stored) is bytes else stored
 
 

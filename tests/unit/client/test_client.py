@@ -1,4 +1,4 @@
-"""The client against a SessionActor that does what goes wrong in the world."""
+"""The client against a fake SessionActor that injects failures."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ system = partial(fake_session_actor.system, sender="ann")
 
 
 @in_loop
-async def test_a_message_is_acked_with_its_place() -> None:
+async def test_an_ack_has_the_session_seq_sender_and_epoch() -> None:
     async with system() as (client, _):
         first, second = await client.send("room", b"1"), await client.send("room", b"2", sender="bob")
     assert (first.session, first.seq, first.sender, first.n, first.copies, first.epoch) == ("room", 1, "ann", 1, 3, 1)
@@ -46,7 +46,7 @@ async def test_a_message_is_acked_with_its_place() -> None:
 
 
 @in_loop
-async def test_what_is_handed_over_in_one_turn_of_the_loop_is_one_submission() -> None:
+async def test_posts_in_one_loop_iteration_form_one_submission() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.post("room", b"%d" % k) for k in range(50)))
@@ -55,7 +55,7 @@ async def test_what_is_handed_over_in_one_turn_of_the_loop_is_one_submission() -
 
 
 @in_loop
-async def test_a_send_with_nothing_to_wait_for_leaves_at_once_and_the_next_ones_together() -> None:
+async def test_an_idle_client_sends_immediately_and_batches_the_following_sends() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.send("room", b"%d" % k) for k in range(1, 51)))
@@ -92,7 +92,7 @@ async def test_bad_input_gets_one_clear_error_and_loses_nothing() -> None:
 
 
 @in_loop
-async def test_a_client_without_a_sender_wants_one_in_each_call() -> None:
+async def test_a_client_without_a_default_sender_requires_one_in_each_call() -> None:
     async with system(sender=None) as (client, _):
         with pytest.raises(UsageError, match="sender=NAME"):
             client.post("room", b"")
@@ -100,7 +100,7 @@ async def test_a_client_without_a_sender_wants_one_in_each_call() -> None:
 
 
 @in_loop
-async def test_a_full_outbox_says_overloaded_and_drain_waits_for_room() -> None:
+async def test_a_full_outbox_raises_overloaded_and_drain_waits_for_room() -> None:
     async with system(limits=SMALL) as (client, actor):
         actor.holding = True
         futures = [client.post("room", b"%d" % k) for k in range(4)]
@@ -131,7 +131,7 @@ async def test_cancelling_a_send_only_stops_the_waiting() -> None:
 
 
 @in_loop
-async def test_a_lost_connection_is_made_anew_and_nothing_is_lost_or_doubled_g4_g5() -> None:
+async def test_the_client_reconnects_without_losing_or_duplicating_messages_g4_g5() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         actor.holding = True
@@ -147,7 +147,7 @@ async def test_a_lost_connection_is_made_anew_and_nothing_is_lost_or_doubled_g4_
 
 
 @in_loop
-async def test_a_moved_partition_is_one_look_up_away() -> None:
+async def test_the_client_follows_a_moved_partition() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         successor = FakeSessionActor(actor.cluster)
@@ -159,7 +159,7 @@ async def test_a_moved_partition_is_one_look_up_away() -> None:
 
 
 @in_loop
-async def test_the_successor_is_found_when_the_first_address_is_gone_for_good() -> None:
+async def test_the_successor_is_found_when_the_first_address_is_permanently_down() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         successor = FakeSessionActor(actor.cluster)
@@ -173,7 +173,7 @@ async def test_the_successor_is_found_when_the_first_address_is_gone_for_good() 
 
 
 @in_loop
-async def test_nothing_is_submitted_before_open_and_the_reason_is_told() -> None:
+async def test_nothing_is_submitted_before_open_and_the_reason_is_reported() -> None:
     async with system() as (client, actor):
         actor.waiting_text = "store-2 is missing"
         future = client.post("room", b"1")
@@ -185,7 +185,7 @@ async def test_nothing_is_submitted_before_open_and_the_reason_is_told() -> None
 
 
 @in_loop
-async def test_proof_of_loss_stops_the_sender_and_says_verify() -> None:
+async def test_proof_of_loss_stops_the_sender_and_advises_verify() -> None:
     async with system() as (client, actor):
         await client.send("room", b"1")
         actor.cluster.sessions.clear()
@@ -197,7 +197,7 @@ async def test_proof_of_loss_stops_the_sender_and_says_verify() -> None:
 
 
 @in_loop
-async def test_a_conflict_is_told_and_the_sender_goes_on_under_a_new_id_g5() -> None:
+async def test_a_conflict_raises_and_the_sender_continues_under_a_new_id_g5() -> None:
     async with system() as (client, actor):
         actor.refuse = lambda session, sender_id, n: (Code.CONFLICTING_RETRY, "copied?", n) if n == 1 else None
         with pytest.raises(ConflictingRetry, match="copied"):
@@ -208,7 +208,7 @@ async def test_a_conflict_is_told_and_the_sender_goes_on_under_a_new_id_g5() -> 
 
 
 @in_loop
-async def test_flush_waits_for_all_before_it_and_raises_what_was_refused() -> None:
+async def test_flush_waits_for_earlier_messages_and_raises_their_refusal() -> None:
     async with system() as (client, actor):
         await client.flush()
         futures = [client.post(f"room-{k % 3}", b"%d" % k) for k in range(30)]
@@ -223,7 +223,7 @@ async def test_flush_waits_for_all_before_it_and_raises_what_was_refused() -> No
 
 
 @in_loop
-async def test_closing_with_an_outbox_in_memory_raises_what_was_not_sent() -> None:
+async def test_closing_a_memory_outbox_with_pending_messages_raises_unsent() -> None:
     futures: list[asyncio.Future[Any]] = []
 
     async def work() -> None:
@@ -238,7 +238,7 @@ async def test_closing_with_an_outbox_in_memory_raises_what_was_not_sent() -> No
 
 
 @in_loop
-async def test_closing_never_hides_the_error_that_was_under_way() -> None:
+async def test_closing_does_not_mask_an_exception_from_the_block() -> None:
     async def work() -> None:
         async with system(close_timeout_s=0.0) as (client, actor):
             actor.holding = True
@@ -251,7 +251,7 @@ async def test_closing_never_hides_the_error_that_was_under_way() -> None:
 
 
 @in_loop
-async def test_a_client_that_is_not_open_says_so() -> None:
+async def test_calls_on_an_unopened_or_closed_client_raise() -> None:
     client = Client("ann", address="127.0.0.1:1", token=TOKEN)
     with pytest.raises(UsageError, match="async with"):
         client.post("room", b"")
@@ -273,7 +273,7 @@ async def test_a_client_that_is_not_open_says_so() -> None:
 
 
 @in_loop
-async def test_the_wrong_token_is_said_at_once() -> None:
+async def test_a_wrong_token_fails_immediately() -> None:
     actor = FakeSessionActor(Cluster())
     address = await actor.start()
     with pytest.raises(NotAuthorized, match="token"):
@@ -283,19 +283,19 @@ async def test_the_wrong_token_is_said_at_once() -> None:
 
 @pytest.mark.parametrize("seconds", [-1, float("nan")])
 @pytest.mark.parametrize("name", ["close_timeout_s", "connect_timeout_s"])
-def test_a_time_out_that_makes_no_sense_is_refused(name: str, seconds: float) -> None:
+def test_a_negative_or_nan_timeout_is_refused(name: str, seconds: float) -> None:
     with pytest.raises(UsageError, match=f"{name}=.*0 or more"):
         Client("ann", **{name: seconds})  # type: ignore[arg-type]
 
 
 @in_loop
-async def test_nobody_there_is_said_with_what_to_do() -> None:
+async def test_an_unreachable_system_raises_with_advice() -> None:
     with pytest.raises(Unavailable, match=r"address= names.*trilogue status"):
         await Client("ann", address="127.0.0.1:1", token=TOKEN, connect_timeout_s=0.2).__aenter__()
 
 
 @in_loop
-async def test_an_outbox_file_takes_messages_while_the_system_is_down_and_the_next_process_sends_them_g10(
+async def test_an_outbox_file_accepts_messages_offline_and_the_next_client_sends_them_g10(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "a.db"
@@ -315,7 +315,7 @@ async def test_an_outbox_file_takes_messages_while_the_system_is_down_and_the_ne
 
 
 @in_loop
-async def test_a_message_leaves_only_after_it_is_saved(tmp_path: Path) -> None:
+async def test_messages_pass_through_an_outbox_file_and_are_all_stored(tmp_path: Path) -> None:
     async with system(outbox=tmp_path / "a.db") as (client, actor):
         await client.send("room", b"0")
         futures = [client.post(f"room-{k % 7}", b"%d" % k) for k in range(100)]
@@ -326,14 +326,14 @@ async def test_a_message_leaves_only_after_it_is_saved(tmp_path: Path) -> None:
 
 
 @in_loop
-async def test_saved_without_a_file_is_a_mistake() -> None:
+async def test_saved_raises_without_an_outbox_file() -> None:
     async with system() as (client, _):
         with pytest.raises(UsageError, match="outbox=FILE"):
             await client.saved()
 
 
 @in_loop
-async def test_a_malformed_answer_ends_that_connection_only() -> None:
+async def test_a_malformed_response_closes_only_that_connection() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         for nonsense in ([Say.ACKED, 1], [Say.ACKED, 1, 3, [["room"]]], [Say.REFUSED, "x", 5], [Say.OPEN, 0, None, 3, 1]):
@@ -345,7 +345,7 @@ async def test_a_malformed_answer_ends_that_connection_only() -> None:
 
 
 class FullDisk:
-    """An outbox's disk that takes nothing while `is_full`."""
+    """Makes outbox commits fail while `is_full` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.is_full, self.refused, commit = False, 0, OutboxFile.commit
@@ -360,7 +360,7 @@ class FullDisk:
 
 
 @in_loop
-async def test_a_client_whose_outbox_has_a_full_disk_says_so_and_goes_on_when_there_is_room_G8(
+async def test_a_full_outbox_disk_is_reported_and_the_client_recovers_when_there_is_space_G8(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = FullDisk(monkeypatch)
@@ -370,7 +370,7 @@ async def test_a_client_whose_outbox_has_a_full_disk_says_so_and_goes_on_when_th
         futures = [client.post("room", b"lost") for _ in range(4)]
         drained = asyncio.create_task(client.drain())
         for refused in (*futures, client.saved()):
-            with pytest.raises(OutboxDiskFull, match="not stored: hand it over again"):
+            with pytest.raises(OutboxDiskFull, match="not stored: send them again"):
                 await refused
         await drained
         assert (client.state.standing, client.state.waiting) == ("connecting", 0)
@@ -383,7 +383,7 @@ async def test_a_client_whose_outbox_has_a_full_disk_says_so_and_goes_on_when_th
 
 
 @in_loop
-async def test_a_client_that_closes_on_a_full_disk_says_what_is_not_saved_and_keeps_what_is_G10(
+async def test_closing_on_a_full_disk_reports_unsaved_messages_and_keeps_saved_ones_G10(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk, path = FullDisk(monkeypatch), tmp_path / "a.db"

@@ -1,4 +1,4 @@
-"""Deadlines and cancellation: what the sender hears is true, and the next message follows (G4, G5, G8, G10)."""
+"""Deadlines and cancellation report the true outcome, and do not block later messages (G4, G5, G8, G10)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ system = partial(fake_session_actor.system, sender="ann", close_timeout_s=0.0)
 
 
 async def shut(client: Client, actor: FakeSessionActor) -> None:
-    """From now on nothing can be submitted."""
+    """Make the actor stop accepting submissions."""
     await client.send("room", b"0")
     actor.wait("a store is missing")
     await until(lambda: client.trouble, "the reason")
@@ -66,7 +66,7 @@ async def test_a_message_that_was_stored_before_its_deadline_is_acked_late_g5_g8
 
 
 @in_loop
-async def test_a_message_whose_fate_nobody_tells_may_be_stored_and_is_settled_without_its_sender_g8() -> None:
+async def test_an_unanswered_message_is_reported_as_maybe_stored_and_settles_later_g8() -> None:
     async with system() as (client, actor):
         actor.holding = True
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -94,7 +94,7 @@ async def test_a_message_whose_submission_was_lost_is_settled_by_a_skip_g8() -> 
 
 
 @in_loop
-async def test_what_was_answered_in_time_has_no_deadline_any_more() -> None:
+async def test_the_deadline_of_an_acked_message_has_no_effect() -> None:
     async with system() as (client, actor):
         acks = await asyncio.gather(*(client.send("room", b"%d" % k, deadline_s=SOON_S) for k in range(20)))
         assert [ack.seq for ack in acks] == list(range(1, 21))
@@ -103,7 +103,7 @@ async def test_what_was_answered_in_time_has_no_deadline_any_more() -> None:
 
 
 @in_loop
-async def test_a_deadline_holds_for_the_message_whoever_still_waits_for_it() -> None:
+async def test_a_deadline_still_applies_after_its_future_is_cancelled() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -115,7 +115,7 @@ async def test_a_deadline_holds_for_the_message_whoever_still_waits_for_it() -> 
 
 
 @in_loop
-async def test_flush_ends_when_what_was_given_up_is_settled_and_says_so() -> None:
+async def test_flush_raises_given_up_once_the_message_is_settled() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -129,7 +129,7 @@ async def test_flush_ends_when_what_was_given_up_is_settled_and_says_so() -> Non
 
 
 @in_loop
-async def test_hundreds_of_deadlines_between_other_messages_leave_their_order_as_it_was_g4() -> None:
+async def test_hundreds_of_expired_messages_do_not_reorder_the_others_g4() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         given = [client.post("room", b"x%d" % k, deadline_s=SOON_S) for k in range(300)]
@@ -159,7 +159,7 @@ def test_a_deadline_is_a_positive_number_of_seconds(deadline_s: float) -> None:
 
 
 @in_loop
-async def test_cancel_takes_back_what_was_not_sent_and_nothing_else_g8() -> None:
+async def test_cancel_withdraws_only_messages_that_were_not_sent_g8() -> None:
     async with system() as (client, actor):
         acked = client.post("room", b"0")
         await acked
@@ -184,7 +184,7 @@ async def test_cancel_takes_back_what_was_not_sent_and_nothing_else_g8() -> None
 
 
 @in_loop
-async def test_what_was_given_up_is_not_unsent_when_a_client_closes() -> None:
+async def test_close_does_not_count_cancelled_messages_as_unsent() -> None:
     actor = FakeSessionActor(Cluster())
     await actor.start()
     client = Client("ann", address=actor.server.address, token=TOKEN, close_timeout_s=0.0)
@@ -199,11 +199,11 @@ async def test_what_was_given_up_is_not_unsent_when_a_client_closes() -> None:
     await actor.server.close()
 
 
-# ---------------------------------------------------------------------- the outbox's file
+# ---------------------------------------------------------------------- the outbox file
 
 
 @in_loop
-async def test_the_next_process_does_not_send_what_was_given_up_g10(tmp_path: Path) -> None:
+async def test_the_next_client_does_not_send_messages_that_were_given_up_g10(tmp_path: Path) -> None:
     path = tmp_path / "ann.db"
     async with system(outbox=path) as (client, actor):
         await shut(client, actor)
@@ -230,7 +230,7 @@ async def test_the_next_process_does_not_send_what_was_given_up_g10(tmp_path: Pa
 
 
 @in_loop
-async def test_nobody_hears_of_it_before_it_is_in_the_file_g10(tmp_path: Path) -> None:
+async def test_given_up_is_raised_only_after_it_is_recorded_in_the_file_g10(tmp_path: Path) -> None:
     path = tmp_path / "ann.db"
     async with system(outbox=path) as (client, actor):
         await shut(client, actor)
@@ -239,7 +239,7 @@ async def test_nobody_hears_of_it_before_it_is_in_the_file_g10(tmp_path: Path) -
         told: list[list[tuple[int]]] = []
 
         def look(_: object) -> None:
-            for suffix in ("", "-wal"):  # what the next process would find; the file itself is locked
+            for suffix in ("", "-wal"):  # Read a copy, because the file itself is locked.
                 shutil.copy(f"{path}{suffix}", f"{path}-copy{suffix}")
             with sqlite3.connect(f"{path}-copy") as file:
                 told.append(file.execute("SELECT n FROM given_up").fetchall())
@@ -250,7 +250,7 @@ async def test_nobody_hears_of_it_before_it_is_in_the_file_g10(tmp_path: Path) -
         assert told == [[(2,)]]
 
 
-def test_a_sync_client_gives_up_and_cancels_as_well(tmp_path: Path) -> None:
+def test_the_sync_client_supports_deadlines_and_cancel(tmp_path: Path) -> None:
     nowhere = {"address": "127.0.0.1:1", "token": TOKEN, "close_timeout_s": 0.0}
     with SyncClient("ann", outbox=tmp_path / "ann.db", **nowhere) as client:  # type: ignore[arg-type]
         future = client.post("room", b"1", deadline_s=SOON_S)

@@ -1,4 +1,4 @@
-"""Finding the system: in order, and with a clear word when there is nothing."""
+"""The order in which the client discovers a system, and the errors when it finds none."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from trilogue.client.discovery import Found, find, run_file
 
 @pytest.fixture(autouse=True)
 def nothing_is_known(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """No environment, no run file, no Ray."""
+    """Isolate the test from the environment, the run file and Ray."""
     for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE", "TRILOGUE_NAME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr("trilogue.client.discovery._known", {})
@@ -58,7 +58,7 @@ def found(address: str | None = None, token: str | None = None) -> Found:
     return asyncio.run(find(address, token))
 
 
-def test_each_way_comes_before_the_next(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_arguments_override_the_environment_then_ray_then_the_run_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     write_run_file(tmp_path, ["run:1"])
     assert found() == Found(["run:1"], "token of the run file", str(run_file()))
     pretend_ray(monkeypatch, {"addresses": ["ray:1"], "token": "token of the Supervisor"})
@@ -69,7 +69,7 @@ def test_each_way_comes_before_the_next(monkeypatch: pytest.MonkeyPatch, tmp_pat
     assert found("arg:1") == Found(["arg:1"], "token of the environment", "address=")
 
 
-def test_a_system_with_a_name_is_found_by_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trilogue_name_selects_the_ray_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TRILOGUE_NAME", "shop")
     pretend_ray(monkeypatch, {"addresses": ["ray:1"], "token": "t"})
     assert found().source == "the Supervisor"
@@ -82,25 +82,25 @@ def test_the_run_file_gives_its_token_only_for_its_own_addresses(tmp_path: Path)
         found("elsewhere:1")
 
 
-def test_nothing_found_says_what_to_do() -> None:
+def test_finding_no_system_raises_with_advice() -> None:
     with pytest.raises(Unavailable, match=r"trilogue up.*HOST:PORT.*TRILOGUE_ADDRESS"):
         found()
 
 
 @pytest.mark.parametrize("address", ["localhost", "host:", ":1", "host:port", "host:70000", "host:0", ",", "host:1,other"])
-def test_an_address_that_is_none_is_refused(address: str) -> None:
+def test_a_malformed_address_is_refused(address: str) -> None:
     with pytest.raises(UsageError, match="HOST:PORT"):
         found(address, "token")
 
 
-def test_a_token_file_that_cannot_be_read_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_for_an_unreadable_token_file_has_its_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", "/nowhere/token")
     with pytest.raises(NotAuthorized, match="/nowhere/token"):
         found("host:1")
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"addresses": []}', '{"addresses": [1], "token_file": "x"}'])
-def test_a_broken_run_file_counts_as_none(text: str) -> None:
+def test_a_malformed_run_file_is_ignored(text: str) -> None:
     run_file().parent.mkdir(parents=True)
     run_file().write_text(text)
     with pytest.raises(Unavailable):
@@ -108,13 +108,15 @@ def test_a_broken_run_file_counts_as_none(text: str) -> None:
 
 
 @pytest.mark.parametrize("where", [None, {}, {"addresses": [], "token": "x"}, "nonsense"])
-def test_a_supervisor_that_does_not_know_is_passed_over(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, where: Any) -> None:
+def test_discovery_falls_back_to_the_run_file_without_a_usable_supervisor(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, where: Any
+) -> None:
     write_run_file(tmp_path, ["run:1"])
     pretend_ray(monkeypatch, where)
     assert found().addresses == ["run:1"]
 
 
-def test_a_ray_that_fails_does_not_lead_to_another_system(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_ray_failure_does_not_switch_to_another_system(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     write_run_file(tmp_path, ["another:1"])
     pretend_ray(monkeypatch, {"addresses": ["ray:1"], "token": "t"})
     known = found()
@@ -126,7 +128,7 @@ def test_a_ray_that_fails_does_not_lead_to_another_system(monkeypatch: pytest.Mo
     assert found() == known
 
 
-def test_a_client_with_nothing_to_connect_to_does_not_open_even_with_a_file(tmp_path: Path) -> None:
+def test_open_fails_without_a_known_system_even_with_an_outbox_file(tmp_path: Path) -> None:
     async def enter() -> None:
         await Client("ann", outbox=tmp_path / "a.db").__aenter__()
 

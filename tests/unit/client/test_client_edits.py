@@ -1,4 +1,4 @@
-"""`replace`, `erase` and `edits`; `read` and `unread`."""
+"""Message edits (`replace`, `erase`, `edits`) and read positions (`read`, `unread`)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from trilogue.client import Client, Forbidden, InvalidRange, Limits, Rights, new
 
 
 @in_system
-async def test_every_way_of_reading_has_the_edits_and_seqs_stay_dense_g3_g7(system: System) -> None:
+async def test_every_read_call_shows_edits_and_seqs_have_no_gaps_g3_g7(system: System) -> None:
     client = system.client
     await asyncio.gather(*(client.post("s", b"%d" % k) for k in range(1, 6)))
     for seq, body in ((2, b"x"), (4, b"y"), (2, b"z")):
@@ -37,7 +37,7 @@ async def test_every_way_of_reading_has_the_edits_and_seqs_stay_dense_g3_g7(syst
 
 
 @in_system
-async def test_an_erasure_wins_over_a_replacement_at_the_same_time(system: System) -> None:
+async def test_an_erase_wins_over_a_concurrent_replace(system: System) -> None:
     await system.client.send("s", b"a")
     await asyncio.gather(system.client.erase("s", 1), system.client.replace("s", 1, b"b"), return_exceptions=True)
     assert await system.bodies("s") == [b""]
@@ -59,7 +59,7 @@ async def test_more_edits_in_one_run_than_a_page_holds_are_all_read_g7(system: S
 
 
 @in_system
-async def test_a_subscription_says_when_to_ask_for_edits(system: System) -> None:
+async def test_on_change_is_called_on_subscribing_and_after_an_edit(system: System) -> None:
     changes = asyncio.Queue[str]()
     await system.client.send("s", b"a")
     async with system.client.subscribe("s", on_change=changes.put_nowait):
@@ -88,7 +88,7 @@ async def test_a_token_edits_only_its_own_messages_and_has_only_its_own_position
 
 
 @in_system
-async def test_unread_is_the_head_less_a_position_that_never_goes_back(system: System) -> None:
+async def test_unread_is_the_head_minus_a_position_that_never_decreases(system: System) -> None:
     client = system.client
     await asyncio.gather(*(client.post("s", b"") for _ in range(5)))
     for junk in (b"\xff", b"[1]", b'{"": 1, "x": "y", "z": true}'):
@@ -101,7 +101,7 @@ async def test_unread_is_the_head_less_a_position_that_never_goes_back(system: S
 
 
 @in_system
-async def test_positions_are_folded_while_three_clients_change_them_and_none_is_lost_or_comes_back(system: System) -> None:
+async def test_compacting_positions_under_three_writers_loses_and_resurrects_none(system: System) -> None:
     async def change(name: str) -> None:
         async with system.new_client(Limits(positions_messages_max=8, positions_message_sessions_max=10)) as client:
             for k in range(40):

@@ -1,4 +1,4 @@
-"""A SessionActor dies, is paused, or loses its partition: the client follows, in order, each message once (G4, G5, G11)."""
+"""When a SessionActor dies, pauses or loses its partition, messages are still stored in order and once (G4, G5, G11)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from trilogue.client import DEFAULT_LIMITS, Client
 
 @asynccontextmanager
 async def owner_and_spare(partitions: int = 1) -> AsyncIterator[tuple[Client, FakeSessionActor, FakeSessionActor]]:
-    """A client that knows both, the owner of partition 0, and a spare that answers WHERE."""
+    """Yield a client, the owner of partition 0, and a spare that responds to WHERE. The client knows both."""
     cluster = Cluster(partitions)
     owner, spare = FakeSessionActor(cluster), FakeSessionActor(cluster)
     spare.is_spare = True
@@ -30,14 +30,14 @@ async def owner_and_spare(partitions: int = 1) -> AsyncIterator[tuple[Client, Fa
 
 
 def looked(actor: FakeSessionActor) -> int:
-    """How often it was asked where the partitions are."""
+    """Return the number of WHERE requests that the actor has received."""
     return len(actor.said(Say.WHERE))
 
 
 @in_loop
-async def test_when_the_owner_is_killed_the_spare_answers_everything_in_order_once_g4_g5_g11() -> None:
+async def test_after_the_owner_is_killed_the_spare_acks_every_message_once_in_order_g4_g5_g11() -> None:
     async with owner_and_spare() as (client, owner, spare):
-        owner.holding = True  # stored, but the acks are lost with it
+        owner.holding = True  # The messages are stored, but their acks are lost with the owner.
         futures = [client.post("room", b"%d" % k) for k in range(1, 6)]
         await until(lambda: len(owner.said(Say.SUBMIT)) == 2, "a submission")
         before = looked(spare)
@@ -53,7 +53,7 @@ async def test_when_the_owner_is_killed_the_spare_answers_everything_in_order_on
 
 
 @in_loop
-async def test_one_failover_follows_another() -> None:
+async def test_the_client_follows_five_consecutive_failovers() -> None:
     async with owner_and_spare() as (client, owner, witness):
         last = owner
         for k in range(1, 6):
@@ -68,7 +68,7 @@ async def test_one_failover_follows_another() -> None:
 
 
 @in_loop
-async def test_a_spare_at_the_address_of_the_dead_owner_is_not_taken_for_it() -> None:
+async def test_a_spare_at_the_dead_owners_address_is_not_mistaken_for_the_owner() -> None:
     async with owner_and_spare() as (client, owner, spare):
         await owner.kill()
         again = FakeSessionActor(owner.cluster)
@@ -98,7 +98,7 @@ async def test_the_same_process_is_tried_again_when_only_the_connection_was_lost
 
 
 @in_loop
-async def test_a_silent_owner_is_left_as_soon_as_another_one_is_in_force_and_its_late_answers_count_nothing() -> None:
+async def test_an_unresponsive_owner_is_dropped_after_a_takeover_and_its_late_acks_are_ignored() -> None:
     async with owner_and_spare() as (client, owner, spare):
         old = owner.submitter
         assert old is not None
@@ -120,7 +120,7 @@ async def test_a_silent_owner_is_left_as_soon_as_another_one_is_in_force_and_its
 
 
 @in_loop
-async def test_an_answer_of_the_old_epoch_over_the_new_connection_counts_nothing() -> None:
+async def test_a_response_from_an_old_epoch_on_the_new_connection_is_ignored() -> None:
     async with owner_and_spare() as (client, owner, spare):
         spare.take_over()
         await owner.kill()
@@ -137,7 +137,7 @@ async def test_an_answer_of_the_old_epoch_over_the_new_connection_counts_nothing
 
 
 @in_loop
-async def test_a_paused_process_is_left_before_it_says_anything() -> None:
+async def test_a_hanging_connection_attempt_is_abandoned_after_a_takeover() -> None:
     accepted = asyncio.Event()
     paused = await asyncio.start_server(lambda reader, writer: accepted.set(), "127.0.0.1", 0)
     spare = FakeSessionActor(Cluster())
@@ -157,7 +157,7 @@ async def test_a_paused_process_is_left_before_it_says_anything() -> None:
 
 @in_loop
 @pytest.mark.parametrize("greeting", [[Say.OPEN, 1, 9, 3, 1000], [Say.WAITING, 1, "it takes over", False]])
-async def test_who_has_another_partition_is_left_at_once(greeting: list[object]) -> None:
+async def test_the_client_disconnects_from_an_actor_that_owns_another_partition(greeting: list[object]) -> None:
     async with owner_and_spare(partitions=2) as (client, owner, spare):
         spare.take_over()
         assert owner.submitter is not None
@@ -167,7 +167,7 @@ async def test_who_has_another_partition_is_left_at_once(greeting: list[object])
 
 
 @in_loop
-async def test_an_owner_that_waits_is_left_when_another_one_is_in_force() -> None:
+async def test_the_client_leaves_a_waiting_owner_after_a_takeover() -> None:
     async with owner_and_spare() as (client, owner, spare):
         owner.wait("store-1, store-2 (unreachable)")
         await until(lambda: client.trouble, "the reason")
@@ -182,7 +182,7 @@ async def test_an_owner_that_waits_is_left_when_another_one_is_in_force() -> Non
 
 
 @in_loop
-async def test_a_reader_of_a_quiet_session_asks_nobody_where_the_partition_is() -> None:
+async def test_a_subscriber_of_an_idle_session_sends_no_look_ups() -> None:
     async with owner_and_spare() as (client, owner, spare), client.subscribe("room") as messages:
         assert (await anext(aiter(messages))).body == b"0"
         before = looked(owner) + looked(spare)

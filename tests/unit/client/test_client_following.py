@@ -1,4 +1,4 @@
-"""Many sessions in one subscription, what was missed, and cursors: in order, once, and no more than the window (G7)."""
+"""Multi-session subscriptions, `sync` and cursors deliver in order, once, and within the credit window (G7)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def subscribed(actors: list[FakeSessionActor]) -> list[list[Any]]:
 
 
 class Got:
-    """What came, by session: each session's seqs must follow each other from where it began."""
+    """Counts received messages, and checks that each session's seqs are consecutive."""
 
     def __init__(self, begin: dict[str, int]) -> None:
         self.at = dict(begin)
@@ -42,7 +42,7 @@ class Got:
 
 
 @in_loop
-async def test_one_subscription_follows_sessions_of_several_partitions_in_order_each_g7() -> None:
+async def test_one_subscription_follows_several_partitions_and_keeps_each_session_in_order_g7() -> None:
     rooms = names(20)
     async with systems(dict.fromkeys(rooms, 5)) as (client, actors):
         begin: dict[str, int | None] = {room: k % 7 if k % 7 < 6 else None for k, room in enumerate(rooms)}
@@ -100,7 +100,7 @@ async def test_the_window_is_shared_by_all_sessions_and_a_slow_reader_gets_all_g
 
 
 @in_loop
-async def test_bytes_are_bounded_as_messages_are_and_a_slow_reader_gets_all_g7() -> None:
+async def test_the_window_also_limits_bytes_and_a_slow_reader_gets_all_g7() -> None:
     size = 100_000
     async with (
         systems({"room": 200}, partitions=1, body=bytes(size)) as (client, [actor]),
@@ -115,7 +115,7 @@ async def test_bytes_are_bounded_as_messages_are_and_a_slow_reader_gets_all_g7()
 
 
 @in_loop
-async def test_a_mapping_that_makes_no_sense_is_refused() -> None:
+async def test_an_invalid_session_mapping_is_refused() -> None:
     async with systems({}) as (client, _):
         with pytest.raises(InvalidRange, match="leave after= out"):
             client.subscribe({"room": 1}, after=5)
@@ -134,11 +134,11 @@ async def test_a_mapping_that_makes_no_sense_is_refused() -> None:
             waiting.cancel()
 
 
-# ---------------------------------------------------------------------- what was missed
+# ---------------------------------------------------------------------- sync
 
 
 @in_loop
-async def test_sync_gives_what_was_missed_up_to_the_heads_of_the_call_and_ends_g7() -> None:
+async def test_sync_yields_missed_messages_up_to_the_heads_at_call_time_g7() -> None:
     rooms = names(2_000)
     async with systems(dict.fromkeys(rooms, 4)) as (client, actors):
         cursors = dict.fromkeys(rooms, 4) | {"room-1": 0, "room-5": 3, "room-1999": 2, "nowhere": 0}
@@ -147,7 +147,7 @@ async def test_sync_gives_what_was_missed_up_to_the_heads_of_the_call_and_ends_g
         async for message in client.sync(cursors):
             got.take(message)
             if got.count == 1:
-                await client.send("room-1", b"5")  # newer than the call
+                await client.send("room-1", b"5")  # This message is newer than the `sync` call.
         assert got.count == 4 + 1 + 2
         assert cursors == kept, "the caller's mapping is the caller's"
         followed = [session for message in subscribed(actors) for session, _ in message[3]]
@@ -158,7 +158,7 @@ async def test_sync_gives_what_was_missed_up_to_the_heads_of_the_call_and_ends_g
 
 
 @in_loop
-async def test_a_sync_that_was_cut_short_goes_on_where_its_caller_says() -> None:
+async def test_an_interrupted_sync_resumes_from_the_callers_cursors() -> None:
     async with systems({"room": 50, "hall": 50}) as (client, _):
         got = Got({"room": 0, "hall": 10})
         missed = client.sync(got.at)
@@ -176,7 +176,7 @@ async def test_a_sync_that_was_cut_short_goes_on_where_its_caller_says() -> None
 
 
 @in_loop
-async def test_a_reader_goes_on_after_what_it_has_confirmed_and_gets_the_rest_again_g7(tmp_path: Path) -> None:
+async def test_a_cursor_resumes_after_the_last_confirmed_message_g7(tmp_path: Path) -> None:
     outbox = tmp_path / "bob.db"
     async with systems({"room": 6, "hall": 6}, outbox=outbox) as (client, actors):
         address = ",".join(actor.server.address for actor in actors)
@@ -196,11 +196,11 @@ async def test_a_reader_goes_on_after_what_it_has_confirmed_and_gets_the_rest_ag
 
 
 @in_loop
-async def test_from_now_on_with_a_cursor_means_from_the_first_time_on_g7(tmp_path: Path) -> None:
+async def test_a_cursor_with_after_none_starts_at_the_head_of_its_first_use_g7(tmp_path: Path) -> None:
     outbox = tmp_path / "bob.db"
     async with systems({"room": 3}, outbox=outbox) as (client, _):
         async with client.subscribe("room", after=None, cursor="ui"):
-            pass  # it ends before anything came
+            pass  # Close the subscription before any message arrives.
         await client.send("room", b"4")
         async with client.subscribe("room", after=None, cursor="ui") as messages:
             assert (await anext(messages)).seq == 4
@@ -240,7 +240,7 @@ async def test_a_cursor_needs_a_file_and_a_name_and_a_confirmation_needs_a_curso
                 client.subscribe("room", cursor=name)  # type: ignore[arg-type]
 
 
-def test_confirmations_go_into_one_commit_and_never_back() -> None:
+def test_confirmations_share_a_commit_and_never_move_a_cursor_backwards() -> None:
     outbox, commits = file_outbox()
     told: list[TrilogueError | None] = []
     for name, session, seq in (("first", "room", 1), ("ui", "room", 5), ("ui", "room", 3), ("log", "room", 1)):

@@ -1,4 +1,4 @@
-"""Idempotency keys at the client: what is handed over twice is stored once, and the next message follows (G4, G5, G8, G10)."""
+"""Idempotency keys in the client: a message that is sent twice is stored once, and later ones follow (G4, G5, G8, G10)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def started() -> FakeSessionActor:
 
 
 @in_loop
-async def test_a_key_that_comes_again_is_answered_with_the_originals_seq_and_the_next_message_follows_g4_g5() -> None:
+async def test_a_repeated_key_gets_the_original_seq_and_later_messages_follow_g4_g5() -> None:
     actor = await started()
     async with client_of(actor) as ann, client_of(actor, sender="bob") as bob:
         first = await ann.send("room", b"pay 7", key="order-7")
@@ -46,7 +46,7 @@ async def test_a_key_that_comes_again_is_answered_with_the_originals_seq_and_the
 
 
 @in_loop
-async def test_after_lost_answers_a_duplicate_is_what_its_caller_handed_over_twice_g5() -> None:
+async def test_after_lost_acks_only_a_repeated_key_is_reported_as_a_duplicate_g5() -> None:
     actor = await started()
     async with client_of(actor) as client:
         await client.send("room", b"0")
@@ -64,7 +64,7 @@ async def test_after_lost_answers_a_duplicate_is_what_its_caller_handed_over_twi
 
 
 @in_loop
-async def test_a_message_that_an_outbox_had_sent_before_it_was_restored_is_a_duplicate_g5(tmp_path: Path) -> None:
+async def test_a_message_resent_from_a_restored_outbox_is_a_duplicate_g5(tmp_path: Path) -> None:
     actor, path, backup = await started(), tmp_path / "ann.db", tmp_path / "backup.db"
     async with client_of(actor, path):
         pass
@@ -77,7 +77,7 @@ async def test_a_message_that_an_outbox_had_sent_before_it_was_restored_is_a_dup
 
 
 @in_loop
-async def test_a_key_with_another_body_is_an_error_and_leaves_no_hole_g4_g8() -> None:
+async def test_a_key_with_a_different_body_raises_and_leaves_no_gap_g4_g8() -> None:
     actor = await started()
     async with client_of(actor) as client:
         await client.send("room", b"pay 7", key="order-7")
@@ -92,7 +92,7 @@ async def test_a_key_with_another_body_is_an_error_and_leaves_no_hole_g4_g8() ->
 
 
 @in_loop
-async def test_a_plain_message_travels_as_it_did_and_a_run_with_keys_is_bounded() -> None:
+async def test_runs_without_keys_have_no_key_field_and_keyed_runs_are_bounded() -> None:
     actor = await started()
     async with client_of(actor) as client:
         await client.send("room", b"plain")
@@ -113,7 +113,7 @@ OVERHEAD = MESSAGE_OVERHEAD_BYTES
 
 
 @pytest.mark.parametrize("in_a_file", [False, True])
-def test_a_key_counts_against_the_bytes_of_the_outbox_until_its_message_has_its_outcome(in_a_file: bool) -> None:
+def test_a_key_counts_against_the_outbox_byte_limit_until_its_message_is_settled(in_a_file: bool) -> None:
     outbox, commits = file_outbox(TIGHT) if in_a_file else (None, [])
     bench = Bench(outbox, TIGHT)
 
@@ -139,7 +139,7 @@ def test_a_key_counts_against_the_bytes_of_the_outbox_until_its_message_has_its_
     assert (bench.outbox.messages, bench.outbox.bytes) == (0, 0)
 
 
-def test_keys_are_counted_as_long_as_their_messages_are_kept_also_by_the_next_process() -> None:
+def test_key_bytes_are_released_on_refusal_and_counted_again_after_a_restart() -> None:
     outbox, commits = file_outbox()
     outbox.hand_over("red", b"pay 7", "ann", Caller(), now_us=1, key="order-7")
     outbox.save()
@@ -155,12 +155,12 @@ def test_keys_are_counted_as_long_as_their_messages_are_kept_also_by_the_next_pr
     assert next_one.bytes == taken
 
 
-def test_a_client_for_plain_code_counts_keys_before_they_reach_its_loop(tmp_path: Path) -> None:
+def test_the_sync_client_counts_the_key_bytes_of_queued_posts(tmp_path: Path) -> None:
     nowhere: Any = {"address": "127.0.0.1:1", "token": TOKEN, "close_timeout_s": 0.0, "limits": TIGHT}
     with SyncClient("ann", outbox=tmp_path / "ann.db", **nowhere) as client:
         arrived, go_on = threading.Event(), threading.Event()
         given_up = client.post("room", b"0")
-        given_up.add_done_callback(lambda _: (arrived.set(), go_on.wait(10)))  # in the client's thread, which stands still then
+        given_up.add_done_callback(lambda _: (arrived.set(), go_on.wait(10)))  # Blocks the client's thread.
         canceller = threading.Thread(target=client.cancel, args=(given_up,))
         canceller.start()
         assert arrived.wait(10)
@@ -177,7 +177,7 @@ def test_a_client_for_plain_code_counts_keys_before_they_reach_its_loop(tmp_path
 
 
 @in_loop
-async def test_a_key_survives_its_process_in_the_outboxs_file_g5_g10(tmp_path: Path) -> None:
+async def test_keys_survive_a_restart_in_the_outbox_file_g5_g10(tmp_path: Path) -> None:
     actor, path = await started(), tmp_path / "ann.db"
     async with client_of(actor, path) as client:
         await client.send("room", b"0")
@@ -197,7 +197,7 @@ async def test_a_key_survives_its_process_in_the_outboxs_file_g5_g10(tmp_path: P
 
 
 @pytest.mark.parametrize("key", ["", "x" * 256, "\ud800", 7, b"bytes"])
-def test_a_key_is_a_short_str(key: Any) -> None:
+def test_a_key_must_be_a_valid_string_of_1_to_255_bytes(key: Any) -> None:
     @in_loop
     async def refused() -> None:
         actor = await started()
@@ -210,7 +210,7 @@ def test_a_key_is_a_short_str(key: Any) -> None:
     refused()
 
 
-def test_a_sync_client_has_keys_too() -> None:
+def test_the_sync_client_supports_keys() -> None:
     with threaded_actor() as actor, opened(actor) as client:
         assert client.post("room", b"1", key="one").result(10).duplicate is False
         assert client.send("room", b"1", key="one").duplicate is True

@@ -1,4 +1,4 @@
-"""History, heads and subscriptions: dense, in order, never behind what an ack has shown (G3, G7)."""
+"""History, heads and subscriptions are in order, have no gaps, and include every acked message (G3, G7)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def numbers(messages: list[Any]) -> list[int]:
     return [message.seq for message in messages]
 
 
-def test_what_was_seen_is_remembered_for_many_sessions_but_not_for_all() -> None:
+def test_the_head_cache_keeps_the_highest_seq_of_a_bounded_number_of_sessions() -> None:
     heads = Heads(sessions_max=8)
     for k in range(100):
         heads.note(f"room-{k}", 5)
@@ -38,7 +38,7 @@ def test_what_was_seen_is_remembered_for_many_sessions_but_not_for_all() -> None
 
 
 @in_loop
-async def test_history_pages_by_itself_until_the_limit_or_the_end() -> None:
+async def test_history_fetches_pages_until_the_limit_or_the_end() -> None:
     async with system(25) as (client, actor):
         actor.page_messages = 7
         assert numbers(await client.history("room")) == list(range(1, 26))
@@ -53,7 +53,7 @@ async def test_history_pages_by_itself_until_the_limit_or_the_end() -> None:
 
 
 @in_loop
-async def test_a_page_with_a_hole_is_asked_again_and_never_returned_g7() -> None:
+async def test_a_page_with_a_gap_is_requested_again_and_never_returned_g7() -> None:
     async with system(5) as (client, actor):
         whole = actor.runs
         pages = [lambda *asked: [run for run in whole(*asked) if run[4] != 3], lambda *asked: [], whole]
@@ -63,7 +63,7 @@ async def test_a_page_with_a_hole_is_asked_again_and_never_returned_g7() -> None
 
 
 @in_loop
-async def test_absurd_ranges_are_refused() -> None:
+async def test_invalid_ranges_are_refused() -> None:
     async with system(5) as (client, actor):
         absurd: list[dict[str, Any]] = [
             {"after": -1}, {"after": 2**63}, {"after": 1.5}, {"after": "1"}, {"after": True}, {"limit": 0}, {"limit": -5},
@@ -86,7 +86,7 @@ async def test_absurd_ranges_are_refused() -> None:
 
 
 @in_loop
-async def test_heads_of_many_sessions_come_in_chunks() -> None:
+async def test_heads_of_many_sessions_are_requested_in_chunks() -> None:
     async with system(5, limits=Limits(heads_sessions_max=2)) as (client, actor):
         await client.send("hall", b"1")
         assert await client.heads(["room", "hall", "nowhere", "room"]) == {"room": 5, "hall": 1, "nowhere": 0}
@@ -95,7 +95,7 @@ async def test_heads_of_many_sessions_come_in_chunks() -> None:
 
 
 @in_loop
-async def test_a_client_never_reads_below_what_an_ack_has_told_it() -> None:
+async def test_a_head_below_an_acked_seq_is_requested_again() -> None:
     async with system(5) as (client, actor):
         assert (await client.send("room", b"6")).seq == 6
         behind = [4, 5]
@@ -107,7 +107,7 @@ async def test_a_client_never_reads_below_what_an_ack_has_told_it() -> None:
 
 
 @in_loop
-async def test_a_refused_question_is_asked_again_or_raised() -> None:
+async def test_a_transient_refusal_is_retried_and_a_permanent_one_raises() -> None:
     async with system(2) as (client, actor):
         actor.refuse_requests = [(Code.UNAVAILABLE, "busy"), (Code.NOT_HERE, "elsewhere")]
         assert numbers(await client.history("room")) == [1, 2]
@@ -117,7 +117,7 @@ async def test_a_refused_question_is_asked_again_or_raised() -> None:
 
 
 @in_loop
-async def test_a_question_that_nobody_answers_says_why() -> None:
+async def test_a_request_that_times_out_reports_the_reason() -> None:
     async with system(2, limits=Limits(request_timeout_ms=50)) as (client, actor):
         actor.waiting_text = "store-3 is missing"
         actor.hang_up()
@@ -126,7 +126,7 @@ async def test_a_question_that_nobody_answers_says_why() -> None:
 
 
 @in_loop
-async def test_a_question_that_waits_when_the_client_closes_is_told_so_at_once() -> None:
+async def test_closing_the_client_fails_a_pending_request_immediately() -> None:
     async with system(2) as (client, actor):
         actor.waiting_text = "store-3 is missing"
         waiting = asyncio.create_task(client.history("room"))
@@ -139,7 +139,7 @@ async def test_a_question_that_waits_when_the_client_closes_is_told_so_at_once()
 
 
 @in_loop
-async def test_a_subscription_delivers_history_and_then_what_comes_g7() -> None:
+async def test_a_subscription_delivers_history_and_then_new_messages_g7() -> None:
     async with system(3) as (client, _):
         seen: list[int] = []
         async with client.subscribe("room", after=1) as messages:
@@ -152,7 +152,7 @@ async def test_a_subscription_delivers_history_and_then_what_comes_g7() -> None:
 
 
 @in_loop
-async def test_after_none_means_from_now_on_and_works_without_a_block() -> None:
+async def test_after_none_delivers_only_new_messages_and_async_with_is_optional() -> None:
     async with system(3) as (client, _):
         async with client.subscribe("room", after=None) as messages:
             await client.send("room", b"4")
@@ -166,9 +166,9 @@ async def test_after_none_means_from_now_on_and_works_without_a_block() -> None:
 
 
 @in_loop
-async def test_what_is_delivered_before_the_answer_to_subscribe_is_not_lost_g7() -> None:
+async def test_messages_delivered_before_the_subscribe_response_are_not_lost_g7() -> None:
     async with system(3) as (client, actor):
-        actor.answer_head = lambda session, head: head - 1  # one more is stored while the answer is under way
+        actor.answer_head = lambda session, head: head - 1  # Simulates a message stored while the response is in flight.
         async with client.subscribe("room", after=None) as messages:
             assert (await anext(messages)).seq == 3
 
@@ -187,7 +187,7 @@ async def test_a_slow_reader_holds_a_bounded_number_of_messages_and_gets_all() -
 
 
 @in_loop
-async def test_a_subscription_goes_on_after_a_lost_connection_without_a_hole_g7() -> None:
+async def test_a_subscription_resumes_without_a_gap_after_a_lost_connection_g7() -> None:
     async with system(3) as (client, actor), client.subscribe("room") as messages:
         assert numbers([await anext(messages) for _ in range(3)]) == [1, 2, 3]
         actor.hang_up()
@@ -197,7 +197,7 @@ async def test_a_subscription_goes_on_after_a_lost_connection_without_a_hole_g7(
 
 
 @in_loop
-async def test_duplicates_and_holes_of_a_delivery_are_repaired_g7() -> None:
+async def test_a_subscription_drops_duplicates_and_fetches_gaps_g7() -> None:
     async with system(9) as (client, actor), client.subscribe("room", after=9) as messages:
         entry = actor.cluster.sessions["room"][0]
         actor.cluster.sessions["room"] += [(entry[0], n, b"%d" % n) for n in range(10, 15)]
@@ -210,7 +210,7 @@ async def test_duplicates_and_holes_of_a_delivery_are_repaired_g7() -> None:
 
 
 @in_loop
-async def test_an_ended_subscription_is_made_anew_or_raises() -> None:
+async def test_an_ended_subscription_is_renewed_unless_the_error_is_permanent() -> None:
     async with system(1) as (client, actor), client.subscribe("room") as messages:
         assert (await anext(messages)).seq == 1
         for code in (Code.OVERLOADED, Code.NOT_HERE):
@@ -225,7 +225,7 @@ async def test_an_ended_subscription_is_made_anew_or_raises() -> None:
 
 
 @in_loop
-async def test_a_refused_subscription_raises_what_is_wrong() -> None:
+async def test_a_permanently_refused_subscription_raises_the_refusal() -> None:
     async with system(1) as (client, actor):
         actor.refuse_requests = [(Code.OVERLOADED, "later"), (Code.MALFORMED, "never")]
         with pytest.raises(ProtocolError, match="never"):
@@ -233,7 +233,7 @@ async def test_a_refused_subscription_raises_what_is_wrong() -> None:
 
 
 @in_loop
-async def test_closing_ends_subscriptions_each_in_its_way() -> None:
+async def test_aclose_stops_the_iteration_and_closing_the_client_raises() -> None:
     async with system(1) as (client, actor):
         closed = client.subscribe("room")
         await anext(closed)
@@ -248,7 +248,7 @@ async def test_closing_ends_subscriptions_each_in_its_way() -> None:
 
 
 @in_loop
-async def test_a_subscription_that_nobody_holds_ends() -> None:
+async def test_a_garbage_collected_subscription_unsubscribes() -> None:
     async with system(1) as (client, actor):
         messages = client.subscribe("room")
         await anext(messages)

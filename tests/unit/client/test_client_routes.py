@@ -1,4 +1,4 @@
-"""Look-ups: nobody depends on one actor, and an old answer never hides a newer one."""
+"""Route look-ups depend on no single actor, and a stale response never overrides a newer one."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Find = Callable[[], Awaitable[Found]]
 
 @asynccontextmanager
 async def routes_to(*addresses: str, find: Find = nowhere, token: str = TOKEN) -> AsyncIterator[Routes]:
-    """What a client knows that was given these addresses."""
+    """Yield a routing table that starts with these addresses."""
     tasks = Tasks(lambda name, error: None)
     routes = Routes(Found(list(addresses), token, "a test"), find, DEFAULT_LIMITS, tasks)
     try:
@@ -38,7 +38,7 @@ async def routes_to(*addresses: str, find: Find = nowhere, token: str = TOKEN) -
 
 @asynccontextmanager
 async def actors(*clusters: Cluster) -> AsyncIterator[list[FakeSessionActor]]:
-    """For each cluster somebody who speaks of it, and of nothing else: none of them is known to write."""
+    """Yield one actor per cluster that responds to WHERE, but is not registered as a writer."""
     made = [FakeSessionActor(cluster) for cluster in clusters]
     try:
         for actor in made:
@@ -50,7 +50,7 @@ async def actors(*clusters: Cluster) -> AsyncIterator[list[FakeSessionActor]]:
 
 
 @in_loop
-async def test_an_actor_that_is_behind_cannot_keep_a_client_from_the_others() -> None:
+async def test_stale_actors_do_not_hide_the_writer_with_the_highest_epoch() -> None:
     cluster, old = Cluster(), Cluster()
     old.writers[0] = (1, "10.0.0.1:1")
     cluster.writers[0] = (7, "10.0.0.7:1")
@@ -67,7 +67,7 @@ async def test_an_actor_that_is_behind_cannot_keep_a_client_from_the_others() ->
 
 
 @in_loop
-async def test_who_is_dead_or_silent_delays_no_look_up() -> None:
+async def test_dead_and_unresponsive_actors_do_not_delay_a_look_up() -> None:
     cluster = Cluster()
     cluster.writers[0] = (3, "10.0.0.3:1")
     paused = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)
@@ -76,7 +76,7 @@ async def test_who_is_dead_or_silent_delays_no_look_up() -> None:
         mute.silent = True
         dead = [f"127.0.0.1:{port}" for port in range(1, 6)]
         async with routes_to(silent, *dead, mute.server.address, good.server.address) as routes:
-            async with asyncio.timeout(DEFAULT_LIMITS.request_timeout_ms / 1000):  # one that is silent is not waited for
+            async with asyncio.timeout(DEFAULT_LIMITS.request_timeout_ms / 1000):  # The look-ups must not wait for a timeout.
                 for _ in range(5):
                     await routes.refresh()
             assert routes.writers[0] == (3, "10.0.0.3:1")
@@ -85,7 +85,7 @@ async def test_who_is_dead_or_silent_delays_no_look_up() -> None:
 
 
 @in_loop
-async def test_the_addresses_of_all_machines_that_a_long_lived_client_has_known_delay_no_look_up() -> None:
+async def test_accumulated_stale_addresses_do_not_delay_a_look_up() -> None:
     clock, named = asyncio.get_running_loop().time, list[str]()
     async with actors(Cluster()) as [good], routes_to(good.server.address) as routes:
         good.answer = lambda *_: {"cluster": "test", "partitions": 1, "writers": {}, "addresses": named}  # type: ignore[method-assign]
@@ -99,11 +99,11 @@ async def test_the_addresses_of_all_machines_that_a_long_lived_client_has_known_
 
 
 @in_loop
-async def test_a_later_answer_counts_too_and_wakes_who_waits_for_it() -> None:
+async def test_a_late_where_response_updates_the_route_and_wakes_waiters() -> None:
     cluster, old = Cluster(), Cluster()
     old.writers[0] = (1, "10.0.0.1:1")
     async with actors(old, cluster) as [behind, late], routes_to(behind.server.address, late.server.address) as routes:
-        behind.is_spare = late.is_spare = True  # they say nothing by themselves
+        behind.is_spare = late.is_spare = True  # Spares send no OPEN message.
         late.silent = True
         await routes.refresh()
         known = routes.writers[0]
@@ -118,7 +118,7 @@ async def test_a_later_answer_counts_too_and_wakes_who_waits_for_it() -> None:
 
 
 @in_loop
-async def test_a_spare_that_was_asked_says_by_itself_that_it_has_taken_over() -> None:
+async def test_an_open_message_from_a_spare_updates_the_route() -> None:
     cluster, others = Cluster(), Cluster()
     others.writers[0] = (4, "10.0.0.4:1")
     async with actors(cluster) as [spare], actors(others) as [other]:
@@ -138,7 +138,7 @@ async def test_a_spare_that_was_asked_says_by_itself_that_it_has_taken_over() ->
 
 
 @in_loop
-async def test_connections_that_ask_are_used_again_and_end_after_a_while() -> None:
+async def test_request_connections_are_reused_and_closed_when_idle() -> None:
     async with actors(Cluster()) as [actor], routes_to(actor.server.address) as routes:
         await routes.refresh()
         [first] = actor.server.connections
@@ -151,7 +151,7 @@ async def test_connections_that_ask_are_used_again_and_end_after_a_while() -> No
 
 
 @in_loop
-async def test_who_cannot_say_where_the_writers_are_leads_to_others_who_are_asked_at_once() -> None:
+async def test_a_look_up_follows_the_addresses_from_an_actor_that_knows_no_writers() -> None:
     cluster = Cluster()
     cluster.writers[0] = (3, "10.0.0.3:1")
     async with actors(Cluster(), cluster) as [opening, good]:
@@ -165,7 +165,7 @@ async def test_who_cannot_say_where_the_writers_are_leads_to_others_who_are_aske
 
 
 @in_loop
-async def test_when_nobody_answers_the_system_is_looked_for_again() -> None:
+async def test_discovery_runs_again_when_no_known_address_responds() -> None:
     async with actors(Cluster()) as [actor]:
         address = actor.server.address
         actor.cluster.writers[0] = (1, address)
@@ -183,7 +183,7 @@ async def test_when_nobody_answers_the_system_is_looked_for_again() -> None:
 
 
 @in_loop
-async def test_another_system_at_the_same_address_is_noticed() -> None:
+async def test_a_different_system_at_the_same_address_raises() -> None:
     async with actors(Cluster()) as [actor]:
         async with routes_to(actor.server.address) as routes:
             await routes.refresh()

@@ -1,4 +1,4 @@
-"""The client for plain code: the same calls, from threads."""
+"""`SyncClient` offers the same calls as `Client` to threads without an event loop."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def actor() -> Iterator[FakeSessionActor]:
         yield actor
 
 
-def test_plain_code_sends_and_reads(actor: FakeSessionActor) -> None:
+def test_the_sync_client_sends_and_reads(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
         assert client.send("room", b"1").seq == 1
         futures = [client.post("room", b"%d" % k) for k in range(2, 100)]
@@ -63,12 +63,12 @@ def test_posts_of_many_threads_keep_each_threads_order_g4(actor: FakeSessionActo
             assert bodies == [b"%s %d" % (name, k) for k in range(200)]
 
 
-def test_a_post_that_was_cancelled_before_it_was_taken_over_is_not_sent(actor: FakeSessionActor) -> None:
+def test_a_post_that_is_cancelled_while_queued_is_not_sent(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
         has_come, goes_on = threading.Event(), threading.Event()
         actor.holding = True
         first = client.post("room", b"1")
-        first.add_done_callback(lambda _: (has_come.set(), goes_on.wait(10)))  # in the client's thread, which stands still then
+        first.add_done_callback(lambda _: (has_come.set(), goes_on.wait(10)))  # Blocks the client's thread.
         actor.in_its_thread(actor.release)
         assert has_come.wait(10)
         cancelled, sent = client.post("room", b"2"), client.post("room", b"3")
@@ -79,7 +79,7 @@ def test_a_post_that_was_cancelled_before_it_was_taken_over_is_not_sent(actor: F
     assert actor.cluster.bodies("room") == [b"1", b"3"]
 
 
-def test_errors_come_where_the_call_is(actor: FakeSessionActor) -> None:
+def test_errors_are_raised_in_the_calling_thread(actor: FakeSessionActor) -> None:
     with opened(actor, limits=Limits(outbox_messages_max=3, in_flight_messages_max=3), close_timeout_s=10) as client:
         with pytest.raises(InvalidSession):
             client.post("", b"")
@@ -96,7 +96,7 @@ def test_errors_come_where_the_call_is(actor: FakeSessionActor) -> None:
         assert [future.result(10).seq for future in futures] == [1, 2, 3]
 
 
-def test_a_closed_client_and_one_that_was_never_opened_say_so(actor: FakeSessionActor) -> None:
+def test_calls_on_an_unopened_or_closed_client_raise(actor: FakeSessionActor) -> None:
     client = opened(actor)
     with pytest.raises(UsageError, match="with SyncClient"):
         client.post("room", b"")
@@ -111,7 +111,7 @@ def test_a_closed_client_and_one_that_was_never_opened_say_so(actor: FakeSession
     client.close()
 
 
-def test_what_could_not_be_sent_is_raised_and_an_own_error_is_not_hidden(actor: FakeSessionActor) -> None:
+def test_closing_raises_unsent_but_does_not_mask_an_exception_from_the_block(actor: FakeSessionActor) -> None:
     actor.holding = True
     with pytest.raises(Unsent), opened(actor, close_timeout_s=0.0) as client:
         future = client.post("room", b"1")
@@ -133,7 +133,7 @@ def test_opening_raises_in_the_caller(actor: FakeSessionActor) -> None:
         pass
 
 
-def test_an_outbox_file_works_from_plain_code_g10(actor: FakeSessionActor, tmp_path: Path) -> None:
+def test_the_sync_client_supports_an_outbox_file_g10(actor: FakeSessionActor, tmp_path: Path) -> None:
     with SyncClient("ann", outbox=tmp_path / "a.db", address="127.0.0.1:1", token=TOKEN, close_timeout_s=0.0) as offline:
         offline.post("room", b"1")
         offline.saved()

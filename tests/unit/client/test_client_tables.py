@@ -1,4 +1,4 @@
-"""A session's history as a table: whole, in order, from a store that has it (G3, G7)."""
+"""`Client.table` returns a session's complete history in order, read from the stores (G3, G7)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def numbers(table: Any) -> list[int]:
 
 
 @in_loop
-async def test_table_has_what_history_has() -> None:
+async def test_table_returns_the_requested_range_of_messages() -> None:
     async with system(250) as (client, actor):
         actor.page_messages = 7
         assert numbers(await client.table("room")) == list(range(1, 251))
@@ -42,14 +42,14 @@ async def test_table_has_what_history_has() -> None:
 
 
 @in_loop
-async def test_table_is_never_behind_what_this_clients_acks_have_shown() -> None:
+async def test_table_includes_every_message_acked_to_this_client() -> None:
     async with system(3) as (client, _):
         await client.send("room", b"4")
         assert (await client.table("room"))["seq"].to_pylist() == [1, 2, 3, 4]
 
 
 @in_loop
-async def test_pages_with_a_hole_or_of_another_session_are_asked_for_again_and_never_returned_G7() -> None:
+async def test_pages_with_a_gap_or_the_wrong_session_are_requested_again_G7() -> None:
     async with system(5) as (client, actor):
         whole = actor.runs
         pages: list[Any] = [
@@ -64,7 +64,7 @@ async def test_pages_with_a_hole_or_of_another_session_are_asked_for_again_and_n
 
 
 @in_loop
-async def test_a_store_that_refuses_or_hangs_up_gives_way_to_another_one() -> None:
+async def test_a_read_is_retried_after_a_store_disconnects() -> None:
     async with system(5) as (client, actor):
         whole, troubles = actor.answer, [Code.UNAVAILABLE, Code.CORRUPT]
 
@@ -81,7 +81,7 @@ async def test_a_store_that_refuses_or_hangs_up_gives_way_to_another_one() -> No
 
 
 @in_loop
-async def test_a_partition_that_no_store_holds_whole_is_said_to_be_unavailable() -> None:
+async def test_table_raises_unavailable_if_no_store_holds_the_whole_partition() -> None:
     async with system(5, limits=Limits(request_timeout_ms=100)) as (client, actor):
         whole = actor.answer
         actor.answer = lambda connection, say, items: (  # type: ignore[method-assign]
@@ -96,7 +96,7 @@ SOON = Limits(hedge_ms=50)
 
 @asynccontextmanager
 async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSessionActor, FakeSessionActor]]:
-    """A client, the SessionActor that answers as a store, too, and another store that is named before it."""
+    """Yield a client, a SessionActor that also acts as a store, and a second store that HOLDERS lists first."""
     async with system(5, **settings) as (client, actor):
         other = FakeSessionActor(actor.cluster)
         await other.start(writes=False)
@@ -111,7 +111,7 @@ async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSession
 
 
 @in_loop
-async def test_a_store_that_says_nothing_is_not_waited_for_and_not_asked_again_by_the_next_tables_G11() -> None:
+async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads_G11() -> None:
     async with two_stores(limits=SOON) as (client, actor, other):
         await client.table("room")
         assert len(other.said(Say.RECORDS)) == 1
@@ -126,7 +126,7 @@ async def test_a_store_that_says_nothing_is_not_waited_for_and_not_asked_again_b
 
 
 @in_loop
-async def test_a_store_whose_handshake_never_ends_is_not_waited_for() -> None:
+async def test_a_store_with_a_hanging_handshake_is_bypassed() -> None:
     async with two_stores(limits=SOON) as (client, _, other):
         stopped = asyncio.Event()
 
@@ -146,7 +146,7 @@ async def test_a_store_whose_handshake_never_ends_is_not_waited_for() -> None:
 
 
 @in_loop
-async def test_many_first_tables_share_a_connection_and_none_is_left_when_the_client_has_closed() -> None:
+async def test_concurrent_reads_share_a_connection_that_closes_with_the_client() -> None:
     async with system(5) as (client, actor):
         await asyncio.gather(*(client.table("room") for _ in range(50)))
         assert len(actor.server.connections) == 2, "the partition's, and one for questions: this actor is its own store"
@@ -155,7 +155,7 @@ async def test_many_first_tables_share_a_connection_and_none_is_left_when_the_cl
 
 
 @in_loop
-async def test_a_store_whose_answer_is_on_its_way_is_not_taken_for_silent() -> None:
+async def test_a_store_that_is_sending_a_slow_response_counts_as_responsive() -> None:
     async with two_stores(limits=SOON) as (client, actor, other):
         answer = other.answer
 
@@ -173,7 +173,7 @@ async def test_a_store_whose_answer_is_on_its_way_is_not_taken_for_silent() -> N
 
 
 @in_loop
-async def test_what_makes_no_sense_is_refused() -> None:
+async def test_invalid_table_arguments_are_refused() -> None:
     async with system() as (client, _):
         with pytest.raises(InvalidSession):
             await client.table("")
@@ -183,7 +183,7 @@ async def test_what_makes_no_sense_is_refused() -> None:
 
 
 @in_loop
-async def test_sessions_of_a_partition_come_in_the_order_of_their_names_page_by_page() -> None:
+async def test_a_partitions_sessions_are_listed_in_name_order_across_pages() -> None:
     async with system(2) as (client, actor):
         names = sorted(f"room-{k}" for k in range(20))
         actor.cluster.sessions.update({name: [("ann", 1, b"")] for name in names})
@@ -193,7 +193,7 @@ async def test_sessions_of_a_partition_come_in_the_order_of_their_names_page_by_
 
 
 @in_loop
-async def test_plain_code_gets_the_same_table() -> None:
+async def test_the_sync_client_returns_the_same_table() -> None:
     async with system(5) as (client, actor):
 
         def plain() -> Any:
@@ -203,11 +203,11 @@ async def test_plain_code_gets_the_same_table() -> None:
         assert (await asyncio.to_thread(plain)).equals(await client.table("room", after=2))
 
 
-# ---------------------------------------------------------------------- what is asked for, and what of the answers is taken
+# ---------------------------------------------------------------------- planning requests and matching responses
 
 SENDER = f"ann/{'0' * 32}"
 Sizes = dict[str, list[int]]
-"""How many messages each run of a session has."""
+"""The number of messages in each run, by session."""
 
 
 def runs_from(session: str, sizes: list[int]) -> list[Run]:
@@ -219,7 +219,7 @@ def runs_from(session: str, sizes: list[int]) -> list[Run]:
 
 
 def page_of(store: dict[str, list[Run]], asked: list[Window], runs_max: int, gone: dict[str, int]) -> Page:
-    """What a store with these runs says, at most so many; what lies below `gone` was trimmed."""
+    """Return a store's response with at most `runs_max` runs. Messages below `gone` count as trimmed."""
     found: list[Run] = []
     for (session, after, last, inside), _ in asked:
         for run in store[session]:
@@ -236,7 +236,7 @@ def page_of(store: dict[str, list[Run]], asked: list[Window], runs_max: int, gon
 def read_all(
     plan: Windows, store: dict[str, list[Run]], ahead: int, page_runs: list[int], gone: dict[str, int]
 ) -> list[tuple[str, int, bytes]]:
-    """Ask for all that is wanted, `ahead` questions at a time; the pages have so many runs at most, in turn."""
+    """Execute the plan with `ahead` requests in flight. Page sizes, in runs, cycle through `page_runs`."""
     taken: list[tuple[str, int, bytes]] = []
     asked: deque[list[Window]] = deque()
     steps = 0
@@ -264,7 +264,7 @@ def read_all(
     st.lists(st.integers(1, 5), min_size=1, max_size=5),
     st.dictionaries(st.sampled_from(("s0", "s1")), st.integers(0, 60)),
 )
-def test_every_message_that_is_wanted_comes_once_and_in_order_wherever_pages_end_G7(
+def test_every_requested_message_is_returned_once_in_order_for_any_page_size_G7(
     sizes: list[list[int]], cuts: list[tuple[int, int]], page_bytes: int, ahead: int, page_runs: list[int],
     trimmed: dict[str, int],
 ) -> None:  # fmt: skip
@@ -280,7 +280,7 @@ def test_every_message_that_is_wanted_comes_once_and_in_order_wherever_pages_end
     assert read_all(plan, store, ahead, page_runs, gone) == wanted
 
 
-def test_what_is_gone_is_an_error_unless_the_reader_passes_over_it() -> None:
+def test_trimmed_messages_raise_unless_the_plan_skips_them() -> None:
     runs = runs_from("s", [3, 3, 3])
     strict, lenient = Windows(10_000, sessions_max=10), Windows(10_000, sessions_max=10, passes_over_gone=True)
     for plan in (strict, lenient):
@@ -294,7 +294,7 @@ def test_what_is_gone_is_an_error_unless_the_reader_passes_over_it() -> None:
     assert problem_of(asked, Page([], 0, ("s", 8))) is None
 
 
-def test_what_came_behind_a_hole_is_not_believed_and_asked_for_again_G7() -> None:
+def test_runs_after_a_gap_are_discarded_and_requested_again_G7() -> None:
     plan = Windows(10_000, sessions_max=10)
     plan.add(Span("s", 0, 9))
     asked, again = plan.next(), [Window(Piece("s", 3, 9, True), 9)]
@@ -304,18 +304,18 @@ def test_what_came_behind_a_hole_is_not_believed_and_asked_for_again_G7() -> Non
     assert plan.match(again, Page([second, third], 100, None)) == ([second, third], [])
 
 
-def test_an_answer_that_lacks_what_it_should_begin_with_is_told_from_an_empty_window() -> None:
+def test_a_page_without_its_first_run_is_distinguished_from_an_empty_window() -> None:
     whole, part = [Window(Piece("s", 4, 9, True), 9)], [Window(Piece("s", 4, 9, False), 9)]
     first, second = runs_from("s", [3, 6])
     assert problem_of(whole, Page([second], 1, None)) is None
-    assert "no record of session 's' after 4 came" in str(problem_of(whole, Page([first], 1, None)))
+    assert "no record of session 's' after 4 was returned" in str(problem_of(whole, Page([first], 1, None)))
     assert "no record" in str(problem_of(whole, Page([], 0, None)))
     assert "no record" in str(problem_of(whole, Page([], 0, ("s", 5))))
     assert "no record" in str(problem_of(whole, Page([second._replace(session="t")], 1, None)))
     assert problem_of(part, Page([], 0, None)) is None
 
 
-def test_requests_are_as_large_as_messages_turn_out_to_be() -> None:
+def test_the_window_size_adapts_to_the_observed_message_size() -> None:
     plan = Windows(1_000, sessions_max=10)
     plan.add(Span("s", 0, 10_000))
     [(piece, _)] = asked = plan.next()
@@ -326,7 +326,7 @@ def test_requests_are_as_large_as_messages_turn_out_to_be() -> None:
     assert next_piece.last - next_piece.after > piece.last
 
 
-def test_what_is_no_run_is_refused() -> None:
+def test_a_malformed_records_response_raises_protocol_error() -> None:
     run = runs_from("s", [2])[0]
     packed = pack_records([run])[1:]
     assert page_in([packed, None]) == Page([run], len(packed), None)
@@ -363,7 +363,7 @@ def row_of(message: Message) -> dict[str, Any]:
 
 
 @given(RUNS, st.integers(1, 4))
-def test_table_says_what_the_messages_say_however_it_is_cut(runs: list[Run], runs_each: int) -> None:
+def test_table_rows_match_the_messages_for_any_batching(runs: list[Run], runs_each: int) -> None:
     columns, parts = Columns(), []
     for at in range(0, len(runs), runs_each):
         for run in runs[at : at + runs_each]:
@@ -374,13 +374,13 @@ def test_table_says_what_the_messages_say_however_it_is_cut(runs: list[Run], run
     assert table.to_pylist() == [row_of(message) for run in runs for message in messages_of(run)]
 
 
-def test_a_table_of_nothing_has_its_columns() -> None:
+def test_an_empty_table_has_the_full_schema() -> None:
     batch = Columns().batch(Columns().cut())
     assert batch.schema == SCHEMA
     assert batch.num_rows == 0
 
 
-def test_a_time_that_no_timestamp_can_say_is_the_nearest_one() -> None:
+def test_an_out_of_range_timestamp_is_clamped() -> None:
     columns = Columns()
     columns.take(Run(RUN, "s", f"ann/{'0' * 32}", 1, 1, 7, [2**64 - 1, 5], [b"", b""]))
     batch = columns.batch(columns.cut())

@@ -1,4 +1,4 @@
-"""What a client does about messages that were let go: it says where its session begins, and passes over no hole (G7, G8)."""
+"""After a trim, the client reports the first available seq and never skips messages unnoticed (G7, G8)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ELSEWHERE = next(name for k in range(99) if partition_of(name := f"hall-{k}", PA
 async def system(
     messages: dict[str, int], trimmed: dict[str, int] | None = None, **settings: Any
 ) -> AsyncIterator[tuple[Client, list[FakeSessionActor], Cluster]]:
-    """An open client, a SessionActor for each of two partitions, and what they share."""
+    """Yield an open client, the SessionActors of two partitions, and their shared cluster state."""
     async with systems(messages, PARTITIONS, trimmed=trimmed, **settings) as (client, actors):
         yield client, actors, actors[0].cluster
 
@@ -47,7 +47,7 @@ def seqs(messages: list[Message]) -> list[int]:
 
 
 async def until_trimmed(messages: Subscription) -> tuple[list[Message], HistoryTrimmed]:
-    """What comes, and the error after it."""
+    """Read until `HistoryTrimmed`, and return the messages and the error."""
     found: list[Message] = []
     while True:
         try:
@@ -64,7 +64,7 @@ def owner(actors: list[FakeSessionActor], session: str) -> FakeSessionActor:
 
 
 @in_loop
-async def test_trim_answers_where_the_session_begins_and_never_takes_back_an_earlier_one() -> None:
+async def test_trim_returns_the_first_available_seq_and_never_undoes_an_earlier_trim() -> None:
     async with system({ROOM: 9}) as (client, _, _):
         assert [await client.trim(ROOM, before=k) for k in (1, 4, 4, 2, 10)] == [1, 4, 4, 4, 10]
         assert (await client.send(ROOM, b"10")).seq == 10, "seqs go on"
@@ -73,7 +73,7 @@ async def test_trim_answers_where_the_session_begins_and_never_takes_back_an_ear
 
 
 @in_loop
-async def test_trim_refuses_what_makes_no_sense_and_changes_nothing() -> None:
+async def test_trim_refuses_invalid_arguments_and_changes_nothing() -> None:
     async with system({ROOM: 5}) as (client, actors, cluster):
         for before in (0, -1, 2**63, 1.5, "3", True):
             with pytest.raises(InvalidRange, match="before"):
@@ -87,7 +87,7 @@ async def test_trim_refuses_what_makes_no_sense_and_changes_nothing() -> None:
 
 
 @in_loop
-async def test_trim_is_asked_again_until_it_is_answered_and_a_silent_system_may_have_done_it_g8() -> None:
+async def test_trim_retries_transient_refusals_and_raises_unavailable_on_a_timeout_g8() -> None:
     async with system({ROOM: 5}) as (client, actors, _):
         owner(actors, ROOM).refuse_requests = [(Code.UNAVAILABLE, "busy"), (Code.NOT_HERE, "elsewhere")]
         assert await client.trim(ROOM, before=3) == 3
@@ -98,7 +98,7 @@ async def test_trim_is_asked_again_until_it_is_answered_and_a_silent_system_may_
 
 
 @in_loop
-async def test_an_answer_that_says_less_than_was_asked_for_is_not_believed() -> None:
+async def test_an_invalid_trim_response_is_retried() -> None:
     async with system({ROOM: 5}) as (client, actors, _):
         answers: list[Any] = [1, None, [3]]
         request = FakeSessionActor.answer
@@ -116,7 +116,7 @@ async def test_an_answer_that_says_less_than_was_asked_for_is_not_believed() -> 
 
 
 @in_loop
-async def test_history_below_the_first_message_raises_and_from_there_on_it_is_whole_g8() -> None:
+async def test_history_raises_below_the_first_available_seq_and_is_complete_from_it_g8() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, _, _):
         for after, which in ((0, "messages 1 to 4 are"), (3, "message 4 is")):
             with pytest.raises(HistoryTrimmed, match=f"{which} gone from session '{ROOM}': read on with after=4") as raised:
@@ -128,7 +128,7 @@ async def test_history_below_the_first_message_raises_and_from_there_on_it_is_wh
 
 
 @in_loop
-async def test_the_newest_are_those_that_are_there() -> None:
+async def test_history_with_last_returns_only_untrimmed_messages() -> None:
     async with system({ROOM: 9, ELSEWHERE: 4}, {ROOM: 5, ELSEWHERE: 5}) as (client, actors, _):
         assert seqs(await client.history(ROOM, last=3)) == [7, 8, 9]
         assert seqs(await client.history(ROOM, last=5)) == [5, 6, 7, 8, 9]
@@ -139,7 +139,7 @@ async def test_the_newest_are_those_that_are_there() -> None:
 
 
 @in_loop
-async def test_what_goes_while_a_history_is_paged_raises_and_nothing_is_returned_g7() -> None:
+async def test_a_trim_between_history_pages_raises_and_returns_nothing_g7() -> None:
     async with system({ROOM: 20}) as (client, actors, cluster):
         actor = owner(actors, ROOM)
         actor.page_messages = 4
@@ -153,7 +153,7 @@ async def test_what_goes_while_a_history_is_paged_raises_and_nothing_is_returned
 
 
 def trim_when(actor: FakeSessionActor, asked: Callable[[int], bool], trim: Callable[[], None]) -> None:
-    """Trim just before that page is answered."""
+    """Call `trim` just before the actor responds to the page request that `asked` selects."""
     whole = actor.answer
 
     def request(connection: Any, say: int, items: list[Any]) -> Any:
@@ -165,8 +165,8 @@ def trim_when(actor: FakeSessionActor, asked: Callable[[int], bool], trim: Calla
 
 
 @in_loop
-async def test_a_trim_that_leaves_what_was_asked_for_is_no_answer() -> None:
-    """G7: a page that says "trimmed" though its first message is there is asked again."""
+async def test_an_inconsistent_trimmed_response_is_retried() -> None:
+    """G7: the response reports a trim, although the first requested message is still available."""
     async with system({ROOM: 5}) as (client, actors, _):
         wrong: list[Any] = [[3, 5], [0, 5], [True, 5]]
         whole = owner(actors, ROOM).answer
@@ -181,7 +181,7 @@ async def test_a_trim_that_leaves_what_was_asked_for_is_no_answer() -> None:
 
 
 @in_loop
-async def test_a_subscription_below_the_first_message_raises_and_one_from_there_on_gets_all_g7_g8() -> None:
+async def test_a_subscription_raises_below_the_first_available_seq_and_is_complete_from_it_g7_g8() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, _, _):
         messages = client.subscribe(ROOM)
         found, trimmed = await until_trimmed(messages)
@@ -194,7 +194,7 @@ async def test_a_subscription_below_the_first_message_raises_and_one_from_there_
 
 
 @in_loop
-async def test_entering_a_block_never_raises_it_the_iteration_does() -> None:
+async def test_history_trimmed_is_raised_by_the_iteration_and_not_by_async_with() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, actors, _), client.subscribe(ROOM) as messages:
         await until(lambda: not owner(actors, ROOM).subscriptions, "the end there")
         for _ in range(2):
@@ -203,7 +203,7 @@ async def test_entering_a_block_never_raises_it_the_iteration_does() -> None:
 
 
 @in_loop
-async def test_a_slow_reader_gets_what_had_come_and_then_hears_what_is_gone_g7() -> None:
+async def test_a_slow_reader_gets_its_buffered_messages_before_history_trimmed_g7() -> None:
     async with system({ROOM: 20_000}) as (client, _, cluster), client.subscribe(ROOM) as messages:
         first = await anext(messages)
         cluster.trimmed[ROOM] = 19_000
@@ -216,7 +216,7 @@ async def test_a_slow_reader_gets_what_had_come_and_then_hears_what_is_gone_g7()
 
 
 @in_loop
-async def test_a_reader_whose_connection_was_lost_meanwhile_hears_what_is_gone_g7() -> None:
+async def test_a_trim_during_a_lost_connection_raises_history_trimmed_g7() -> None:
     async with system({ROOM: 3}) as (client, actors, cluster), client.subscribe(ROOM) as messages:
         assert seqs([await anext(messages) for _ in range(3)]) == [1, 2, 3]
         actor = owner(actors, ROOM)
@@ -228,7 +228,7 @@ async def test_a_reader_whose_connection_was_lost_meanwhile_hears_what_is_gone_g
 
 
 @in_loop
-async def test_a_hole_in_what_was_delivered_that_cannot_be_filled_any_more_is_told_g7() -> None:
+async def test_a_delivery_gap_that_was_trimmed_raises_history_trimmed_g7() -> None:
     async with system({ROOM: 9}) as (client, actors, cluster), client.subscribe(ROOM, after=9) as messages:
         await until(lambda: owner(actors, ROOM).subscriptions, "the subscription")
         actor = owner(actors, ROOM)
@@ -243,8 +243,8 @@ async def test_a_hole_in_what_was_delivered_that_cannot_be_filled_any_more_is_to
 
 
 @in_loop
-async def test_of_many_sessions_the_right_one_is_named_after_all_that_came_and_nothing_more_comes_g7() -> None:
-    """G8: also when the others never stand still."""
+async def test_history_trimmed_names_the_right_session_and_ends_a_multi_session_subscription_g7() -> None:
+    """G8: this holds even while other sessions keep receiving messages."""
     async with system({ROOM: 9, ELSEWHERE: 5}, {ROOM: 5}) as (client, actors, cluster):
         cursors = {ROOM: 9, ELSEWHERE: 0}
         async with client.subscribe(cursors) as messages:
@@ -265,7 +265,7 @@ async def test_of_many_sessions_the_right_one_is_named_after_all_that_came_and_n
 
 
 async def talk(client: Client) -> None:
-    """Never stop."""
+    """Send messages to another session until cancelled."""
     for n in range(6, 1_000_000):
         await client.send(ELSEWHERE, b"%d" % n)
 
@@ -280,7 +280,7 @@ async def some_of(messages: Subscription, session: str, count: int) -> AsyncIter
 
 
 @in_loop
-async def test_an_end_of_unknown_shape_costs_the_connection_and_the_subscription_goes_on() -> None:
+async def test_a_malformed_ended_message_closes_the_connection_and_the_subscription_resumes() -> None:
     async with system({ROOM: 2}) as (client, actors, _), client.subscribe(ROOM) as messages:
         assert seqs([await anext(messages) for _ in range(2)]) == [1, 2]
         actor = owner(actors, ROOM)
@@ -294,7 +294,7 @@ async def test_an_end_of_unknown_shape_costs_the_connection_and_the_subscription
 
 
 @in_loop
-async def test_whatever_keeps_a_hole_from_being_filled_for_good_reaches_the_reader() -> None:
+async def test_a_permanent_error_while_fetching_a_gap_reaches_the_reader() -> None:
     async with system({ROOM: 9}) as (client, actors, _), client.subscribe(ROOM, after=9) as messages:
         await until(lambda: owner(actors, ROOM).subscriptions, "the subscription")
         actor = owner(actors, ROOM)
@@ -309,8 +309,8 @@ async def test_whatever_keeps_a_hole_from_being_filled_for_good_reaches_the_read
 
 
 @in_loop
-async def test_a_cursor_that_lies_below_is_told_and_moved_by_confirming_what_is_gone(tmp_path: Path) -> None:
-    """G7, G8: the reader says itself that it knows of the hole; only then it is passed."""
+async def test_a_cursor_in_the_trimmed_range_raises_until_the_error_is_confirmed(tmp_path: Path) -> None:
+    """G7, G8: a cursor skips trimmed messages only after the reader acknowledges the gap."""
     async with system({ROOM: 9}, outbox=tmp_path / "bob.db") as (client, _, _):
         async with client.subscribe(ROOM, cursor="ui") as messages:
             for _ in range(2):
@@ -326,8 +326,8 @@ async def test_a_cursor_that_lies_below_is_told_and_moved_by_confirming_what_is_
 
 
 @in_loop
-async def test_sync_hands_on_all_that_is_there_names_all_sessions_with_a_hole_and_is_called_once_more_g7_g8() -> None:
-    """Seen: it ended at the first of them, so that thousands took thousands of calls, each of which followed all the others."""
+async def test_sync_reports_all_trimmed_sessions_at_the_end_and_a_second_call_completes_g7_g8() -> None:
+    """Stopping at the first trimmed session would take one `sync` call per trimmed session."""
     rooms = {f"room-{k}": 6 for k in range(40)}
     gone = {f"room-{k}": 3 + k % 5 for k in range(0, 40, 2)}
     async with system(rooms, gone) as (client, actors, _):
@@ -350,7 +350,7 @@ async def test_sync_hands_on_all_that_is_there_names_all_sessions_with_a_hole_an
 
 
 @in_loop
-async def test_sync_goes_on_page_by_page_in_long_sessions_behind_one_with_a_hole_g7() -> None:
+async def test_sync_falls_back_to_pages_after_a_trimmed_session_g7() -> None:
     rooms = {ROOM: 9} | {f"room-{k}": 500 for k in range(40)}
     async with system(rooms, {ROOM: 4}) as (client, actors, cluster):
         at = dict.fromkeys(rooms, 0)
@@ -373,10 +373,10 @@ async def test_sync_goes_on_page_by_page_in_long_sessions_behind_one_with_a_hole
         }
 
 
-# ---------------------------------------------------------------------- plain code
+# ---------------------------------------------------------------------- SyncClient
 
 
-def test_plain_code_trims_and_hears_of_it_in_the_same_way(tmp_path: Path) -> None:
+def test_the_sync_client_trims_and_raises_history_trimmed(tmp_path: Path) -> None:
     def work(address: str) -> None:
         with SyncClient("bob", address=address, token=TOKEN, outbox=tmp_path / "bob.db") as client:
             assert client.trim(ROOM, before=5) == 5

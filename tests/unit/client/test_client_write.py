@@ -1,4 +1,4 @@
-"""`write`: of all who write one number under one name, one succeeds."""
+"""`Client.write` is conditional: of all clients that write the same number under one sender name, one succeeds."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from trilogue.client import ClientClosed, ConflictingRetry, InvalidRange, Invali
 
 
 @in_system
-async def test_of_many_writers_of_one_number_one_succeeds_also_on_one_connection_g5_g8(system: System) -> None:
+async def test_exactly_one_concurrent_writer_of_a_number_succeeds_g5_g8(system: System) -> None:
     async with system.new_client() as other:
         writes = [client.write("s", b"%d" % k, n=1) for k, client in enumerate([system.client, other] * 10)]
         outcomes = await asyncio.gather(*writes, return_exceptions=True)
@@ -21,7 +21,7 @@ async def test_of_many_writers_of_one_number_one_succeeds_also_on_one_connection
 
 
 @in_system
-async def test_sends_and_other_names_have_numbers_of_their_own(system: System) -> None:
+async def test_send_and_other_senders_have_separate_numbering(system: System) -> None:
     client = system.client
     await client.write("s", b"a", n=1)
     await client.send("s", b"b")
@@ -31,7 +31,7 @@ async def test_sends_and_other_names_have_numbers_of_their_own(system: System) -
 
 
 @in_system
-async def test_a_number_that_is_too_high_is_refused_with_the_expected_one_and_none_is_skipped_g8(system: System) -> None:
+async def test_a_number_that_is_too_high_is_refused_with_the_expected_number_g8(system: System) -> None:
     await system.client.write("s", b"a", n=1)
     with pytest.raises(NumberTooHigh, match="2 is next") as refused:
         await system.client.write("s", b"c", n=3)
@@ -39,7 +39,7 @@ async def test_a_number_that_is_too_high_is_refused_with_the_expected_one_and_no
 
 
 @in_system
-async def test_the_same_call_again_is_a_duplicate_until_its_message_is_trimmed_g5(system: System) -> None:
+async def test_a_repeated_write_is_a_duplicate_until_its_message_is_trimmed_g5(system: System) -> None:
     await system.client.write("s", b"a", n=1)
     again = await system.client.write("s", b"a", n=1)
     assert (again.seq, again.duplicate) == (1, True)
@@ -49,7 +49,7 @@ async def test_the_same_call_again_is_a_duplicate_until_its_message_is_trimmed_g
 
 
 @in_system
-async def test_wrong_calls_are_refused_and_so_is_any_change_of_a_reserved_session(system: System) -> None:
+async def test_invalid_writes_and_changes_to_reserved_sessions_are_refused(system: System) -> None:
     client, reserved = system.client, "$trilogue/commits/g/s~0"
     for call in (client.send(reserved, b""), client.write(reserved, b"", n=1), client.trim(reserved, before=1)):
         with pytest.raises(InvalidSession, match="reserved for handlers"):
@@ -62,7 +62,7 @@ async def test_wrong_calls_are_refused_and_so_is_any_change_of_a_reserved_sessio
 
 
 @in_system
-async def test_a_write_that_waits_when_its_client_closes_is_told_that_it_may_be_stored_g8(system: System) -> None:
+async def test_a_write_pending_at_close_reports_that_it_may_be_stored_g8(system: System) -> None:
     async with system.new_client() as client:
         writing = asyncio.create_task(client.write("s", b"", n=1))
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""A client that is used in another event loop or thread says so, before it does anything, and goes on in its own."""
+"""A client rejects calls from another event loop or thread without side effects, and keeps working in its own loop."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def actor() -> Iterator[FakeSessionActor]:
 
 
 @in_loop
-async def test_calls_from_another_thread_or_loop_are_refused_before_anything_is_handed_over_g5() -> None:
+async def test_calls_from_another_thread_or_loop_are_refused_without_side_effects_g5() -> None:
     with threaded_actor() as actor:
         async with Client("ann", address=actor.server.address, token=TOKEN) as client:
             for body in (b"1", b"2"):
@@ -55,7 +55,7 @@ async def test_calls_from_another_thread_or_loop_are_refused_before_anything_is_
             assert actor.cluster.bodies("room") == [b"1", b"2", b"3"]
 
 
-def test_another_loop_in_the_same_thread_is_refused_and_so_is_plain_code(actor: FakeSessionActor) -> None:
+def test_calls_from_another_loop_or_no_loop_in_the_same_thread_are_refused(actor: FakeSessionActor) -> None:
     with contextlib.closing(asyncio.new_event_loop()) as loop:
         client = loop.run_until_complete(Client("ann", address=actor.server.address, token=TOKEN).open())
         with pytest.raises(UsageError, match="use SyncClient"):

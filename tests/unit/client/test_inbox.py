@@ -1,4 +1,4 @@
-"""Whatever order runs come in, a reader sees 1, 2, 3, … (G7)."""
+"""An `Inbox` delivers seqs 1, 2, 3, … regardless of the order in which runs arrive (G7)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def seqs(messages: list[Message]) -> list[int]:
 
 @st.composite
 def deliveries(draw: st.DrawFn) -> tuple[int, int, list[Run]]:
-    """A session of `head` messages, cut into runs in several ways, shuffled, with duplicates; (after, head, runs)."""
+    """Draw (after, head, runs): a session of `head` messages, split into overlapping runs and shuffled."""
     head = draw(st.integers(1, 40))
     runs: list[Run] = []
     for _ in range(draw(st.integers(1, 3))):
@@ -39,7 +39,7 @@ def deliveries(draw: st.DrawFn) -> tuple[int, int, list[Run]]:
 
 
 @given(deliveries())
-def test_any_order_with_duplicates_becomes_one_dense_order_g7(delivery: tuple[int, int, list[Run]]) -> None:
+def test_shuffled_and_duplicated_runs_are_delivered_once_in_order_g7(delivery: tuple[int, int, list[Run]]) -> None:
     after, head, runs = delivery
     inbox = Inbox(after, 1000)
     handed_on = seqs([message for run in runs for message in inbox.add([run])])
@@ -48,12 +48,12 @@ def test_any_order_with_duplicates_becomes_one_dense_order_g7(delivery: tuple[in
 
 
 @given(deliveries(), st.data())
-def test_a_hole_is_named_and_nothing_after_it_is_handed_on_until_it_is_filled_g7(
+def test_a_gap_is_reported_and_blocks_delivery_until_it_is_filled_g7(
     delivery: tuple[int, int, list[Run]], data: st.DataObject
 ) -> None:
     after, head, runs = delivery
     lost = data.draw(st.integers(1, head))
-    inbox = Inbox(after, data.draw(st.sampled_from([1, 5, 1000])))  # what does not fit is asked for, too
+    inbox = Inbox(after, data.draw(st.sampled_from([1, 5, 1000])))  # Runs that exceed the buffer are also reported as missing.
     handed_on = seqs(inbox.add(run for run in runs if not run.first_seq <= lost < run.first_seq + len(run.bodies)))
     assert handed_on == list(range(after + 1, after + 1 + len(handed_on)))
     asked = 0
@@ -66,14 +66,14 @@ def test_a_hole_is_named_and_nothing_after_it_is_handed_on_until_it_is_filled_g7
     assert handed_on == list(range(after + 1, inbox.at + 1))
 
 
-def test_what_was_seen_is_dropped() -> None:
+def test_already_delivered_messages_are_dropped() -> None:
     inbox = Inbox(0, 10)
     assert seqs(inbox.add([run_of(1, 3)])) == [1, 2, 3]
     assert inbox.add([run_of(1, 3), run_of(2, 1)]) == []
     assert seqs(inbox.add([run_of(2, 4)])) == [4, 5]
 
 
-def test_early_messages_are_bounded() -> None:
+def test_the_buffer_of_out_of_order_messages_is_bounded() -> None:
     inbox = Inbox(0, 10)
     for first_seq in range(100, 200, 5):
         inbox.add([run_of(first_seq, 5)])

@@ -1,4 +1,4 @@
-"""A call of `SyncClient` that is interrupted has taken nothing: the next one goes on."""
+"""An interrupted `SyncClient` call consumes nothing, and the next call resumes correctly."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from trilogue.client import Client, ClientClosed, Message, SyncClient, Unsent
 
 Result = TypeVar("Result")
 SIGNALS_COME_AFTER = {"CALL", "CALL_FUNCTION_EX", "CALL_KW", "JUMP_BACKWARD", "RESUME"}
-"""The instructions behind which CPython looks for signals."""
+"""The bytecode instructions after which CPython handles signals."""
 
 
 class Interrupt(BaseException):
-    """What Ctrl-C, or a time limit, raises in the middle of a call."""
+    """Stands in for the exception that Ctrl-C or a time limit raises in the middle of a call."""
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def actor() -> Iterator[FakeSessionActor]:
 
 
 def interrupted_at(step: int, call: Callable[[], Result]) -> Result:
-    """`call()`, with an `Interrupt` in the place number `step` of the client's code for threads where a signal may come."""
+    """Run `call()`, and raise `Interrupt` at the `step`-th point in sync.py where a signal could be handled."""
     source = SyncClient.post.__code__.co_filename
     left = step
     before: dict[FrameType, str] = {}
@@ -66,7 +66,7 @@ def interrupted_at(step: int, call: Callable[[], Result]) -> Result:
 
 
 def each_interrupt(call: Callable[[int], bool]) -> int:
-    """Call it with 1, 2, 3, …, until it says that there was no interrupt any more; return how many there were."""
+    """Run `call` with 1, 2, 3, … until it reports that it was not interrupted. Return the number of interrupts."""
     step = 1
     while call(step):
         step += 1
@@ -74,13 +74,13 @@ def each_interrupt(call: Callable[[int], bool]) -> int:
 
 
 class Interrupter:
-    """Raises `Interrupt` in the main thread when a condition comes true: in a signal's handler, which calls `before` first."""
+    """Raises `Interrupt` in the main thread once a condition holds, from a signal handler that first calls `before`."""
 
     def __init__(self, condition: Callable[[], object], before: Callable[[], object] = lambda: None) -> None:
         self._condition, self._before = condition, before
 
     def __enter__(self) -> None:
-        gc.disable()  # what is raised in a callback of the collector is ignored
+        gc.disable()  # An exception that is raised in a garbage collector callback would be ignored.
         self._old = signal.signal(signal.SIGUSR1, self._handle)
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(threading.get_ident(),))
@@ -93,7 +93,7 @@ class Interrupter:
         gc.enable()
 
     def _run(self, thread: int) -> None:
-        """To the virtual clock this thread works: it stands still until the interrupt was raised, and no time-out is over."""
+        """Poll in real time, which holds the virtual clock still so that no timeout expires before the interrupt."""
         is_sent = False
         while not self._ended.is_set():
             if not is_sent and self._condition():
@@ -109,13 +109,13 @@ class Interrupter:
 # ---------------------------------------------------------------------- readers
 
 
-def test_a_message_that_comes_while_its_reader_is_interrupted_is_the_next_one_g7(actor: FakeSessionActor) -> None:
+def test_a_message_that_arrives_during_an_interrupt_is_returned_by_the_next_call_g7(actor: FakeSessionActor) -> None:
     with opened(actor) as writer, opened(actor) as reader:
         messages = reader.subscribe("room")
 
         def arrives() -> None:
             writer.send("room", b"first")
-            reader.history("room")  # what was delivered before this answer is in the client's thread now
+            reader.history("room")  # After this round trip, the delivery has reached the client's thread.
 
         with Interrupter(lambda: actor.said(Say.SUBSCRIBE), arrives), pytest.raises(Interrupt):
             next(messages)
@@ -145,7 +145,7 @@ def test_no_interrupt_makes_a_reader_skip_repeat_or_end_early_g7(
         assert len(list(client.sync({"room": 0}))) == 3
 
 
-def test_no_interrupt_loses_a_message_that_waits_in_the_client_g7(actor: FakeSessionActor) -> None:
+def test_no_interrupt_loses_a_buffered_message_g7(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
         for k in range(100):
             client.post("room", b"%d" % k)
@@ -165,7 +165,7 @@ def test_no_interrupt_loses_a_message_that_waits_in_the_client_g7(actor: FakeSes
         assert seqs == list(range(1, 101))
 
 
-def test_an_interrupted_wait_for_a_state_gets_it_the_next_time(actor: FakeSessionActor) -> None:
+def test_an_interrupted_wait_for_a_state_returns_it_on_the_next_call(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
 
         def look(step: int) -> bool:
@@ -180,8 +180,8 @@ def test_an_interrupted_wait_for_a_state_gets_it_the_next_time(actor: FakeSessio
         assert each_interrupt(look) > 5
 
 
-def test_an_interrupted_call_leaves_nothing_behind_that_python_would_warn_of(actor: FakeSessionActor) -> None:
-    gc.collect()  # what earlier tests have left
+def test_an_interrupted_call_causes_no_python_warnings(actor: FakeSessionActor) -> None:
+    gc.collect()  # Collect the garbage of earlier tests first.
     with opened(actor) as client, warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
 
@@ -200,7 +200,7 @@ def test_an_interrupted_call_leaves_nothing_behind_that_python_would_warn_of(act
 # ---------------------------------------------------------------------- senders
 
 
-def test_after_an_interrupted_post_the_next_ones_are_sent_and_none_is_doubled_g4_g5(actor: FakeSessionActor) -> None:
+def test_after_an_interrupted_post_later_posts_are_sent_and_none_is_duplicated_g4_g5(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
 
         def post(step: int) -> bool:
@@ -219,7 +219,7 @@ def test_after_an_interrupted_post_the_next_ones_are_sent_and_none_is_doubled_g4
     assert [body for body in bodies if body[:1] == b"b"] == [b"b%d" % step for step in range(1, steps + 1)]
 
 
-def test_a_signals_handler_may_post_in_the_middle_of_a_post(actor: FakeSessionActor) -> None:
+def test_a_signal_handler_can_post_during_another_post(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
 
         def post_for_ever() -> None:
@@ -243,7 +243,7 @@ def is_closing(client: SyncClient) -> bool:
     return False
 
 
-def test_an_interrupted_close_goes_on_and_the_next_one_tells_its_end_g8(actor: FakeSessionActor) -> None:
+def test_an_interrupted_close_continues_and_the_next_close_waits_for_it_g8(actor: FakeSessionActor) -> None:
     client = opened(actor).open()
     actor.holding = True
     future = client.post("room", b"1")
@@ -255,7 +255,7 @@ def test_an_interrupted_close_goes_on_and_the_next_one_tells_its_end_g8(actor: F
     assert future.result(0).seq == 1
 
 
-def test_what_an_interrupted_close_could_not_send_is_told_by_the_next_one_g8(actor: FakeSessionActor) -> None:
+def test_the_close_after_an_interrupted_close_raises_unsent_g8(actor: FakeSessionActor) -> None:
     client = opened(actor, close_timeout_s=0.5).open()
     actor.holding = True
     client.post("room", b"1")
@@ -266,7 +266,7 @@ def test_what_an_interrupted_close_could_not_send_is_told_by_the_next_one_g8(act
     client.close()
 
 
-def test_an_interrupted_opening_leaves_the_outbox_free(actor: FakeSessionActor, tmp_path: Path) -> None:
+def test_an_interrupted_open_releases_the_outbox_file(actor: FakeSessionActor, tmp_path: Path) -> None:
     answer, interrupter, thread = actor.answer, Interrupter(lambda: False), threading.get_ident()
 
     def interrupt(connection: Any, say: int, items: list[Any]) -> Any:
@@ -281,11 +281,11 @@ def test_an_interrupted_opening_leaves_the_outbox_free(actor: FakeSessionActor, 
         assert client.send("room", b"1").seq == 1
 
 
-# ---------------------------------------------------------------------- the same in an event loop
+# ---------------------------------------------------------------------- cancellation in the async client
 
 
 @in_loop
-async def test_a_cancelled_wait_takes_no_message_and_ends_no_iterator_g7() -> None:
+async def test_a_cancelled_wait_consumes_no_message_and_keeps_the_iterator_usable_g7() -> None:
     with threaded_actor() as actor:
         async with Client("ann", address=actor.server.address, token=TOKEN) as client:
             for body in (b"1", b"2", b"3"):
@@ -295,7 +295,7 @@ async def test_a_cancelled_wait_takes_no_message_and_ends_no_iterator_g7() -> No
                 turns = 0
                 while len(heard) < 3:
                     reading = asyncio.ensure_future(anext(messages))
-                    for _ in range(turns):  # cancelled after so many turns of the loop: before, while and after it waits
+                    for _ in range(turns):  # Vary the delay, to cancel before, during and after the wait.
                         await asyncio.sleep(0)
                     reading.cancel()
                     await asyncio.wait([reading])
@@ -314,7 +314,7 @@ async def test_a_cancelled_wait_takes_no_message_and_ends_no_iterator_g7() -> No
 
 
 @in_loop
-async def test_what_a_cancelled_close_could_not_send_is_told_by_the_next_one_g8() -> None:
+async def test_the_close_after_a_cancelled_close_raises_unsent_g8() -> None:
     with threaded_actor() as actor:
         client = await Client("ann", address=actor.server.address, token=TOKEN).open()
         actor.holding = True

@@ -1,6 +1,6 @@
-"""Lanes, flow, answers and both outboxes against a tiny model of a SessionActor, in whatever order Hypothesis finds.
+"""Stateful Hypothesis tests of the memory and file outboxes against a small model of a SessionActor.
 
-What must hold: nothing lost, nothing twice, each sender's order, and a file that holds what it was said to hold (G4, G5, G10).
+No message may be lost, duplicated or reordered, and the file must hold every message reported as saved (G4, G5, G10).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LANES = [("red", "ann"), ("red", "bob"), ("blue", "ann")]
 
 
 class Caller:
-    """Stands for a future."""
+    """A stand-in for a future."""
 
     def __init__(self) -> None:
         self.outcome: Ack | TrilogueError | None = None
@@ -48,10 +48,10 @@ class Caller:
 
 
 class Server:
-    """A SessionActor in forty lines: one log; what is not committed may be lost in a crash."""
+    """A minimal SessionActor with one log. A crash loses the uncommitted entries."""
 
     def __init__(self) -> None:
-        self.log: list[tuple[str, str, int, bytes | None]] = []  # (session, sender_id, n, body; None: a skip)
+        self.log: list[tuple[str, str, int, bytes | None]] = []  # (session, sender_id, n, body or None for a skip)
         self.committed = 0
         self.epoch = 1
         self.overloaded = False
@@ -60,7 +60,7 @@ class Server:
         return {n: body for s, i, n, body in self.log if (s, i) == (session, sender_id)}
 
     def seq(self, session: str, sender_id: str, n: int) -> int:
-        """The message's seq; 0 for a skip."""
+        """Return the message's seq, or 0 for a skipped number."""
         seq = 0
         for s, i, number, body in self.log:
             seq += s == session and body is not None
@@ -69,7 +69,7 @@ class Server:
         raise AssertionError("not in the log")
 
     def take(self, session: str, sender_id: str, n: int, body: bytes | None) -> tuple[int, int] | None:
-        """Accept one message (None), or refuse it: (code, expected_n)."""
+        """Return None if the message is accepted, or (code, expected_n) if it is refused."""
         numbers = self.numbers(session, sender_id)
         next_n = len(numbers) + 1
         if n < next_n:
@@ -97,11 +97,11 @@ class MemoryMachine(RuleBasedStateMachine):
         self.posted: dict[tuple[str, str], list[tuple[bytes, Caller]]] = {lane: [] for lane in LANES}
         self.bodies = itertools.count()
         self.submitted: set[bytes] = set()
-        self.may_end: set[bytes] = set()  # they had a deadline, or were cancelled
-        self.told_so: set[bytes] = set()  # their sender has heard that they were given up
+        self.may_end: set[bytes] = set()  # Bodies that had a deadline or were cancelled.
+        self.told_so: set[bytes] = set()  # Bodies whose sender got `GivenUp`.
         self.to_server: list[tuple[str, Any]] = []
         self.to_client: list[tuple[str, int, Any]] = []
-        self.awaited: list[tuple[int, list[Any]]] = []  # acks that wait for the commit of the log up to there
+        self.awaited: list[tuple[int, list[Any]]] = []  # Acks, each with the log length that must be committed first.
         self.outbox = self.new_outbox()
         self.connect_parts()
 
@@ -150,13 +150,13 @@ class MemoryMachine(RuleBasedStateMachine):
 
     @rule(lane=st.sampled_from(LANES), size=st.sampled_from([5, 200]))
     def send(self, lane: tuple[str, str], size: int) -> None:
-        """Its caller waits: it leaves at once when nothing else waits, unless the outbox is a file."""
+        """Model `Client.send`, whose message is submitted immediately if a memory outbox is otherwise empty."""
         self.hand_over(lane, b"%05d" % next(self.bodies) + b"x" * (size - 5), awaited=True)
 
     def submit_now(self, lane: Lane) -> bool:
         run = self.flow.take_alone(lane, self.now)
         if run is not None:
-            self.to_server.append(("submit", [[*run[:3], list(run[3]), list(run[4])]]))  # packed at once
+            self.to_server.append(("submit", [[*run[:3], list(run[3]), list(run[4])]]))  # Copy, as packing would.
             self.note_submitted(run)
         return run is not None
 
@@ -206,7 +206,7 @@ class MemoryMachine(RuleBasedStateMachine):
     @invariant()
     def what_was_given_up_is_remembered(self) -> None:
         given_up = [body for posted in self.posted.values() for body, caller in posted if isinstance(caller.outcome, GivenUp)]
-        self.told_so.update(body for body in given_up if body != TOO_LARGE)  # all of those are one body
+        self.told_so.update(body for body in given_up if body != TOO_LARGE)  # All oversized messages share one body.
 
     # ------------------------------------------------------------------ the network and the server
 
@@ -246,7 +246,7 @@ class MemoryMachine(RuleBasedStateMachine):
 
     @rule(fates=st.lists(FATES, min_size=1, max_size=4), commits=st.integers(0, 4))
     def go_on(self, fates: list[str], commits: int) -> None:
-        """What happens most of the time, so that faults meet messages in every state."""
+        """Run the normal path, so that faults encounter messages in every state."""
         self.save()
         self.finish_commits()
         self.pump()
@@ -288,7 +288,7 @@ class MemoryMachine(RuleBasedStateMachine):
             self.server.epoch += 1
             del self.server.log[self.server.committed :]
 
-    # ------------------------------------------------------------------ what must hold
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def accounts_agree(self) -> None:
@@ -305,7 +305,7 @@ class MemoryMachine(RuleBasedStateMachine):
             assert not lane.conflicted, "there is no copied outbox here"
 
     def calm(self) -> None:
-        """No more faults: everything must come to an end, within a bounded number of turns."""
+        """Stop injecting faults, and check that every message settles within a bounded number of rounds."""
         self.server.overloaded = False
         self.disconnect(crash=False)
         self.open()
@@ -324,7 +324,7 @@ class MemoryMachine(RuleBasedStateMachine):
         raise AssertionError(f"{self.outbox.messages} messages never got an outcome")
 
     def finish_commits(self) -> None:
-        """Memory has none."""
+        """Do nothing, because a memory outbox has no commits."""
 
     def teardown(self) -> None:
         self.calm()
@@ -347,7 +347,7 @@ class MemoryMachine(RuleBasedStateMachine):
 
 
 class Disk:
-    """What commits do to a file, as a model: rows of batches and lanes."""
+    """A model of the outbox file's tables."""
 
     def __init__(self, outbox_id: str) -> None:
         self.outbox_id = outbox_id
@@ -376,7 +376,7 @@ class Disk:
 
 
 class FileMachine(MemoryMachine):
-    """An outbox in a file: commits take their time, and the process may be killed at any moment (G10)."""
+    """An outbox in a file, where commits are asynchronous and the process can be killed at any moment (G10)."""
 
     def __init__(self) -> None:
         self.disk = Disk("f" * 32)
@@ -397,7 +397,7 @@ class FileMachine(MemoryMachine):
     @precondition(lambda self: self.commits)
     @rule(times=st.integers(1, 5))
     def fill_the_disk(self, times: int) -> None:
-        """A commit fails so many times; after the fourth, what no file holds is refused (G8)."""
+        """Fail a commit `times` times. From the fourth failure on, unsaved messages are refused (G8)."""
         for again in range(times):
             if again:
                 self.file.retry()
@@ -436,9 +436,9 @@ class FileMachine(MemoryMachine):
         for name, posted in self.posted.items():
             next_n = self.outbox.lanes[name].next_n if name in self.outbox.lanes else 1
             assert next_n >= saved.get(name, 1), "what was saved is not there (G10)"
-            del posted[next_n - 1 :]  # never saved, never submitted: nobody was promised anything
+            del posted[next_n - 1 :]  # These were never saved or submitted, so no guarantee covers them.
             for _, caller in posted:
-                caller.cancelled = caller.cancelled or caller.outcome is None  # its process is gone
+                caller.cancelled = caller.cancelled or caller.outcome is None  # The caller's process is dead.
 
     def finish_commits(self) -> None:
         if self.file.disk_tries and not self.commits:

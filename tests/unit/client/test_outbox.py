@@ -1,4 +1,4 @@
-"""Answers that are rare, one by one: refusals, conflicts, proof of loss, and what becomes of the numbering."""
+"""The outbox's handling of retries and rare responses: refusals, conflicts, proof of loss and renumbering."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.vocabulary import Code
 
 
-def test_an_ack_carries_its_evidence() -> None:
+def test_an_ack_has_the_seq_sender_id_copies_and_epoch() -> None:
     bench = Bench()
     callers = bench.post(b"1", b"2")
     bench.submitted()
@@ -26,7 +26,7 @@ def test_an_ack_carries_its_evidence() -> None:
     assert (bench.outbox.messages, bench.outbox.bytes) == (0, 0)
 
 
-def test_an_unanswered_lane_is_submitted_again_after_1_3_5_and_5_seconds() -> None:
+def test_unacked_messages_are_resubmitted_after_1_3_5_and_5_seconds() -> None:
     bench = Bench()
     bench.post(b"1")
     assert len(bench.submitted(now=100.0)) == 1
@@ -42,7 +42,7 @@ def test_an_unanswered_lane_is_submitted_again_after_1_3_5_and_5_seconds() -> No
     assert times == [1.0, 4.0, 9.0, 14.0, 19.0]
 
 
-def test_an_outcome_starts_the_ladder_anew_and_more_messages_do_not() -> None:
+def test_an_ack_resets_the_retry_backoff_and_new_messages_do_not() -> None:
     bench = Bench()
     bench.post(b"1", b"2")
     bench.submitted(now=0.0)
@@ -57,8 +57,8 @@ def test_an_outcome_starts_the_ladder_anew_and_more_messages_do_not() -> None:
     assert bench.submitted(now=3.0) == [(bench.lane.sender_id, 2, [b"2", b"3"])]
 
 
-def test_a_lane_whose_turn_has_not_come_is_not_submitted_again() -> None:
-    """The SessionActor is busy: it still answers what was submitted before."""
+def test_a_retry_is_postponed_while_earlier_submissions_are_being_acked() -> None:
+    """The SessionActor is busy but making progress."""
     bench = Bench()
     early, late = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in (("ann", 0.0), ("bob", 0.5)))
     bench.flow.acked(1.2, 1, 3, [["red", early, 1, 1, 1, False]])
@@ -68,8 +68,8 @@ def test_a_lane_whose_turn_has_not_come_is_not_submitted_again() -> None:
     assert bench.submitted(2.2) == [(late, 1, [b"1"])]
 
 
-def test_a_lane_that_was_passed_over_is_submitted_again_in_time() -> None:
-    """Its ack was lost on the way: what was submitted after it has been answered."""
+def test_an_ack_for_a_later_submission_does_not_postpone_a_retry() -> None:
+    """The first ack was probably lost, since a later submission has been acked."""
     bench = Bench()
     early, late = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in (("ann", 0.0), ("bob", 0.5)))
     bench.flow.acked(0.9, 1, 3, [["red", late, 1, 1, 2, False]])
@@ -77,8 +77,8 @@ def test_a_lane_that_was_passed_over_is_submitted_again_in_time() -> None:
     assert bench.submitted(1.0) == [(early, 1, [b"1"])]
 
 
-def test_a_lane_that_is_overtaken_is_not_submitted_again_while_earlier_ones_are_answered() -> None:
-    """Ann and Bob wait for a look-up, Cat does not. With thousands like Bob, their retries would make the wait longer."""
+def test_acks_of_earlier_submissions_postpone_a_retry_even_if_later_ones_overtake() -> None:
+    """Ann and Bob wait for a look-up, and Cat does not. Retries from thousands of senders like Bob would add to the wait."""
     bench, moments = Bench(), {"ann": 0.0, "bob": 0.1, "cat": 0.2}
     ann, bob, cat = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in moments.items())
     bench.flow.acked(0.3, 1, 3, [["red", cat, 1, 1, 1, False]])
@@ -92,7 +92,7 @@ def test_a_lane_that_is_overtaken_is_not_submitted_again_while_earlier_ones_are_
     assert bench.submitted(1.9) == [(bob, 1, [b"1"])]
 
 
-def test_a_submission_has_a_bounded_number_of_lanes() -> None:
+def test_a_submission_has_a_bounded_number_of_runs() -> None:
     bench = Bench(limits=Limits(turn_runs_max=2))
     for sender in "abcde":
         bench.post(b"1", sender=sender)
@@ -100,7 +100,7 @@ def test_a_submission_has_a_bounded_number_of_lanes() -> None:
     assert [len(one[0]) if one is not None else 0 for one in taken] == [2, 2, 1, 0]
 
 
-def test_a_new_opening_sends_at_once_from_the_lowest_unacked_on_g4() -> None:
+def test_after_open_the_client_resubmits_from_the_lowest_unacked_number_g4() -> None:
     bench = Bench()
     bench.post(b"1", b"2", b"3")
     bench.submitted()
@@ -112,7 +112,7 @@ def test_a_new_opening_sends_at_once_from_the_lowest_unacked_on_g4() -> None:
     assert bench.submitted() == [(bench.lane.sender_id, 2, [b"2", b"3", b"4"])]
 
 
-def test_answers_and_openings_of_an_older_epoch_are_ignored_g9() -> None:
+def test_acks_and_open_messages_of_an_older_epoch_are_ignored_g9() -> None:
     bench = Bench()
     callers = bench.post(b"1")
     bench.flow.opened(5)
@@ -123,7 +123,7 @@ def test_answers_and_openings_of_an_older_epoch_are_ignored_g9() -> None:
     assert bench.submitted() == []
 
 
-def test_an_answer_that_came_early_is_ignored_when_its_writer_was_replaced_g9() -> None:
+def test_a_buffered_out_of_order_ack_is_dropped_when_the_epoch_changes_g9() -> None:
     bench = Bench()
     callers = bench.post(b"1", b"2")
     bench.submitted()
@@ -136,7 +136,7 @@ def test_an_answer_that_came_early_is_ignored_when_its_writer_was_replaced_g9() 
     assert [caller.outcome.epoch for caller in callers if isinstance(caller.outcome, Ack)] == [2, 2]
 
 
-def test_acks_that_come_early_or_again_tell_each_message_once_g5() -> None:
+def test_reordered_and_duplicated_acks_resolve_each_message_once_g5() -> None:
     bench = Bench()
     callers = bench.post(b"1", b"2", b"3", b"4")
     bench.submitted()
@@ -149,7 +149,7 @@ def test_acks_that_come_early_or_again_tell_each_message_once_g5() -> None:
     assert seqs(callers) == [10, 11, 30, 40]
 
 
-def test_answers_for_later_messages_do_not_put_off_the_retry_of_the_first_one_g5_g11() -> None:
+def test_acks_for_later_messages_do_not_postpone_the_retry_of_the_first_g5_g11() -> None:
     bench = Bench()
     bench.post(b"1", b"2", b"3", b"4")
     bench.submitted(now=0.0)
@@ -158,7 +158,7 @@ def test_answers_for_later_messages_do_not_put_off_the_retry_of_the_first_one_g5
     assert [n for _, n, _ in bench.submitted(now=1.0)] == [1]
 
 
-def test_an_ack_for_what_was_never_submitted_ends_the_connection() -> None:
+def test_an_ack_for_an_unsubmitted_number_raises_protocol_error() -> None:
     bench = Bench()
     bench.post(b"1")
     bench.submitted()
@@ -166,7 +166,7 @@ def test_an_ack_for_what_was_never_submitted_ends_the_connection() -> None:
         bench.ack(1, 2, 1)
 
 
-def test_out_of_order_goes_back_once_and_not_again_for_what_was_under_way() -> None:
+def test_repeated_out_of_order_refusals_for_one_gap_cause_one_resubmission() -> None:
     bench = Bench(limits=Limits(run_messages_max=1))
     bench.post(b"1", b"2", b"3", b"4")
     assert [n for _, n, _ in bench.submitted()] == [1, 2, 3, 4]
@@ -180,7 +180,7 @@ def test_out_of_order_goes_back_once_and_not_again_for_what_was_under_way() -> N
 
 
 @pytest.mark.parametrize("code", [Code.OVERLOADED, Code.UNAVAILABLE, Code.FULL, Code.CORRUPT, 9])
-def test_a_refusal_for_now_waits_for_the_ladder(code: int) -> None:
+def test_a_transient_refusal_waits_for_the_retry_backoff(code: int) -> None:
     bench = Bench(limits=Limits(run_messages_max=1))
     callers = bench.post(b"1", b"2", b"3")
     bench.submitted(now=0.0)
@@ -202,7 +202,7 @@ def test_a_partition_that_moved_is_looked_up(code: int) -> None:
     assert bench.refuse(1, 1, code) is True
 
 
-def test_a_message_that_is_too_large_there_is_given_up_and_the_next_one_follows() -> None:
+def test_a_message_refused_as_too_large_is_skipped_and_the_next_one_is_stored() -> None:
     bench = Bench()
     callers = bench.post(b"1", b"two", b"3")
     bench.submitted()
@@ -216,7 +216,7 @@ def test_a_message_that_is_too_large_there_is_given_up_and_the_next_one_follows(
     assert (callers[0].outcome.seq, callers[2].outcome.seq) == (1, 2)
 
 
-def test_a_message_that_was_refused_for_good_is_never_submitted_again() -> None:
+def test_a_permanently_refused_message_is_never_resubmitted() -> None:
     bench = Bench()
     bench.post(b"1", b"two", b"3")
     bench.submitted()
@@ -227,7 +227,7 @@ def test_a_message_that_was_refused_for_good_is_never_submitted_again() -> None:
     assert bench.submitted() == [(sender_id, 1, [b"1"]), ("give up", 2, []), (sender_id, 3, [b"3"])]
 
 
-def test_a_give_up_that_finds_the_message_stored_is_its_ack_g8() -> None:
+def test_a_given_up_message_that_turns_out_to_be_stored_is_acked_g8() -> None:
     bench = Bench()
     callers = bench.post(b"one")
     bench.submitted()
@@ -237,7 +237,7 @@ def test_a_give_up_that_finds_the_message_stored_is_its_ack_g8() -> None:
     assert seqs(callers) == [7]
 
 
-def test_names_that_are_refused_stop_the_lane_and_no_other() -> None:
+def test_a_refused_sender_name_stops_only_that_senders_queue() -> None:
     bench = Bench()
     callers = bench.post(b"1", b"2")
     others = bench.post(b"1", sender="bob")
@@ -249,7 +249,7 @@ def test_names_that_are_refused_stop_the_lane_and_no_other() -> None:
     assert isinstance(bench.lane.stopped, InvalidSender)
 
 
-def test_an_expected_number_that_was_acked_is_proof_of_loss() -> None:
+def test_a_server_that_expects_an_acked_number_is_proof_of_loss() -> None:
     bench = Bench()
     callers = bench.post(b"1", b"2", b"3")
     bench.submitted()
@@ -261,7 +261,7 @@ def test_an_expected_number_that_was_acked_is_proof_of_loss() -> None:
     assert bench.outbox.messages == 0
 
 
-def test_after_a_conflict_what_was_never_submitted_goes_on_under_a_new_id_g5() -> None:
+def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id_g5() -> None:
     bench = Bench(limits=Limits(in_flight_messages_max=2))
     callers = bench.post(b"1", b"2", b"3", b"4")
     assert bench.submitted() == [(f"ann/{FIRST_ID}", 1, [b"1", b"2"])]
@@ -279,7 +279,7 @@ def test_after_a_conflict_what_was_never_submitted_goes_on_under_a_new_id_g5() -
     assert new.outbox_id != FIRST_ID, "the old outbox id is suspect everywhere"
 
 
-def test_idle_lanes_are_forgotten_when_there_are_too_many_and_never_numbered_on() -> None:
+def test_excess_idle_sender_queues_are_evicted_and_their_numbering_is_never_continued() -> None:
     bench = Bench(limits=Limits(in_flight_messages_max=2, outbox_messages_max=2, lanes_max=3))
     waiting = bench.post(b"1", session="blue")
     bench.post(b"1")

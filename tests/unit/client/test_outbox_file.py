@@ -1,4 +1,4 @@
-"""What the outbox wants committed and when, with a file that the test plays: nothing is forgotten too early (G10)."""
+"""The commits that `FileOutbox` produces, tested without a real file. No message may be deleted too early (G10)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from trilogue.client.commits import Commit, FileOutbox, GivenUpNumbers, Stored
 from trilogue.client.outbox import Deadlines, Lane
 
 
-def test_a_conflict_of_a_message_from_a_former_process_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_conflict_for_a_message_of_a_previous_process_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     stored = Stored("a" * 32, [], [(1, [["red", "ann", "a" * 32, 1, [1, 1], [b"old", b"older"]]])])
     ids = itertools.count(1)
     outbox = FileOutbox(LIMITS, lambda: f"{next(ids):032x}", lambda: None, lambda commit: None, lambda: None)
@@ -35,7 +35,7 @@ def test_a_conflict_of_a_message_from_a_former_process_is_reported(caplog: pytes
     assert "was not stored" in caplog.text
 
 
-def test_what_is_numbered_anew_is_committed_whole_and_with_the_end_of_the_old_numbering_g10() -> None:
+def test_a_renumbered_queue_is_committed_whole_with_the_end_of_its_old_numbering_g10() -> None:
     limits = Limits(outbox_commit_bytes_max=30, in_flight_messages_max=1)
     commits: list[Commit] = []
     ids = itertools.count(1)
@@ -60,7 +60,7 @@ def test_what_is_numbered_anew_is_committed_whole_and_with_the_end_of_the_old_nu
     assert sorted(number for commit in commits for number in commit.delete) == [1, 2, 3]
 
 
-def test_all_lanes_that_are_numbered_anew_stand_in_one_commit_g10() -> None:
+def test_all_renumbered_queues_go_into_one_commit_g10() -> None:
     limits = Limits(outbox_commit_bytes_max=30, in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
     bench = Bench(outbox, limits)
@@ -77,7 +77,7 @@ def test_all_lanes_that_are_numbered_anew_stand_in_one_commit_g10() -> None:
     assert [row[:2] for row in commits[4].lanes if row[4]] == [("red", "ann"), ("red", "bob")]
 
 
-def test_a_commit_that_was_under_way_when_its_lane_was_numbered_anew_saves_nothing_of_it() -> None:
+def test_a_commit_in_flight_during_renumbering_does_not_count_as_saving_the_queue() -> None:
     limits = Limits(in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
     bench = Bench(outbox, limits)
@@ -93,7 +93,7 @@ def test_a_commit_that_was_under_way_when_its_lane_was_numbered_anew_saves_nothi
     assert bench.submitted() == [(bench.lane.sender_id, 1, [b"2"])]
 
 
-def test_a_group_stays_in_the_file_until_all_of_it_has_its_outcome_g10() -> None:
+def test_a_batch_stays_in_the_file_until_all_its_messages_are_settled_g10() -> None:
     outbox, commits = file_outbox()
     bench = Bench(outbox)
     bench.post(b"1", b"2")
@@ -108,7 +108,7 @@ def test_a_group_stays_in_the_file_until_all_of_it_has_its_outcome_g10() -> None
     assert commits[1].lanes == [("red", "ann", "a" * 32, 3, 0)]
 
 
-def test_what_the_file_knows_to_be_settled_is_not_sent_again_and_not_kept_for_ever() -> None:
+def test_settled_messages_in_a_restored_batch_are_not_resent_and_get_deleted() -> None:
     runs = [["red", sender, "a" * 32, 1, [1, 1], [b"1", b"2"]] for sender in ("ann", "bob")]
     outbox, commits = file_outbox(stored=Stored("a" * 32, [("red", "ann", "a" * 32, 3, 0)], [(1, runs)]))
     bench = Bench(outbox)
@@ -118,7 +118,7 @@ def test_what_the_file_knows_to_be_settled_is_not_sent_again_and_not_kept_for_ev
     assert commits[0].delete == [1]
 
 
-def test_a_failed_disk_fails_what_is_not_saved_and_keeps_sending_what_is() -> None:
+def test_a_disk_failure_fails_unsaved_messages_and_still_sends_saved_ones() -> None:
     commits: list[Commit] = []
     outbox = FileOutbox(LIMITS, lambda: "a" * 32, lambda: None, commits.append, lambda: None)
     outbox.restore("a.db", Stored("a" * 32, [], []))
@@ -141,7 +141,7 @@ def test_a_failed_disk_fails_what_is_not_saved_and_keeps_sending_what_is() -> No
 FULL = OutboxDiskFull("the disk is full")
 
 
-def test_messages_wait_for_a_full_disk_and_are_sent_when_there_is_room_G10() -> None:
+def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space_G10() -> None:
     outbox, commits = file_outbox()
     bench, troubles = Bench(outbox), list[str]()
     outbox.on_trouble = lambda: troubles.append(outbox.trouble)
@@ -161,7 +161,7 @@ def test_messages_wait_for_a_full_disk_and_are_sent_when_there_is_room_G10() -> 
     assert troubles == ["the disk is full", ""]
 
 
-def test_a_message_that_waited_long_for_a_full_disk_is_refused_and_its_number_is_free_G8() -> None:
+def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbers_G8() -> None:
     outbox, commits = file_outbox()
     bench, deadlines = Bench(outbox), Deadlines(outbox)
     saved = bench.post(b"saved")
@@ -190,7 +190,7 @@ def test_a_message_that_waited_long_for_a_full_disk_is_refused_and_its_number_is
     )
 
 
-def test_what_the_file_holds_under_old_numbers_is_never_refused_for_a_full_disk_G10() -> None:
+def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers_G10() -> None:
     limits = Limits(in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
     bench = Bench(outbox, limits)
@@ -208,7 +208,7 @@ def test_what_the_file_holds_under_old_numbers_is_never_refused_for_a_full_disk_
     assert [run[5] for run in commits[-1].runs] == [[b"2"]]
 
 
-def test_a_sender_who_gives_up_need_not_wait_for_a_full_disk_and_the_next_process_keeps_to_it_G8() -> None:
+def test_cancel_does_not_wait_for_a_full_disk_and_is_committed_with_its_message_G8() -> None:
     outbox, commits = file_outbox()
     bench, deadlines = Bench(outbox), Deadlines(outbox)
     [under_way] = bench.post(b"1")
@@ -222,7 +222,7 @@ def test_a_sender_who_gives_up_need_not_wait_for_a_full_disk_and_the_next_proces
     assert [[n for *_, n in commit.given_up] for commit in commits] == [[], [1], [2]], "each with its message"
 
 
-def test_a_lost_log_means_new_numbers_for_whatever_comes_G5(caplog: pytest.LogCaptureFixture) -> None:
+def test_after_a_lost_wal_new_messages_get_a_new_outbox_id_G5(caplog: pytest.LogCaptureFixture) -> None:
     runs = [["red", "ann", "a" * 32, 4, [1], [b"old"]]]
     rows = [("red", "ann", "a" * 32, 4, 0), ("red", "bob", "a" * 32, 9, 0)]
     outbox, _ = file_outbox(stored=Stored("a" * 32, rows, [(1, runs)], log_is_lost=True))
@@ -241,7 +241,7 @@ def test_a_lost_log_means_new_numbers_for_whatever_comes_G5(caplog: pytest.LogCa
     assert "may be lost" in outbox.conflicts[0]
 
 
-def test_saved_waits_for_what_is_dirty_now_and_not_for_what_comes_later() -> None:
+def test_saved_waits_only_for_messages_posted_before_the_call() -> None:
     commits: list[Commit] = []
     outbox = FileOutbox(LIMITS, lambda: "a" * 32, lambda: None, commits.append, lambda: None)
     outbox.restore("a.db", Stored("a" * 32, [], []))
@@ -277,7 +277,7 @@ def lane_of(messages: int, saved: int) -> Lane:
     return lane
 
 
-def test_a_number_is_never_written_before_its_message_is_g10() -> None:
+def test_a_given_up_number_is_never_written_before_its_message_g10() -> None:
     told: list[TrilogueError | None] = []
     numbers, lane = GivenUpNumbers(), lane_of(messages=5, saved=1)
     for n in (1, 3, 5):
@@ -294,7 +294,7 @@ def test_a_number_is_never_written_before_its_message_is_g10() -> None:
     assert not numbers.due
 
 
-def test_a_disk_that_fails_is_told_to_all_who_wait() -> None:
+def test_a_disk_failure_is_reported_to_all_waiters() -> None:
     told: list[TrilogueError | None] = []
     numbers, lane = GivenUpNumbers(), lane_of(messages=2, saved=1)
     numbers.add(lane, 1, told.append)
@@ -305,7 +305,7 @@ def test_a_disk_that_fails_is_told_to_all_who_wait() -> None:
     assert told == [failure, failure]
 
 
-def test_what_is_settled_leaves_the_file_with_the_row_that_says_so() -> None:
+def test_given_up_rows_are_deleted_when_their_numbers_are_settled() -> None:
     numbers = GivenUpNumbers()
     numbers.found([("room", "ann", ID, 3), ("room", "ann", ID, 7), ("room", "bob", ID, 1)])
     assert numbers.settled([("room", "ann", ID, 5, 0), ("room", "ann", OTHER, 9, 0)]) == (("room", "ann", ID, 5),)
@@ -313,7 +313,7 @@ def test_what_is_settled_leaves_the_file_with_the_row_that_says_so() -> None:
     assert numbers.settled([("room", "ann", ID, 9, 0)]) == ()
 
 
-def test_a_lane_that_is_numbered_anew_keeps_what_was_given_up() -> None:
+def test_given_up_numbers_are_adjusted_when_their_queue_is_renumbered() -> None:
     told: list[TrilogueError | None] = []
     numbers, lane = GivenUpNumbers(), lane_of(messages=3, saved=0)
     lane.first_n = 5

@@ -1,4 +1,4 @@
-"""The outbox's file: what is in it after a crash, and what is said when it cannot be used (G10)."""
+"""The SQLite outbox file: its contents after a crash, and the errors when it is unusable (G10)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def commit(batch_id: int, *bodies: bytes, first_n: int = 1, delete: list[int] | 
     return Commit(batch_id if bodies else 0, runs, lanes, delete or [], None, False)
 
 
-def test_what_was_committed_is_there_when_it_is_opened_again_g10(tmp_path: Path) -> None:
+def test_committed_batches_survive_reopening_g10(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     file.commit(commit(1, b"one", b"two"))
     file.commit(commit(2, b"three", first_n=3))
@@ -45,7 +45,7 @@ def test_what_was_committed_is_there_when_it_is_opened_again_g10(tmp_path: Path)
     assert [run[5] for _, runs in stored.batches for run in runs] == [[b"one", b"two"], [b"three"]]
 
 
-def test_deleting_a_group_keeps_its_lanes_numbers(tmp_path: Path) -> None:
+def test_deleting_a_batch_keeps_the_numbers_of_its_sender_queues(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     file.commit(commit(1, b"one"))
     file.commit(commit(2, delete=[1], upto=1))
@@ -55,7 +55,7 @@ def test_deleting_a_group_keeps_its_lanes_numbers(tmp_path: Path) -> None:
     assert stored.lanes == [("red", "ann", ID, 2, 0)]
 
 
-def test_many_lanes_are_written_with_few_statements_and_all_of_them(tmp_path: Path) -> None:
+def test_a_commit_with_over_a_thousand_queue_rows_writes_them_all(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     rows = [(f"room\x00{k}", "ann", ID, k + 1, k % 2) for k in range(1, 1234)]
     file.commit(Commit(0, [], rows, [], "b" * 32, False))
@@ -67,7 +67,7 @@ def test_many_lanes_are_written_with_few_statements_and_all_of_them(tmp_path: Pa
 
 
 def test_saved_messages_survive_kill_9_at_any_moment_g10(tmp_path: Path) -> None:
-    """A process commits and says so, group after group; it is killed while it works."""
+    """A child process commits batches in a loop and reports each one, until it is killed."""
     program = textwrap.dedent("""
         import sys
         from trilogue.client.outbox_file import Commit, OutboxFile
@@ -112,7 +112,7 @@ sys.stdin.read()
 
 @contextlib.contextmanager
 def another_process(program: str, path: Path) -> Iterator[subprocess.Popen[str]]:
-    """A process that runs this program, and has said that it has the file open. It is killed at the end."""
+    """Run the program until it reports that the file is open, and kill it when the block ends."""
     argv = [sys.executable, "-c", program, str(path)]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -123,7 +123,7 @@ def another_process(program: str, path: Path) -> Iterator[subprocess.Popen[str]]
             process.kill()
 
 
-def test_a_second_user_of_the_file_hears_who_has_it_under_whatever_name(tmp_path: Path) -> None:
+def test_opening_a_locked_file_through_any_link_names_the_holder(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     (tmp_path / "link.db").symlink_to(tmp_path / "a.db")
     (tmp_path / "hard.db").hardlink_to(tmp_path / "a.db")
@@ -137,7 +137,7 @@ def test_a_second_user_of_the_file_hears_who_has_it_under_whatever_name(tmp_path
     opened(tmp_path / "a.db").close()
 
 
-def test_two_processes_never_have_one_outbox_whatever_was_deleted_beside_it_G5(tmp_path: Path) -> None:
+def test_deleting_sidecar_files_does_not_let_a_second_process_open_the_outbox_G5(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     with another_process(HOLD, path) as process:
         for beside in tmp_path.glob("a.db?*"):
@@ -154,7 +154,7 @@ def test_two_processes_never_have_one_outbox_whatever_was_deleted_beside_it_G5(t
     file.close()
 
 
-def test_a_log_that_was_deleted_is_made_anew_with_the_next_commit_G10(tmp_path: Path) -> None:
+def test_a_deleted_wal_is_recreated_by_the_next_commit_G10(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     again = "import os; os.unlink(sys.argv[1] + '-wal'); file.commit(Commit(2, [], [], [], None, False)); print("
     with another_process(HOLD.replace("print(", again), path):
@@ -164,7 +164,7 @@ def test_a_log_that_was_deleted_is_made_anew_with_the_next_commit_G10(tmp_path: 
     assert not stored.log_is_lost
 
 
-def test_a_file_that_was_removed_is_made_anew_with_all_that_it_held_G10(tmp_path: Path) -> None:
+def test_a_removed_file_is_recreated_with_all_its_contents_G10(tmp_path: Path) -> None:
     path, elsewhere = tmp_path / "a.db", tmp_path / "b.db"
     file = opened(path)
     file.commit(commit(1, b"one"))
@@ -181,7 +181,7 @@ def test_a_file_that_was_removed_is_made_anew_with_all_that_it_held_G10(tmp_path
     assert (stored.outbox_id, stored.log_is_lost) == (ID, False)
 
 
-def test_a_file_that_was_replaced_takes_no_more_messages_and_leaves_the_other_one_alone_G10(tmp_path: Path) -> None:
+def test_a_replaced_file_refuses_commits_and_leaves_its_replacement_intact_G10(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     file = opened(path)
     file.commit(commit(1, b"one"))
@@ -197,7 +197,7 @@ def test_a_file_that_was_replaced_takes_no_more_messages_and_leaves_the_other_on
     assert [run[5] for _, [run] in opened(path).load().batches] == [[b"another"]]
 
 
-def test_a_quota_that_is_used_up_is_a_full_disk(tmp_path: Path) -> None:
+def test_an_exhausted_quota_counts_as_a_full_disk(tmp_path: Path) -> None:
     file, limits = opened(tmp_path / "a.db"), resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (200_000, limits[1]))
     try:
@@ -209,8 +209,8 @@ def test_a_quota_that_is_used_up_is_a_full_disk(tmp_path: Path) -> None:
     file.close()
 
 
-def test_a_forked_child_neither_keeps_the_file_nor_changes_it_G10(tmp_path: Path) -> None:
-    """The child collects everything, and ends its interpreter in order; another one outlives the parent's use of the file."""
+def test_a_forked_child_neither_holds_the_lock_nor_changes_the_file_G10(tmp_path: Path) -> None:
+    """One child runs garbage collection and exits normally. Another child outlives the parent's use of the file."""
     path = tmp_path / "a.db"
     program = textwrap.dedent("""
         import gc, os, sys, time
@@ -257,14 +257,14 @@ def fill(path: Path) -> None:
     path.write_bytes(bytes(room.f_bavail * room.f_frsize))
 
 
-def test_a_full_disk_is_told_from_a_broken_one_and_what_it_held_stays_G10(tmp_path: Path) -> None:
+def test_a_full_disk_raises_outbox_disk_full_and_keeps_the_saved_batches_G10(tmp_path: Path) -> None:
     mount = ["mount", "-t", "tmpfs", "-o", "size=1m", "none", str(tmp_path)]
     if os.geteuid() != 0 or subprocess.run(mount, capture_output=True).returncode != 0:
         pytest.skip("NOT TESTED on a disk that is really full: mounting one takes root")
     try:
         file = opened(tmp_path / "a.db")
         file.commit(commit(1, b"one"))
-        with pytest.raises(OutboxDiskFull, match=r"a\.db is full: free some room"):
+        with pytest.raises(OutboxDiskFull, match=r"a\.db is full: free some space"):
             file.commit(commit(2, bytes(2_000_000), first_n=2))
         file.commit(commit(2, b"two", first_n=2))
         fill(tmp_path / "filler")
@@ -306,16 +306,16 @@ def _flipped(path: Path) -> None:
 @pytest.mark.parametrize(
     ("spoil", "says"),
     [
-        (lambda path: path.write_text("Dear diary, today I was not a database."), "is no outbox"),
+        (lambda path: path.write_text("Dear diary, today I was not a database."), "is not an outbox"),
         (_another_database, "cannot be an outbox: it is a database of another program"),
         (_newer, "has format 99.*upgrade"),
         (_flipped, "is damaged: batch 1 fails its CRC"),
         (lambda path: path.mkdir(), "is a directory: name a file"),
-        (lambda path: path.write_bytes(b"SQLite format 3\0" + bytes(4096)), "is no outbox"),
+        (lambda path: path.write_bytes(b"SQLite format 3\0" + bytes(4096)), "is not an outbox"),
     ],
     ids=["text", "another database", "newer", "a flipped bit", "a directory", "a broken header"],
 )
-def test_a_file_that_is_no_usable_outbox_is_refused_and_left_as_it_is(
+def test_an_invalid_outbox_file_is_refused_and_left_unchanged(
     tmp_path: Path, spoil: Callable[[Path], object], says: str
 ) -> None:
     path = tmp_path / "a.db"
@@ -326,12 +326,12 @@ def test_a_file_that_is_no_usable_outbox_is_refused_and_left_as_it_is(
     assert (path.read_bytes() if path.is_file() else None) == before
 
 
-def test_a_directory_that_does_not_exist_is_named(tmp_path: Path) -> None:
+def test_the_error_for_a_missing_directory_advises_creating_it(tmp_path: Path) -> None:
     with pytest.raises(OutboxUnusable, match=r"create its directory"):
         opened(tmp_path / "nowhere" / "a.db")
 
 
-def test_a_directory_that_takes_no_files_is_not_said_to_be_missing() -> None:
+def test_an_unwritable_directory_is_not_reported_as_missing() -> None:
     with pytest.raises(OutboxUnusable, match=r"make its directory writable"):
         opened(Path("/sys/a.db"))
 
@@ -341,7 +341,7 @@ def test_an_empty_file_becomes_an_outbox(tmp_path: Path) -> None:
     assert opened(tmp_path / "a.db").load().batches == []
 
 
-def test_a_failing_database_is_an_unusable_outbox(tmp_path: Path) -> None:
+def test_a_database_error_raises_outbox_unusable(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     file.commit(commit(1, b"one"))
     with pytest.raises(OutboxUnusable, match="IntegrityError"):

@@ -15,7 +15,7 @@ system = partial(fake_session_actor.system, sender="ann")
 
 
 def sizes(actor):
-    """How many messages each submission had."""
+    """Return the number of messages in each submission."""
     return [sum(len(run[4]) for run in runs) for _, runs in actor.said(Say.SUBMIT)]
 
 

@@ -1,4 +1,4 @@
-"""Paths as users write them, where there is no home, no working directory, or one that Ray deletes."""
+"""Path resolution without a home directory, in a removed working directory, and inside Ray's copy of a `working_dir`."""
 
 from __future__ import annotations
 
@@ -13,21 +13,23 @@ from trilogue.client.paths import users_directory, whole_path
 from trilogue.cluster.settings import settings_of
 
 
-def test_a_relative_path_means_the_directory_in_which_it_was_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_and_home_paths_become_absolute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert whole_path("data") == tmp_path / "data"
     monkeypatch.setenv("HOME", "/home/ann")
     assert whole_path("~/data") == Path("/home/ann/data")
 
 
-def test_nothing_that_must_last_is_put_where_ray_deletes_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_persistent_files_are_refused_inside_rays_copy_of_the_working_dir(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """G10: a job with a `working_dir` runs in a copy of it."""
     copy = tmp_path / "session_1" / "runtime_resources" / "working_dir_files" / "_ray_pkg_1a2b"
     copy.mkdir(parents=True)
     monkeypatch.chdir(copy)
-    with pytest.raises(InvalidSettings, match="which Ray deletes: write a whole path"):
+    with pytest.raises(InvalidSettings, match="which Ray deletes: use an absolute path"):
         settings_of(data="data")
-    with pytest.raises(InvalidSettings, match="which Ray deletes: write a whole path"):
+    with pytest.raises(InvalidSettings, match="which Ray deletes: use an absolute path"):
         Client(sender="ann", outbox="ann.db")
     assert settings_of(data=tmp_path / "data").data == tmp_path / "data"
 
@@ -49,7 +51,7 @@ def test_a_removed_working_directory_matters_to_relative_paths_only(tmp_path: Pa
     ("", "/home/ann", "/home/ann/.local/state/trilogue"),
     ("relative", "relative", None),
 ])  # fmt: skip
-def test_a_users_directory_is_a_whole_path_or_none(
+def test_the_xdg_directory_is_an_absolute_path_or_none(
     monkeypatch: pytest.MonkeyPatch, variable: str, home: str, found: str | None
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", variable)

@@ -1,4 +1,4 @@
-"""What a client makes of a bad network: one pace for all its connections, signs of life, and a state that can be watched."""
+"""The client on an unreliable network: shared connection backoff, pings, and the observable connection state."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from trilogue.client.state import Presence, States
 
 @asynccontextmanager
 async def system() -> AsyncIterator[tuple[Client, FakeSessionActor]]:
-    """A client and its SessionActor."""
+    """Yield an open client and its SessionActor."""
     actor = FakeSessionActor(Cluster())
     try:
         with contextlib.suppress(Unsent):
@@ -39,7 +39,7 @@ async def connect(dialer: Dialer, address: str) -> None:
 
 
 @in_loop
-async def test_many_places_cost_no_more_connections_than_one_while_nobody_answers() -> None:
+async def test_many_unreachable_addresses_share_one_backoff() -> None:
     dialer, loop = Dialer(DEFAULT_LIMITS), asyncio.get_running_loop()
 
     async def try_for_ever(address: str) -> None:
@@ -59,7 +59,7 @@ async def test_many_places_cost_no_more_connections_than_one_while_nobody_answer
 
 
 @in_loop
-async def test_at_one_place_one_attempt_is_under_way_and_its_failure_is_everybodys() -> None:
+async def test_concurrent_connects_to_one_address_share_one_attempt_and_its_failure() -> None:
     accepted = asyncio.Semaphore(0)
     writers: list[asyncio.StreamWriter] = []
 
@@ -81,7 +81,7 @@ async def test_at_one_place_one_attempt_is_under_way_and_its_failure_is_everybod
 
 
 @in_loop
-async def test_who_gave_up_waiting_for_a_place_leaves_it_to_the_next() -> None:
+async def test_a_cancelled_connection_attempt_lets_the_next_caller_try() -> None:
     server = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)
     address = "{}:{}".format(*server.sockets[0].getsockname())
     dialer = Dialer(DEFAULT_LIMITS)
@@ -94,11 +94,11 @@ async def test_who_gave_up_waiting_for_a_place_leaves_it_to_the_next() -> None:
     server.close()
 
 
-# ---------------------------------------------------------------------- silence
+# ---------------------------------------------------------------------- unresponsive connections
 
 
 @pytest.mark.parametrize(("is_used", "bound_s"), [(True, 6.0), (False, 14.0)])
-def test_a_connection_that_dies_without_a_word_is_noticed_within_the_bound_and_made_anew(is_used: bool, bound_s: float) -> None:
+def test_an_unresponsive_connection_is_detected_in_time_and_reopened(is_used: bool, bound_s: float) -> None:
     @in_loop
     async def notice() -> None:
         async with system() as (client, actor), contextlib.AsyncExitStack() as stack:
@@ -119,7 +119,7 @@ def test_a_connection_that_dies_without_a_word_is_noticed_within_the_bound_and_m
 
 
 @in_loop
-async def test_an_idle_connection_that_answers_is_kept() -> None:
+async def test_an_idle_connection_that_responds_to_pings_stays_open() -> None:
     async with system() as (client, actor):
         await client.send("room", b"1")
         await until(lambda: len(actor.said(Say.PING)) >= 5, "signs of life")
@@ -168,7 +168,7 @@ async def test_a_client_is_online_then_connecting_then_offline_then_online_again
 
 
 @in_loop
-async def test_an_actor_that_waits_is_reached_so_the_client_is_connecting_however_long_that_takes() -> None:
+async def test_the_state_stays_connecting_while_the_actor_waits_for_a_store() -> None:
     async with system() as (client, actor):
         await client.send("room", b"1")
         actor.wait("store-2 is missing")
@@ -200,13 +200,13 @@ async def test_a_slow_watcher_sees_the_newest_state_and_nothing_queues() -> None
         await anext(states)
 
 
-def test_before_and_after_its_life_a_client_is_offline_and_says_why() -> None:
+def test_an_unopened_client_is_offline_and_reports_why() -> None:
     client = SyncClient("ann", address="127.0.0.1:1", token=TOKEN)
     assert client.state.standing == "offline"
     assert "not open" in client.state.trouble
 
 
-def test_a_thread_that_watches_sees_the_end_of_a_sync_client(tmp_path: Path) -> None:
+def test_a_watching_thread_sees_the_sync_client_close(tmp_path: Path) -> None:
     seen: list[ClientState] = []
     begun = threading.Event()
 

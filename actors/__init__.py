@@ -1,1 +1,1 @@
-"""The actors of the message path, as plain classes: they know the wire and the disk, and nothing of Ray."""
+"""The actors on the message path, as plain classes. They use the network and the disk, and do not depend on Ray."""

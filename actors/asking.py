@@ -1,4 +1,4 @@
-"""Three ways to ask: one again and again, until it answers; several, until one answers; all at once, for a while."""
+"""Request strategies: retry until a deadline, hedge across several stores, or gather responses with a timeout."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from trilogue.actors.wire import Refused
 
 Answer = TypeVar("Answer")
 Ask = Callable[[], Coroutine[Any, Any, Answer]]
-"""Ask one store. Raises `Unavailable` or `Refused` when it has no answer."""
+"""A request to one store. Raises `Unavailable` or `Refused` on failure."""
 
 
 def _wait_s(attempt: int) -> float:
@@ -28,10 +28,10 @@ async def ask_until(
     failed: Callable[[Unavailable], object] = lambda _: None,
     wait_s: Callable[[int], float] = _wait_s,
 ) -> Answer:
-    """Call `once` until it returns something, and return that. While it raises `Unavailable`, wait longer and longer.
+    """Call `once` and return its result, retrying with increasing delays while it raises `Unavailable`.
 
-    `failed` is called with each failure, `wait_s` says how long to wait after failure number 1, 2, …. From `deadline` on, in
-    the loop's time, the failure is raised.
+    `failed` is called with each error. `wait_s` maps the attempt number (from 1) to the delay. After `deadline` (event loop
+    time), the error is raised.
     """
     loop = asyncio.get_running_loop()
     for attempt in count(1):
@@ -46,15 +46,15 @@ async def ask_until(
 
 
 async def first_answer(asks: Iterable[Ask[Answer]], patience_s: float, *, at_once: int = 1, at_once_max: int = 64) -> Answer:
-    """The first answer that comes. Several may do what is asked: so use it only for requests that change nothing.
+    """Return the first successful response. Several requests may be executed, so they must be read-only.
 
-    `at_once` are asked at first; another one for each that fails, and one more after each `patience_s` without an answer.
-    (Hedged requests: Dean & Barroso, The Tail at Scale, CACM 2013.) If all fail, raises the last error.
+    Starts `at_once` requests, then another after each failure and after each `patience_s` without a response (hedged requests:
+    Dean & Barroso, The Tail at Scale, CACM 2013). Raises the last error if all fail.
     """
-    # `asyncio.staggered` does much the same, but is not documented, and swallows exceptions that are bugs.
+    # `asyncio.staggered` is similar, but it is undocumented and swallows exceptions that indicate bugs.
     coming = iter(asks)
     asked: set[asyncio.Task[Answer]] = set()
-    problem: Exception = Unavailable("no store is connected that could be asked")
+    problem: Exception = Unavailable("no store is connected that could serve the request")
     try:
         while True:
             more = [asyncio.ensure_future(ask()) for ask in islice(coming, min(at_once, at_once_max - len(asked)))]
@@ -77,7 +77,7 @@ async def first_answer(asks: Iterable[Ask[Answer]], patience_s: float, *, at_onc
 
 
 async def answers_within(asks: Iterable[Ask[Answer]], patience_s: float, enough: int | None = None) -> list[Answer]:
-    """Ask all at once; return the answers that come within `patience_s`. Stop waiting when there are `enough`."""
+    """Send all requests concurrently and return the responses received within `patience_s`, or the first `enough` of them."""
     asked = [asyncio.ensure_future(ask()) for ask in asks]
     answers: list[Answer] = []
     try:

@@ -1,4 +1,4 @@
-"""Looks at this machine and at one disk, for `trilogue doctor`: in a store, or in the command itself."""
+"""Checks this machine and one disk for `trilogue doctor`. Runs in a store or in the command's own process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SYNCS_S_MAX: Final = 2.0
 
 
 def checkup(directory: str, tls: str = "") -> dict[str, Any]:
-    """What this process finds, in plain values. It writes a small file in the directory, for two seconds at most."""
+    """Return host and disk diagnostics as plain values. Times syncs of a temporary file in `directory` for up to 2 s."""
     from importlib.metadata import PackageNotFoundError, version
 
     found: dict[str, Any] = {

@@ -1,4 +1,4 @@
-"""The two clocks of a machine, for ``protocol.log_clock``."""
+"""The wall clock and the boot clock, which are the inputs of ``protocol.log_clock``."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import time
 
 
 def wall_us() -> int:
-    """The wall clock, in µs. It may jump, and may be wrong."""
+    """Return the wall-clock time in µs. It may jump or be wrong."""
     return time.time_ns() // 1000
 
 
 def boot_us() -> int:
-    """How long the machine has been up, in µs, also while it slept. It never jumps."""
+    """Return the machine's uptime in µs, including time spent suspended. It never jumps."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1000

@@ -1,4 +1,4 @@
-"""The settings of an actor: what its constructor is given. Frozen, since Ray pickles them (`by_name`)."""
+"""The configuration passed to each actor's constructor. The classes are frozen because Ray pickles them (see `by_name`)."""
 
 from __future__ import annotations
 
@@ -13,20 +13,19 @@ Kind = TypeVar("Kind")
 
 
 def by_name(self: Any) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-    """The `__reduce__` of a dataclass that Ray sends to another process, or keeps for an actor's restart.
+    """Implement `__reduce__` for a dataclass that Ray sends to another process or keeps for an actor's restart.
 
-    That process may run another version of this program. So fields are pickled by their names, without those that have their
-    default value: each version uses its own `limits`. A new field needs a default, and no name gets a second meaning.
+    The receiver may run another release, so fields are pickled by name. Fields with default values are omitted, so that each
+    release uses its own `limits`. A new field needs a default, and a name must never change its meaning.
     """
     said = {one.name: value for one in fields(self) if (value := getattr(self, one.name)) != one.default}
     return made_of, (type(self), said)
 
 
 def made_of(kind: type[Kind], said: Mapping[str, Any]) -> Kind:
-    """A dataclass or NamedTuple with these fields; unknown ones are ignored. Raises `TypeError` if one without a default is
-    missing.
+    """Build a dataclass or NamedTuple from `said`, ignoring unknown fields. Raises `TypeError` if a required field is missing.
 
-    Ray keeps the name of this function in what it stores, so it must not change.
+    Ray's stored pickles refer to this function by name, so it must not be renamed.
     """
     known: tuple[str, ...] = getattr(kind, "__match_args__", ())
     return kind(**{name: said[name] for name in known if name in said})
@@ -46,13 +45,13 @@ NOBODY: Final = Credentials()
 
 @dataclass(frozen=True, slots=True)
 class StoreConfig:
-    """One store: where its directory is and where it listens. `listen` is "host:port"; port 0 takes any.
+    """The configuration of one store. `listen` is "host:port", where port 0 selects any free port.
 
-    With a `url`, its journal is on that Redis server, and the directory holds what belongs to this machine: the lock, the
-    votes, the index, and the witness (what the server has confirmed).
+    If `url` is set, the journal is on that Redis server, and `directory` holds only local state: the lock, the votes, the index
+    and the witness (a record of what the server has confirmed).
 
-    `data` is the system's data directory, with the token file and the logs; `system` is its name in logs and metrics. `tls` and
-    `mutual` are those of its `Trust`.
+    `data` is the system's data directory, which holds the token file and the logs. `system` is the system's name in logs and
+    metrics. `tls` and `mutual` are passed to `Trust`.
     """
 
     name: str
@@ -75,13 +74,13 @@ class StoreConfig:
 
 @dataclass(frozen=True, slots=True)
 class SessionConfig:
-    """One SessionActor. It starts as a spare; the Supervisor tells it which partition to take (`TAKE`), and when the system
-    changes (`PLAN`).
+    """The configuration of one SessionActor, which starts as a spare.
 
-    Each frame is written to `copies` stores, or to `min_copies` at least while there are no more. `leaving` stores are replaced
-    as soon as others are there. `first_stores` are those that the data was created with (empty: all of `stores`). Messages
-    older than `keep_s` are removed, and the oldest ones of a partition with more than `keep_bytes` (0: no limit). The fields
-    from `data` on are those of a `StoreConfig`.
+    The Supervisor assigns it a partition (`TAKE`) and notifies it of configuration changes (`PLAN`). Each frame is written to
+    `copies` stores, or to at least `min_copies` if fewer are available. `leaving` stores are replaced as soon as others are
+    available. `first_stores` are the stores that the data was created with (empty means all `stores`). Retention deletes
+    messages older than `keep_s`, and the oldest messages of a partition larger than `keep_bytes` (0 means no limit). The fields
+    from `data` on are as in `StoreConfig`.
     """
 
     name: str
@@ -105,25 +104,24 @@ class SessionConfig:
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:
-        """The stores on which a new partition begins: always the same ones, however many are added. Later its record in the
-        register says where it is.
-        """
+        """Return a partition's initial replicas, which are unaffected by added stores. Its register record has the current
+        ones."""
         return preferred_stores(self.first_stores or self.stores, self.copies, partition)
 
 
 def trust_of(config: StoreConfig | SessionConfig) -> Trust:
-    """The actor's tokens and certificates. Ray restarts it with the token of its first start, so the file counts."""
+    """Return the actor's tokens and certificates. The token file takes precedence, as Ray restarts it with its first token."""
     return Trust(config.token, config.data and f"{config.data}/token", config.tls, config.mutual)
 
 
 def preferred_stores(stores: tuple[str, ...], copies: int, partition: int) -> tuple[str, ...]:
-    """`copies` of the stores, or all; others for each partition, so that all stores share the load."""
+    """Return up to `copies` stores, rotated by partition so that all stores share the load."""
     return tuple(stores[(partition + k) % len(stores)] for k in range(min(copies, len(stores))))
 
 
 class AddressBook(Protocol):
-    """Finds an actor by its name. Ray's directory in production, a dictionary in tests."""
+    """Resolves actor names to addresses. Backed by Ray in production and by a dictionary in tests."""
 
     async def address_of(self, name: str) -> str:
-        """The actor's "host:port". Raises `Unavailable` when it is not known now."""
+        """Return the actor's "host:port". Raises `Unavailable` if the address is currently unknown."""
         ...

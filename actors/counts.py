@@ -1,6 +1,6 @@
-"""What an actor counts: plain numbers, added to once for a frame or a request, never for a message.
+"""An actor's counters, updated once per frame or request and never per message.
 
-They are part of its status. ``cluster.watch.metrics`` makes metrics of them.
+They are part of the actor's status, which ``cluster.watch.metrics`` converts to metrics.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 
 
 @dataclass(slots=True)
 class Counts:
-    """All since the process began. `waits` counts the actor's main wait (for a commit, or for the disk): how often it took up
-    to each of `BUCKETS_S`, and how often longer."""
+    """Totals since the process started. `waits` is a histogram of commit or disk latency: `BUCKETS_S` plus overflow."""
 
     bytes_in: int = 0
     bytes_out: int = 0
@@ -33,12 +32,12 @@ class Counts:
     waited_s: float = 0.0
 
     def waited(self, seconds: float, times: int = 1) -> None:
-        """Count a wait."""
+        """Add `times` waits of this duration to the histogram."""
         self.waits[bisect_left(BUCKETS_S, seconds)] += times
         self.waited_s += seconds * times
 
     def status(self) -> dict[str, Any]:
-        """A copy, for the wire."""
+        """Return a serializable copy of the counters."""
         return {one.name: getattr(self, one.name) for one in fields(self)} | {
             "refusals": {**self.refusals},
             "waits": [*self.waits],

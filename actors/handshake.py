@@ -1,19 +1,19 @@
-"""The first messages of every connection: each side proves that it knows the token, and both agree on a version.
+"""The handshake that opens every connection: each side proves that it knows the token, and both agree on a version.
 
 Rules:
 
-1. The token never travels: a proof is an HMAC over both sides' nonces and the role of the side that proves.
-2. The acceptor sends its proof last: so a connector without the token learns nothing.
-3. Any other message than the expected one ends the connection.
-4. Each side names the newest version that it speaks, and both use the lower one. A side that does not speak that one any more
-   ends the connection, and says which side is to be upgraded. These messages are the same in all versions.
-5. A token with rights sends its grant, too (``trust``; since version 4). The acceptor reads it only if the proof is right.
-6. If the token ends later, the acceptor sends its challenge again (since version 4). The answer must prove a valid token with
-   the same rights, and gets no verdict.
+1. The token is never transmitted. A proof is an HMAC over both nonces and the role of the proving side.
+2. The acceptor sends its proof last, so a connector without the token learns nothing.
+3. Any unexpected message closes the connection.
+4. Each side sends its newest supported version, and both use the lower one. A side that no longer supports that version closes
+   the connection and reports which side to upgrade. These messages are the same in all versions.
+5. A token with rights also sends its grant (``trust``; since version 4). The acceptor parses it only if the proof is valid.
+6. If the token later expires or is retired, the acceptor resends its challenge (since version 4). The response must prove a
+   valid token with the same rights, and gets no verdict.
 
-    acceptor    [b"TRLG", newest, nonce]                  the challenge
-    connector   [b"TRLG", newest, nonce, proof, grant?]   the answer
-    acceptor    [0, proof, info]  or  [1, text]           the verdict
+    acceptor    [b"TRLG", newest, nonce]                  challenge
+    connector   [b"TRLG", newest, nonce, proof, grant?]   response
+    acceptor    [0, proof, info]  or  [1, text]           verdict
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from trilogue.actors.tls import HOW
 from trilogue.actors.trust import Trust, rights_in, secret_of, split_token
 
 VERSION: Final = 6
-"""The newest version of what processes say to each other (``protocol.vocabulary``) that this program speaks."""
+"""The newest wire protocol version (``protocol.vocabulary``) that this release supports."""
 OLDEST: Final = 4
-"""The oldest version that it still speaks."""
+"""The oldest wire protocol version that this release supports."""
 NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
@@ -47,10 +47,10 @@ Send = Callable[[list[Any]], None]
 
 
 class Handshake:
-    """One side of one handshake. The acceptor's side has `info` for the connector, which finds it in `peer_info`. Afterwards
-    `version` is the one that both sides speak, and the acceptor knows the connector's `rights` (None: all).
+    """One side of a handshake. The acceptor passes `info`, which the connector receives as `peer_info`.
 
-    A connector proves `token`, or else its newest one.
+    Afterwards, `version` is the negotiated version, and the acceptor knows the connector's `rights` (None if unrestricted). A
+    connector authenticates with `token`, which defaults to its newest token.
     """
 
     def __init__(
@@ -62,20 +62,20 @@ class Handshake:
         self.accepting = info is not None
         self._oldest = oldest
         self._trust, self._info = Trust.of(trust), info
-        self._token = token  # for an acceptor: the system's token on which the peer's rests
+        self._token = token  # on the acceptor: the system token from which the peer's token derives
         self._nonce = secrets.token_bytes(NONCE_BYTES)
         self._peer_nonce = b""
 
     def challenge(self) -> list[Any]:
-        """The acceptor's first message."""
+        """Return the acceptor's first message."""
         return [b"TRLG", self.version, self._nonce]
 
     def take(self, message: list[Any], send: Send, peer: str, why_not: Callable[[], str] = str) -> bool:
-        """Handle the next message of `peer`, and send the answer. True: the peer has proved a token. An acceptor asks `why_not`
-        before its verdict, which may name a reason to turn the peer away all the same.
+        """Handle the next message from `peer` and send the response. Return True once the peer is authenticated.
 
-        Raises `ProtocolError`, `NotAuthorized`, `VersionMismatch` (the connector), or `Unavailable` when one side does not
-        take this connection.
+        Before its verdict, an acceptor calls `why_not`, which may return a reason to reject an authenticated peer. Raises
+        `ProtocolError`, `NotAuthorized`, `VersionMismatch` (on the connector), or `Unavailable` if a side rejects the
+        connection.
         """
         match message:
             case [Say.GOODBYE, text] if text == TLS_ONLY:
@@ -92,11 +92,11 @@ class Handshake:
         return False
 
     def has_ended(self, tokens: Sequence[str]) -> bool:
-        """The accepting side: whether the peer's token has expired, or rests on none of these."""
+        """Return whether the peer's token has expired or derives from none of `tokens`. For the acceptor only."""
         return self._token not in tokens or _has_expired(self.rights)
 
     def take_again(self, message: list[Any], send: Send, peer: str) -> None:
-        """Handle a message of rule 6. Raises `NotAuthorized` or `ProtocolError`."""
+        """Handle a reauthentication message (rule 6). Raises `NotAuthorized` or `ProtocolError`."""
         if not self.accepting:
             self._token = ""
             self._on_challenge(message, send, peer)
@@ -107,7 +107,7 @@ class Handshake:
         self._token, self.rights = token, rights
 
     def _on_challenge(self, message: list[Any], send: Send, peer: str) -> None:
-        """The connecting side: prove that we know the token."""
+        """Respond to the acceptor's challenge with a proof of the token."""
         match message:
             case [b"TRLG", int(newest), bytes(nonce)] if len(nonce) == NONCE_BYTES and self._peer_nonce in (b"", nonce):
                 self._token = self._token or next(iter(self._trust.tokens()), "")
@@ -122,7 +122,7 @@ class Handshake:
                 raise ProtocolError("the peer's first frame is not a trilogue challenge")
 
     def _on_answer(self, message: list[Any], send: Send, peer: str, why_not: Callable[[], str]) -> None:
-        """The accepting side: check the proof, and send our own."""
+        """Verify the connector's proof and send the acceptor's own."""
         try:
             self._token, self.rights, own_proof = self._proved(message)
             if message[1] < self._oldest:
@@ -136,7 +136,7 @@ class Handshake:
         send([0, own_proof, self._info])
 
     def _proved(self, answer: list[Any]) -> tuple[str, Rights | None, bytes]:
-        """The system's token on which an answer rests, the peer's rights, and our own proof."""
+        """Verify a response, and return the matching system token, the peer's rights and the acceptor's proof."""
         match answer if len(answer) != 4 else [*answer, ""]:
             case [b"TRLG", int(), bytes(nonce), bytes(proof), str(grant)] if len(nonce) == NONCE_BYTES:
                 # Earlier releases treat a file's byte order mark as part of the token, and derive tokens with rights from that.
@@ -147,7 +147,7 @@ class Handshake:
                             raise NotAuthorized(f"the token of {rights.name} has expired: ask for a new one")
                         return token, rights, _proof(secret, b"acceptor", self._nonce, nonce)
                 raise NotAuthorized(WRONG_TOKEN)
-        raise ProtocolError("the answer to the challenge has an unknown shape")
+        raise ProtocolError("the response to the challenge has an unknown shape")
 
     def _on_verdict(self, message: list[Any]) -> None:
         match message:
@@ -164,7 +164,7 @@ class Handshake:
                 raise ProtocolError("the verdict has an unknown shape")
 
     def _too_old(self, peer: str, newest: int) -> str:
-        """Tell the user to upgrade `peer`. Both sides may be on one host, so the text also names the peer's role."""
+        """Return a message asking the user to upgrade `peer`. It names the role too, because both sides may share a host."""
         host = peer.rpartition(":")[0] or peer
         need = f"it speaks version {newest}, and {self._oldest} is needed"
         side = _CLIENT_IS_OLDER if self.accepting else _SERVER_IS_OLDER

@@ -1,10 +1,10 @@
 """Locks a directory for one process, and finds the process that holds a lock.
 
-The directory itself is locked: a clean-up job could delete a lock file in it, and then two processes would go on. Rules:
+The lock is on the directory itself, because a cleanup job could delete a lock file and so admit a second process. Rules:
 
-1. A renamed directory stays locked. A new one under the old name is another directory, and is not.
-2. A lock ends with the process that took it. A forked child does not hold it.
-3. A network file system knows such a lock on this machine only. There, a file `.lock` in the directory is locked, too.
+1. A renamed directory stays locked. A new directory under the old name is not locked.
+2. The lock is released when the process that took it exits. A forked child does not hold it.
+3. On a network file system a directory lock is local to the machine, so a `.lock` file in the directory is locked as well.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _NETWORK_FILESYSTEMS = frozenset(
 
 
 class DirectoryLock:
-    """A directory that this process has locked, until `release` or until the process ends."""
+    """An exclusive lock on a directory, held until `release` or process exit."""
 
     __slots__ = ("__weakref__", "_descriptors")
 
@@ -54,7 +54,7 @@ def lock_directory(directory: str | os.PathLike[str]) -> DirectoryLock:
         try:
             fcntl.flock(descriptors[0], fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not os.path.samestat(os.fstat(descriptors[0]), os.stat(directory)):
-                continue  # it was replaced meanwhile
+                continue  # the directory was replaced after it was opened
             kind = filesystem_of(directory)
             if kind in _NETWORK_FILESYSTEMS or kind.startswith("fuse."):
                 descriptors.append(os.open(os.path.join(directory, ".lock"), os.O_RDWR | os.O_CREAT, 0o666))
@@ -71,16 +71,16 @@ def lock_directory(directory: str | os.PathLike[str]) -> DirectoryLock:
 
 
 def holder_of(path: str | os.PathLike[str]) -> str:
-    """Who holds a lock on the file or directory, for people: "process 123", or "another process" where that is not known.
+    """Describe the holder of a lock on `path`: "process 123", or "another process" if unknown.
 
-    It opens nothing: to close a file would release all POSIX locks that this process has on it.
+    `path` is never opened, because closing it would release all of this process's POSIX locks on it.
     """
     try:
         seen = os.stat(path)
         place = f"{os.major(seen.st_dev):02x}:{os.minor(seen.st_dev):02x}:{seen.st_ino}"
         locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
         for pid in (fields[4] for fields in locks if fields[1] != "->" and fields[5] == place):
-            # A lock can outlive the process that took it, in a child. The number may be another process's by then.
+            # A child can keep the lock after the locking process exits, and the PID may have been reused since.
             if any(os.path.samestat(seen, opened.stat()) for opened in os.scandir(f"/proc/{pid}/fd")):
                 return f"process {pid}"
     except (OSError, IndexError):
@@ -89,7 +89,7 @@ def holder_of(path: str | os.PathLike[str]) -> str:
 
 
 def filesystem_of(path: str | os.PathLike[str]) -> str:
-    """The kind of file system that holds the file or directory, such as "ext4"; empty if the kernel does not say."""
+    """Return the type of the file system that holds `path`, such as "ext4", or "" if unknown."""
     device = os.stat(path).st_dev
     number = f"{os.major(device)}:{os.minor(device)}"
     try:

@@ -1,9 +1,9 @@
-"""An actor's log for people: one line for each event. Rules:
+"""An actor's diagnostic log, with one line per event. Rules:
 
-1. An event has a time, a level, the system, the actor, and a text; that of a writer also its partition and epoch.
-2. It goes as JSON to `DATA/logs/ACTOR.jsonl`, which outlives the process, and as text to standard error, which Ray keeps.
-3. Of one kind of event, `LOG_REPEATS_MAX` a minute are written. The next one after that says how many were left out.
-4. A log that cannot be written stops nothing.
+1. An event has a time, a level, the system, the actor and a text. A writer's events also have its partition and epoch.
+2. Events are written as JSON to `DATA/logs/ACTOR.jsonl`, which outlives the process, and as text to stderr, which Ray keeps.
+3. At most `LOG_REPEATS_MAX` events of one kind are written per minute. The next event reports how many were suppressed.
+4. A failure to write the log is ignored.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Event = dict[str, Any]
 LEVELS: Final = {"INFO": logging.INFO, "WARNING": logging.WARNING, "ERROR": logging.ERROR}
 
 about: Event = {}
-"""Stands in each event of this process."""
+"""Fields added to every event of this process."""
 
 
 class EventLog(RotatingFileHandler):
@@ -36,7 +36,7 @@ class EventLog(RotatingFileHandler):
     def __init__(self, directory: Path, actor: str) -> None:
         super().__init__(directory / f"{actor}.jsonl", maxBytes=LOG_FILE_BYTES, backupCount=1, delay=True)
         self.directory = directory
-        self._kinds: dict[tuple[str, int], tuple[float, int]] = {}  # by line of code: when its minute began, and how many came
+        self._kinds: dict[tuple[str, int], tuple[float, int]] = {}  # by call site: start of the current minute, event count
 
     def emit(self, record: logging.LogRecord) -> None:
         kind, now_s, left_out = (record.pathname, record.lineno), monotonic(), 0
@@ -58,11 +58,11 @@ class EventLog(RotatingFileHandler):
         super().emit(logging.makeLogRecord({"msg": json.dumps(event)}))
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """Rule 4."""
+        """Ignore write errors (rule 4)."""
 
 
 def begin_logs(data: str, system: str, actor: str) -> None:
-    """Write this process's events from now on."""
+    """Send this process's `trilogue` log records to the actor's event log."""
     directory, logger = Path(data, "logs"), logging.getLogger("trilogue")
     with contextlib.suppress(OSError):
         directory.mkdir(mode=0o700, exist_ok=True)
@@ -72,7 +72,7 @@ def begin_logs(data: str, system: str, actor: str) -> None:
 
 
 def line_of(event: Mapping[str, Any]) -> str:
-    """The event as one line. Peers choose some words of it, so nothing in it can steer a terminal."""
+    """Format the event as one line. Control characters are escaped, because peers supply parts of the text."""
     where = "".join(f" {name}={event[name]}" for name in ("partition", "epoch") if name in event)
     line = (
         f"{event['time'][:23]}Z {event['level']:7} {event.get('system', '')} {event.get('actor', '')}{where}: {event['text']}"
@@ -81,13 +81,13 @@ def line_of(event: Mapping[str, Any]) -> str:
 
 
 def read_own_logs(after: str, level: int, last: int) -> list[Event]:
-    """As `read_logs`, of all actors that have run on this machine."""
+    """Call `read_logs` on this process's log directory, which covers all actors that have run on this machine."""
     logs = [one for one in logging.getLogger("trilogue").handlers if isinstance(one, EventLog)]
     return read_logs(logs[0].directory, after, level, last) if logs else []
 
 
 def read_logs(directory: Path, after: str, level: int, last: int) -> list[Event]:
-    """The `last` events after this time that have this level at least, the oldest first."""
+    """Return the `last` newest events later than `after` with at least this level, oldest first."""
     events, last = list[Event](), min(last, LOG_EVENTS_MAX)
     for path in directory.glob("*.jsonl*"):
         with contextlib.suppress(OSError):
@@ -98,7 +98,7 @@ def read_logs(directory: Path, after: str, level: int, last: int) -> list[Event]
 
 def _newest_first(content: bytes) -> Iterator[Event]:
     for line in reversed(content.splitlines()):
-        with contextlib.suppress(ValueError, RecursionError):  # a power cut may have torn it
+        with contextlib.suppress(ValueError, RecursionError):  # a power failure may have truncated the line
             match json.loads(line):
                 case {"time": str(), "level": str(), "text": str(text)} as event:
                     yield {**event, "text": text.encode(errors="replace").decode()}

@@ -1,4 +1,4 @@
-"""The platform that a system needs. Clients need none of it: they also run on macOS, and with an older SQLite."""
+"""Platform requirements of a system. They do not apply to clients, which also run on macOS and with an older SQLite."""
 
 from __future__ import annotations
 

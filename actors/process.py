@@ -1,6 +1,6 @@
-"""Sets up an actor's process, and ends it when a callback or a background task fails.
+"""Tunes an actor's process, and terminates it when a callback or a background task fails.
 
-Ray restarts a process that has ended. After a mere exception in a method it would let the actor go on serving.
+Ray restarts a process that exits, whereas after an exception in a method it would let the actor continue to serve.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ logger = logging.getLogger(__name__)
 
 EXIT_CODE = 70
 THREAD_SWITCH_S = 0.0005
-NEW_OBJECTS_MAX = 50_000  # between two garbage collections
-BUSY_NEW_OBJECTS_MAX = 500_000  # the same while they are put off
-BUSY_CORES = 0.1  # a process is busy if it has used so much,
-BUSY_LOOK_S = 5.0  # for so long
+NEW_OBJECTS_MAX = 50_000  # allocations between garbage collections
+BUSY_NEW_OBJECTS_MAX = 500_000  # allocations between garbage collections while the process is busy
+BUSY_CORES = 0.1  # CPU use, in cores, above which a process is busy
+BUSY_LOOK_S = 5.0  # interval over which CPU use is averaged
 Arguments = TypeVarTuple("Arguments")
 
 
 def end_process(reason: str) -> NoReturn:
-    """Log the reason, and end this process at once, without any clean-up."""
-    logger.error("process %d ends: %s", os.getpid(), reason)
+    """Log the reason and exit immediately, without cleanup."""
+    logger.error("process %d exits: %s", os.getpid(), reason)
     os._exit(EXIT_CODE)
 
 
 def guarded(function: Callable[[*Arguments], None]) -> Callable[[*Arguments], None]:
-    """Make `function` end the process if it raises anything but a `ProtocolError`, which is the peer's fault."""
+    """Wrap `function` so that any exception terminates the process, except `ProtocolError`, which is the peer's fault."""
 
     @functools.wraps(function)
     def run(*args: *Arguments) -> None:
@@ -58,22 +58,22 @@ def _died(name: str, error: BaseException) -> None:
 
 
 spawn = Tasks(_died).spawn
-"""Run a coroutine in the background of an actor. If it raises, the process ends."""
+"""Run a coroutine as a background task. The process exits if the coroutine raises."""
 
 
 def until_beat_s(period_s: float) -> float:
-    """How long to sleep until the machine's clock shows a multiple of `period_s`: 1/8 to 9/8 of it.
+    """Return the delay until the monotonic clock reaches a multiple of `period_s`: between 1/8 and 9/8 of the period.
 
-    So all processes of the machine with the same period wake at the same moment, and their messages arrive together. A system
-    at rest wakes its processors a few times a second, not a hundred times.
+    Processes on one machine with the same period then wake together, and their messages arrive together. An idle system wakes
+    the CPUs a few times per second instead of a hundred times.
     """
     rest_s = period_s - time.monotonic() % period_s
     return rest_s if rest_s > period_s / 8 else rest_s + period_s
 
 
 def settle_process() -> None:
-    """Tune this process, once an actor has started. Garbage collections skip what was imported, and are rare (messages make no
-    cycles). Threads switch quickly, so that appends do not wait for a read."""
+    """Tune this process after its actor has started. Garbage collection skips imported objects and runs rarely (messages create
+    no cycles). The thread switch interval is short, so that reads do not delay appends."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(NEW_OBJECTS_MAX, 20, 100)
@@ -81,10 +81,10 @@ def settle_process() -> None:
 
 
 async def put_off_collections() -> None:
-    """Let garbage collections wait while this process is busy. Never returns.
+    """Defer garbage collection while this process is busy. Never returns.
 
-    Under a flood of new sessions a SessionActor has 260,000 live objects. On a full machine a collection then took up to 1.1 s,
-    and a spare took the partition.
+    Under a flood of new sessions a SessionActor has 260,000 live objects. On a saturated machine a collection can then take 1.1
+    s, which is long enough for a spare to take over the partition.
     """
     while True:
         used_s = time.process_time()

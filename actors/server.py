@@ -1,12 +1,12 @@
-"""Listens at an address, and lets in only peers with a token. Rules:
+"""Listens on an address and admits only authenticated peers. Rules:
 
-1. A *stranger* has not proved a token yet. Strangers take no room from others: if there are too many, the oldest one of the
-   machine that has the most is turned away. A handshake of TLS is costly. So a machine whose handshakes fail again and again is
-   *suspect*: its new ones begin one by one, every `suspect_gap_ms`, in a thread. But peers with a token may share its address,
-   and must get in: then none waits behind more than `suspects_max` others.
-2. Each message of a principal is checked here, on every port (``protocol.rights``). It is read only as fast as its rates allow.
-   Principals leave a quarter of all connections to the system's own token.
-3. When a peer's token has ended, it must prove another one with the same rights, or its connection ends.
+1. Unauthenticated connections (`_strangers`) never displace others: above their limit, the oldest one from the host with the
+   most is closed. TLS handshakes are expensive, so a host whose handshakes fail repeatedly is *suspect*: its new handshakes
+   start one every `suspect_gap_ms`, in a thread. If authenticated peers share its address, a connection waits behind at most
+   `suspects_max` others.
+2. Every message from a principal is authorized here, on every port (``protocol.rights``), and is read only as fast as its rate
+   limits allow. A quarter of all connections is reserved for the system token.
+3. When a peer's token expires or is retired, the peer must prove another one with the same rights or be disconnected.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 
 class Server:
-    """Accepts connections at one address. The callbacks are called only for peers with a token, and what they may do."""
+    """Accepts connections on one address. The callbacks see only authenticated peers and authorized messages."""
 
     def __init__(
         self,
@@ -46,10 +46,10 @@ class Server:
         self.address = ""
         self.connections: set[Connection] = set()
         self.counts = Counts()
-        self._strangers: dict[str, dict[Connection, None]] = {}  # by machine, the oldest first
+        self._strangers: dict[str, dict[Connection, None]] = {}  # unauthenticated connections by host, oldest first
         self._stranger_count = 0
-        self._failed_upto_s: dict[str, float] = {}  # by machine: each failure adds `failure_ms`
-        self._suspects: dict[Connection, None] = {}  # that wait to be greeted
+        self._failed_upto_s: dict[str, float] = {}  # end of each host's penalty; a failure adds `failure_ms`
+        self._suspects: dict[Connection, None] = {}  # connections from suspect hosts that await their handshake
         self._aside = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
         self._greeting = Timer(self._greet_suspect)
         self._principals: dict[str, Principal] = {}
@@ -59,7 +59,7 @@ class Server:
         self._timer = Timer(self._look_at_tokens)
 
     async def listen(self, address: str) -> None:
-        """Bind to "host:port" (port 0: any). Raises `OSError` when the port is taken."""
+        """Bind to "host:port" (port 0 selects a free port). Raises `OSError` if the port is in use."""
 
         def connection() -> Connection:
             return Connection(self._trust, self._on_message, self._closed, self._limits, self._info, self)
@@ -70,16 +70,16 @@ class Server:
         self.address = join_address(host, self._server.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
-        """Stop listening, and end every connection."""
+        """Stop listening and close every connection."""
         self._timer.stop()
         self._greeting.stop()
         if self._server is not None:
             self._server.close()
         for connection in [*self.connections, *(one for some in self._strangers.values() for one in some)]:
-            connection.close("this actor ends")
+            connection.close("this actor is shutting down")
 
     def status(self) -> dict[str, Any]:
-        """Its part of an actor's status."""
+        """Return the server's fields of the actor's status."""
         tls = "mutual" if self._trust.tls and self._trust.mutual else "on" if self._trust.tls else "off"
         guard = {"tls": tls, "tokens": len(self._trust.tokens()), "strangers": self._stranger_count}
         return {"address": self.address, "connections": len(self.connections), **guard, "counts": self.counts.status()}
@@ -87,7 +87,7 @@ class Server:
     # ------------------------------------------------------------------ called by its connections (`wire.Door`)
 
     def came(self, connection: Connection) -> None:
-        """A stranger has connected."""
+        """Register a new unauthenticated connection, and start or queue its handshake (rule 1)."""
         limits = self._limits
         self._strangers.setdefault(connection.machine, {})[connection] = None
         self._stranger_count += 1
@@ -104,7 +104,7 @@ class Server:
             next(iter(most)).close("too many connections have not proved a token")
 
     def why_not(self, connection: Connection) -> str:
-        """Why there is no room for this peer, which has proved its token; empty if there is."""
+        """Return the connection limit that this authenticated peer would exceed, as a message, or "" if there is none."""
         rights, most = connection.rights, self._limits.connections_max
         if rights is not None:
             most -= most // 4
@@ -114,7 +114,7 @@ class Server:
         return f"over {most} connections here" if len(self.connections) >= most else ""
 
     def let_in(self, connection: Connection) -> OnMessage:
-        """The peer is no stranger any more. Returns who gets its messages."""
+        """Admit an authenticated connection and return its message handler."""
         self._forget_stranger(connection)
         self.connections.add(connection)
         if (rights := connection.rights) is not None:
@@ -185,16 +185,16 @@ class Server:
 
 
 async def listen_preferring(server: Server, address: str) -> None:
-    """Listen at `address`, or at any port of its host when that one is taken."""
+    """Listen on `address`, or on any free port of the same host if its port is in use."""
     try:
         await server.listen(address)
     except OSError:
         await server.listen(address.rpartition(":")[0] + ":0")
-    logger.info("listens at %s", server.address)
+    logger.info("listening on %s", server.address)
 
 
 def answer_later(connection: Connection, request: int, work: Callable[[], Any]) -> None:
-    """Answer a request with the result of `work`; a `TrilogueError` becomes a refusal."""
+    """Run `work` in the background and respond with its result, or with a refusal if it raises a `TrilogueError`."""
 
     async def answer() -> None:
         try:
@@ -213,7 +213,7 @@ def answer_later(connection: Connection, request: int, work: Callable[[], Any]) 
 
 
 def answer_logs(connection: Connection, request: int, arguments: list[Any]) -> None:
-    """Answer LOGS, as every actor does."""
+    """Handle a LOGS request, which every actor supports."""
     match arguments:
         case [str(after), int(level), int(last)] if last > 0:
             answer_later(connection, request, lambda: asyncio.to_thread(read_own_logs, after, level, last))

@@ -1,7 +1,7 @@
-"""Opens SQLite files: all of this project's are opened here.
+"""Opens all of the project's SQLite files.
 
-Each kind of file has an application id and a format. Both are checked before anything is written. A new file gets its tables,
-its first rows and these two numbers in one transaction.
+Each kind of file has an application id and a format version, which are checked before anything is written. A new file gets its
+tables, its initial rows and both numbers in one transaction.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from trilogue.actors.protocol.errors import NewerFormat
 
 
 class FileKind(NamedTuple):
-    """`settings` are pragmas of a connection, `schema` the statements that make the tables.
+    """A kind of SQLite file. `settings` are connection pragmas, and `schema` holds the statements that create the tables.
 
-    With `keeps_journal_mode` the file stays in the journal mode in which it was found; otherwise it is set to WAL.
+    The journal mode is set to WAL unless `keeps_journal_mode` is true.
     """
 
     application_id: int
@@ -37,10 +37,10 @@ class OlderFormat(OtherFile):
 def open_sqlite(
     path: Path | str | None, kind: FileKind, *rows: tuple[str, tuple[Any, ...]], timeout_s: float = 5.0
 ) -> sqlite3.Connection:
-    """Open the file, in autocommit mode; without a `path`, a database in memory. Any thread may use it, one at a time.
+    """Open the file in autocommit mode, or an in-memory database if `path` is None. Use it from one thread at a time.
 
-    `rows` are statements for a new file, after its schema. Raises `OtherFile` or `NewerFormat` (then the file was not changed),
-    or `sqlite3.Error`.
+    `rows` are statements that run after the schema of a new file. Raises `OtherFile` or `NewerFormat`, which leave the file
+    unchanged, or `sqlite3.Error`.
     """
     database = sqlite3.connect(
         path or ":memory:", timeout=timeout_s, isolation_level=None, check_same_thread=False, cached_statements=64
@@ -66,7 +66,7 @@ def open_sqlite(
 
 
 def _is_new(database: sqlite3.Connection, kind: FileKind, path: Path | str | None) -> bool:
-    """Whether the database is empty. Raises `OtherFile` or `NewerFormat`."""
+    """Return whether the database is empty. Raises `OtherFile` or `NewerFormat`."""
     said = [database.execute(f"PRAGMA {name}").fetchone()[0] for name in ("application_id", "user_version")]
     (tables,) = database.execute("SELECT count(*) FROM sqlite_master").fetchone()
     if not tables and said == [0, 0]:

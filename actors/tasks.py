@@ -12,7 +12,7 @@ Result = TypeVar("Result")
 
 
 class Tasks:
-    """Tasks that end together. `died` is called with the name and the exception of a task that fails."""
+    """A group of tasks that are cancelled together. `died` is called with the name and exception of any task that fails."""
 
     def __init__(self, died: Callable[[str, BaseException], object]) -> None:
         self._died = died
@@ -28,9 +28,9 @@ class Tasks:
         return task
 
     async def share(self, name: str, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-        """Run `work()` and return its result. If work of this `name` is running already, wait for that one's result.
+        """Run `work()` and return its result, or join the running task of the same `name` if there is one.
 
-        The work goes on when a waiter is cancelled. After `end`, its error is raised.
+        Cancelling a waiter does not cancel the task. After `end`, raises the error that was passed to `end`.
         """
         if self._end is not None:
             raise self._end
@@ -48,7 +48,7 @@ class Tasks:
         return result
 
     async def end(self, error: TrilogueError) -> None:
-        """Cancel all tasks, and wait until they have ended. All that wait in `share` get the error."""
+        """Cancel all tasks and wait for them to finish. Callers waiting in `share` get `error`."""
         self._end = error
         tasks = [*self._running, *self._shared.values()]
         for task in tasks:
@@ -64,11 +64,11 @@ class Tasks:
         if self._shared.get(task.get_name()) is task:
             del self._shared[task.get_name()]
         if not task.cancelled():
-            task.exception()  # marks it as retrieved: perhaps nobody waits any more
+            task.exception()  # mark the exception as retrieved, since no waiter may be left
 
 
 class Timer:
-    """Calls `ring` once, at the earliest of the times that were set since it rang last."""
+    """Calls `ring` once, at the earliest time set since the timer last fired."""
 
     __slots__ = ("_handle", "_ring", "_when")
 
@@ -77,25 +77,25 @@ class Timer:
         self._handle: asyncio.TimerHandle | None = None
 
     def at(self, when: float) -> None:
-        """Ring at this time of the event loop's clock, unless it is set to an earlier one."""
+        """Fire at `when` (event loop time), unless the timer is already set to an earlier time."""
         if self._handle is None or when < self._when:
             self.stop()
             self._when = when
             self._handle = asyncio.get_running_loop().call_at(when, self._go)
 
     def after(self, seconds: float) -> None:
-        """As `at`, but in that many seconds."""
+        """Fire in `seconds`, unless the timer is already set to an earlier time."""
         self.at(asyncio.get_running_loop().time() + seconds)
 
     def stop(self) -> None:
-        """Do not ring, until it is set again."""
+        """Cancel the timer. It can be set again."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
 
     @property
     def is_set(self) -> bool:
-        """Whether it is going to ring."""
+        """Whether the timer is pending."""
         return self._handle is not None
 
     def _go(self) -> None:

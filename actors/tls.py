@@ -1,12 +1,12 @@
-"""TLS 1.3 for one connection, by OpenSSL: bytes in, bytes out.
+"""TLS 1.3 for one connection, using OpenSSL with memory buffers.
 
-A directory of certificates has the files of a Kubernetes secret: `ca.crt` (the authorities that are believed), and `tls.crt`
-and `tls.key`, which a client needs only for mutual TLS. Rules:
+A certificate directory has the layout of a Kubernetes secret: `ca.crt` (the trusted authorities), plus `tls.crt` and `tls.key`,
+which a client needs only for mutual TLS. Rules:
 
-1. Addresses change, so the actors' certificate names none. It is for `trilogue`, or for what the file `name` there says.
-2. Each new connection uses the files as they are then. While they cannot be used, the last good ones count.
-3. An acceptor begins with a fixed *preamble* in the clear: so a side without TLS, or a side that misses it, can say what is
-   wrong. No side ever falls back.
+1. Addresses change, so the actors' certificate names none. It is issued for `trilogue`, or for the name in the file `name`.
+2. Each new connection uses the current files. While they are unusable, the last valid ones stay in use.
+3. An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
+   ever falls back to plaintext.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _contexts: dict[tuple[str, bool, bool], tuple[list[object], ssl.SSLContext, str]
 
 
 class Tls:
-    """One side of a connection. `write` hands bytes to the socket. Raises `NotAuthorized` if the files cannot be used."""
+    """One side of a TLS connection. `write` sends bytes to the socket. Raises `NotAuthorized` if the files are unusable."""
 
     def __init__(
         self, directory: str, write: Callable[[bytes], object], preamble: bytes = b"", *, accepts: bool, mutual: bool = False
@@ -45,9 +45,9 @@ class Tls:
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, accepts, None if accepts else name)
         self._awaited = b"" if accepts else preamble
-        self._early: list[bytes] | None = []  # what is to be sent after the TLS handshake
+        self._early: list[bytes] | None = []  # data queued until the TLS handshake completes
         self._has_failed = False
-        self._error: ssl.SSLError | None = None  # of `prepare`
+        self._error: ssl.SSLError | None = None  # raised in `prepare`, reported by `take`
         if accepts:
             write(preamble)
         else:
@@ -63,11 +63,11 @@ class Tls:
 
     @property
     def shakes_hands(self) -> bool:
-        """Whether the handshake of TLS is still to be done."""
+        """Whether the TLS handshake is still in progress."""
         return self._early is not None
 
     def prepare(self, data: bytes) -> None:
-        """Do an acceptor's work on these bytes of the handshake, in any thread. Then call `take`, with no bytes."""
+        """Process handshake bytes on the acceptor, in any thread. The caller must then call `take(b"")`."""
         self._in.write(data)
         try:
             self._ssl.do_handshake()
@@ -77,7 +77,7 @@ class Tls:
             self._error = error.with_traceback(None)
 
     def take(self, data: bytes) -> bytes:
-        """Decrypt what has come, as far as it is whole. Raises `NotAuthorized` or `ProtocolError`."""
+        """Return the plaintext of all complete records received so far. Raises `NotAuthorized` or `ProtocolError`."""
         if awaited := self._awaited:
             if data[: len(awaited)] != awaited[: len(data)]:
                 raise NotAuthorized(f"the system speaks no TLS: start it with --tls DIR, or name no certificates here ({HOW})")
@@ -102,7 +102,7 @@ class Tls:
             self._has_failed, self._error = True, None
             raise self._explained(error) from None
         finally:
-            if self._out.pending:  # also an alert, which tells the peer what is wrong
+            if self._out.pending:  # this includes any alert that reports the error to the peer
                 self._write(self._out.read())
         return b"".join(parts)
 
@@ -120,7 +120,7 @@ class Tls:
 
 
 def check_actors_files(directory: str, mutual: bool) -> None:
-    """Raise `NotAuthorized` unless two actors with this directory could talk to each other now."""
+    """Raise `NotAuthorized` unless two actors using this directory can complete a TLS handshake."""
     _load(Path(directory), True, mutual)
     there, back = list[bytes](), list[bytes]()
     acceptor, connector = Tls(directory, back.append, accepts=True, mutual=mutual), Tls(directory, there.append, accepts=False)
@@ -129,7 +129,7 @@ def check_actors_files(directory: str, mutual: bool) -> None:
 
 
 def _context(directory: str, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext, str]:
-    """The context of the files as they are now, and the name in the actors' certificate."""
+    """Return the SSL context for the current files, and the name expected in the actors' certificate."""
     key, marks = (directory, accepts, mutual), [_mark(os.path.join(directory, name)) for name in FILES]
     known = _contexts.get(key)
     if known is None or known[0] != marks:
@@ -163,7 +163,7 @@ def _load(directory: Path, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext,
             context.load_verify_locations(authority)
         if accepts or (directory / CERTIFICATE).exists():
             with _for_openssl(directory / CERTIFICATE) as certificate, _for_openssl(directory / KEY) as key:
-                context.load_cert_chain(certificate, key, password="")  # never ask at the terminal
+                context.load_cert_chain(certificate, key, password="")  # never prompt for a password
         name = read_text(directory / NAME_FILE).strip() if (directory / NAME_FILE).exists() else NAME
         context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), accepts, None if accepts else name)  # checks the name
     except (OSError, ValueError) as error:

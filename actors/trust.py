@@ -1,9 +1,9 @@
-"""Tokens: how a process proves that it belongs, and whom it believes. Rules:
+"""Tokens, with which a process authenticates itself and its peers. Rules:
 
-1. A token file has one token on each line, the newest first. All are valid: so tokens are exchanged without a stop.
-2. A token with rights is ``trl1.GRANT.SECRET``. The grant is its `Rights`, as JSON in base64. The secret is the grant's HMAC
-   under the system's token (the idea of macaroons). So actors keep no list of tokens, and nobody can change a grant.
-3. Such a token ends when it expires, or when the system's token that has made it is retired.
+1. A token file has one token per line, newest first. All are valid, so tokens can be rotated without downtime.
+2. A token with rights is ``trl1.GRANT.SECRET``. The grant is its `Rights` as base64 JSON. The secret is the grant's HMAC under
+   the system token (as in macaroons), so actors keep no token list and a grant cannot be altered.
+3. A token with rights is valid until it expires or the system token that issued it is retired.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ BOUNDS: Final = ("connections_max", "subscriptions_max", "requests_per_s", "byte
 
 @dataclass(slots=True)
 class Trust:
-    """The tokens of a process, and its directory of certificates (``tls``; empty: no TLS).
+    """A process's tokens and its certificate directory (`tls`, empty to disable TLS).
 
-    `token` follows `token_file` as long as that can be read. An acceptor that is `mutual` wants a certificate from its peers.
+    `token` is reloaded from `token_file` whenever that is readable. With `mutual`, an acceptor requires client certificates.
     """
 
     token: str = field(repr=False)
@@ -42,11 +42,11 @@ class Trust:
 
     @classmethod
     def of(cls, trust: Trust | str) -> Trust:
-        """A text stands for these tokens, without TLS."""
+        """Return `trust` unchanged, or wrap a string of tokens in a `Trust` without TLS."""
         return cls(trust) if isinstance(trust, str) else trust
 
     def tokens(self) -> list[str]:
-        """The tokens that are valid now, the newest first."""
+        """Return the currently valid tokens, newest first."""
         if self.token_file:
             with contextlib.suppress(NotAuthorized):
                 self.token = read_token(self.token_file)
@@ -55,31 +55,31 @@ class Trust:
 
     @property
     def rights(self) -> Rights | None:
-        """The rights that its newest token claims; None: all. Raises `NotAuthorized` if they cannot be read."""
+        """The rights claimed by the newest token, or None if unrestricted. Raises `NotAuthorized` if they cannot be parsed."""
         return rights_in(split_token(self.tokens()[0])[0]) if PREFIX in self.token else None
 
     def need_all_rights(self, what: str) -> None:
-        """Raise `Forbidden` unless this is the system's own token: before work that the actors would refuse half-way."""
+        """Raise `Forbidden` unless this is the system token. Call it before work that the actors would refuse halfway."""
         if (rights := self.rights) is not None:
             raise Forbidden(f"the token of {rights.name} may not {what}: {NEEDS_ALL}")
 
 
 def read_token(path: str | Path) -> str:
-    """The text of a token file. Raises `NotAuthorized`."""
+    """Return the contents of a token file. Raises `NotAuthorized`."""
     try:
         text, why = read_text(path).strip(), "it is empty"
     except (OSError, ValueError) as error:
         text, why = "", getattr(error, "strerror", "it is no text")
     if not text:
-        name = "that was named" if PREFIX in str(path) else path  # somebody has given the token in the place of its file
+        name = "that was named" if PREFIX in str(path) else path  # do not print a token that was passed as a path
         raise NotAuthorized(f"the token file {name} cannot be read: {why}; use the one that `trilogue up` wrote")
     return text
 
 
 def new_token(system_token: str, rights: Rights) -> str:
-    """A token with these rights, made from the text of the system's token file. The system need not run, and is not told.
+    """Issue a token with these rights from the contents of the system's token file. The system is not contacted.
 
-    Raises `UsageError` for rights that make no sense, and `Forbidden` if `system_token` has rights itself.
+    Raises `UsageError` for invalid rights, and `Forbidden` if `system_token` is itself a token with rights.
     """
     trust = Trust(system_token)
     trust.need_all_rights("make tokens")
@@ -92,19 +92,20 @@ def new_token(system_token: str, rights: Rights) -> str:
 
 
 def split_token(token: str) -> tuple[str, str]:
-    """A token's grant and its secret. The system's own token has no grant."""
+    """Split a token into its grant and its secret. The system token has an empty grant."""
     grant, _, secret = token.removeprefix(PREFIX).partition(".")
     return (grant, secret) if token.startswith(PREFIX) else ("", token)
 
 
 def secret_of(system_token: str, grant: str) -> str:
-    """The secret that belongs to a grant."""
+    """Return the secret for a grant, or the system token itself if the grant is empty."""
     return hmac.digest(system_token.encode(), b"trilogue grant " + grant.encode(), "sha256").hex() if grant else system_token
 
 
 @lru_cache(maxsize=256)
 def rights_in(grant: str) -> Rights | None:
-    """The rights of a grant; None for none. Raises `NotAuthorized`, also for an unknown field: it may forbid something."""
+    """Parse a grant, or return None if it is empty. Raises `NotAuthorized`, also for unknown fields, which may be
+    restrictions."""
     try:
         return check_rights(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
     except (ValueError, TypeError, RecursionError, UsageError):
@@ -112,7 +113,7 @@ def rights_in(grant: str) -> Rights | None:
 
 
 def check_rights(rights: Rights) -> Rights:
-    """The rights, with tuples of patterns. Raises `UsageError` if they make no sense."""
+    """Validate the rights and return them with their patterns as tuples. Raises `UsageError` if they are invalid."""
     check_sender(rights.name)
     for name in PATTERNS:
         patterns = getattr(rights, name)

@@ -1,11 +1,11 @@
-"""What trilogue can do, measured: loads, the floor that no system beats, verification, tables and pictures.
+"""The benchmarks: load generation, the hardware baseline (the "floor"), verification, tables and plots.
 
-The benchmarks use what a user has: `trilogue.client`, `trilogue.cluster`, and what `trilogue status` says. No rate is shown
-without the verification of the same run beside it.
+They use only public interfaces: `trilogue.client`, `trilogue.cluster` and the output of `trilogue status`. Every rate is shown
+together with the verification result of the same run.
 
-A scenario is one function (``scenarios``, ``sessions``, ``recipe``) with a command of the same name (``cli``). It starts a
-system (``system``), has a load carried out in a process of its own (``load``, ``readers``) between two measurements of the
-floor (``measure``), lets the ``judge`` compare what is read back, and says what to print and draw (``report``, ``plots``).
+A scenario is one function (``scenarios``) with a command of the same name (``cli``). It starts a system (``system``), runs a
+load in a subprocess (``load``, ``readers``) between two baseline measurements (``measure``), checks what is read back
+(``judge``), and returns what to print and plot (``report``, ``plots``).
 
 ``chat`` and ``peers`` run the same workloads on any log (``endpoint``): a ``trial`` directs the client processes (``callers``,
 ``open_loop``), which check what they read back against their ``receipts``.

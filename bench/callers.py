@@ -42,7 +42,7 @@ class Shape:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """Tells every client process to run its share of `shape`. A failover kills the processes `victims` after `seconds`."""
+    """A request to each client process to run its share of `shape`. A failover job kills the PIDs `victims` after `seconds`."""
 
     shape: Shape
     prefix: str

@@ -1,8 +1,7 @@
-"""`trilogue bench …`: a command for each benchmark, with its options, their defaults and bounds.
+"""The `trilogue bench` commands, with their options, defaults and bounds.
 
-A command hands its options to the function of its name in ``scenarios``, or in the module that it names. That is imported when
-the command runs: `trilogue --help` stays quick. Exit codes: 0 measured and clean; 1 something was lost, duplicated, reordered
-or acked by the wrong one, or it could not be measured; 2 wrong usage.
+Each command passes its options to a scenario function, which is imported lazily to keep `trilogue --help` fast. Exit codes: 0
+if the run verified; 1 for lost, duplicated or reordered messages, stale acks or a failed run; 2 for a usage error.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "fa
 
 app = typer.Typer(
     name="bench",
-    help="Measure, and verify while measuring: lost, duplicated and reordered stand beside every rate.",
+    help="Run benchmarks. Each one also checks for lost, duplicated and reordered messages.",
     no_args_is_help=True,
 )
 
@@ -67,37 +66,35 @@ def _duration(what: str) -> Any:
 
 
 WorkloadSeconds = Annotated[int, _duration("Duration of each workload.")]
-Messages = Annotated[int, _count("How many messages are measured.", limits.MESSAGES_MAX)]
-Sessions = Annotated[int, _count("How many sessions they go to.", limits.SESSIONS_MAX)]
+Messages = Annotated[int, _count("Number of messages to measure.", limits.MESSAGES_MAX)]
+Sessions = Annotated[int, _count("Number of sessions to send to.", limits.SESSIONS_MAX)]
 BodyBytes = Annotated[int, bytes_option("Size of each body.", least=limits.BODY_BYTES_MIN, most=limits.BODY_BYTES_MAX)]
-Partitions = Annotated[int | None, _count("Partitions of the system (1).", PARTITIONS_MAX)]
-STORE = "One of the measured system's three copies is there: redis://HOST:PORT/DB."
+Partitions = Annotated[int | None, _count("Number of partitions (default: 1).", PARTITIONS_MAX)]
+STORE = "Keep one of the three copies on this Redis server: redis://HOST:PORT/DB."
 Stores = Annotated[list[str] | None, typer.Option(metavar="URL", help=STORE)]
-Seed = Annotated[int, typer.Option(help="Fixes what is sent, and in which order.")]
-Address = Annotated[
-    str | None, typer.Option(metavar="HOST:PORT", help="Measure this running system instead of one of its own.")
-]
-Data = Annotated[Path | None, _file("Where the measured system keeps its files for as long as it runs.", "DIR")]
+Seed = Annotated[int, typer.Option(help="Random seed for the messages and their order.")]
+Address = Annotated[str | None, typer.Option(metavar="HOST:PORT", help="Measure this running system instead of starting one.")]
+Data = Annotated[Path | None, _file("Directory for the temporary files of the measured system.", "DIR")]
 Json = Annotated[Path | None, _file("Write the result as one JSON object.")]
-Plot = Annotated[Path | None, _file("Draw the result: a .png or .svg file.")]
+Plot = Annotated[Path | None, _file("Plot the result to a .png or .svg file.")]
 
 
 class Victim(StrEnum):
-    """Whom `failover` kills."""
+    """The kind of actor that `failover` kills."""
 
     session = "session"
     store = "store"
     supervisor = "supervisor"
 
 
-@app.command(help="How many messages a second one client gets onto three disks, with a future for each.")
+@app.command(help="Measure how many messages per second one client stores on three disks, with a future per message.")
 def throughput(
     messages: Messages = 500_000,
     sessions: Sessions = 64,
     body_bytes: BodyBytes = 256,
     partitions: Partitions = None,
     outbox: Annotated[
-        str, typer.Option("--outbox", metavar="memory|FILE", help="Where the client keeps what is not acked.")
+        str, typer.Option("--outbox", metavar="memory|FILE", help="Where the client keeps unacked messages.")
     ] = "memory",
     store: Stores = None,
     seed: Seed = 1,
@@ -109,7 +106,7 @@ def throughput(
     _run("throughput", **locals())
 
 
-@app.command(help="How long one message takes to three disks and back, with nothing else in flight.")
+@app.command(help="Measure the time from send to ack (three disks) with one message in flight.")
 def latency(
     messages: Messages = 5_000,
     partitions: Partitions = None,
@@ -124,7 +121,7 @@ def latency(
 
 
 @app.command(
-    help="""Rate and latency for callers that wait for each response, as most applications do.
+    help="""Measure rate and latency for callers that wait for each response, as most applications do.
 
     Four closed loops: 1 caller, 64 callers, 256 callers on 10,000 new sessions, and 64 callers that send and then read the last
     20 messages. Then open loops at 10, 50 and 80 % of the rate of 64 callers, timed from the scheduled send.
@@ -134,7 +131,7 @@ def chat(
     workloads: Annotated[str | None, _names("Run only these workloads", CHAT_WORKLOADS)] = None,
     seconds: WorkloadSeconds = 6,
     processes: Annotated[int, _count("Client processes that share the callers.", limits.CALLER_PROCESSES_MAX)] = 1,
-    partitions: Annotated[int | None, _count(f"Partitions of the system ({CHAT_PARTITIONS}).", PARTITIONS_MAX)] = None,
+    partitions: Annotated[int | None, _count(f"Number of partitions (default: {CHAT_PARTITIONS}).", PARTITIONS_MAX)] = None,
     seed: Seed = 1,
     address: Address = None,
     data: Data = None,
@@ -149,10 +146,10 @@ def chat(
 
 
 @app.command(
-    help="""The same verified work on trilogue and on the NATS, Kafka and Redis that are installed.
+    help="""Run the same verified workloads on trilogue and on NATS, Kafka and Redis, if installed.
 
     Each system is started on loopback with three copies, in its default and its syncing configuration. Servers are found on the
-    PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. A missing one is named with a command that installs it.
+    PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. For a missing one, an install command is printed.
     """
 )
 def peers(
@@ -174,9 +171,11 @@ def peers(
     )  # fmt: skip
 
 
-@app.command(help="What a message costs as the partitions grow in number: a fresh system for each count, the same load.")
+@app.command(help="Measure CPU time per message by partition count, with the same load on a fresh system for each count.")
 def scale(
-    partitions: Annotated[str, typer.Option("--partitions", metavar="1,2,4,8", help="The counts to compare.")] = "1,2,4,8",
+    partitions: Annotated[
+        str, typer.Option("--partitions", metavar="1,2,4,8", help="Partition counts to compare.")
+    ] = "1,2,4,8",
     nodes: Annotated[int, _count("Nodes of a simulated Ray cluster on this machine.", limits.NODES_MAX)] = 1,
     messages: Messages = 300_000,
     sessions: Sessions = 256,
@@ -192,16 +191,16 @@ def scale(
 
 
 @app.command(
-    help="""How long messages wait when an actor is killed: kill -9 again and again, while one client does not stop sending.
+    help="""Measure how long sends stall when an actor is killed, by repeating kill -9 while one client keeps sending.
 
-    A stall lasts from the kill to the first ack of a message that was handed over afterwards, in the partition that the
-    killed actor served. With --address, the actors of that running system are killed: Ray brings them back.
+    A stall lasts from the kill to the first ack of a message submitted after it, in the killed actor's partition. With
+    --address, the actors of that running system are killed, and Ray restarts them.
     """
 )
 def failover(
-    kills: Annotated[int, _count("How many, one after another.", limits.KILLS_MAX)] = 20,
-    kill: Annotated[Victim, typer.Option(metavar="session|store|supervisor", help="Whom to kill.")] = Victim.session,
-    pause: Annotated[bool, typer.Option("--pause", help="Only stop it (SIGSTOP), and let it go on 3 seconds later.")] = False,
+    kills: Annotated[int, _count("Number of consecutive kills.", limits.KILLS_MAX)] = 20,
+    kill: Annotated[Victim, typer.Option(metavar="session|store|supervisor", help="Actor to kill.")] = Victim.session,
+    pause: Annotated[bool, typer.Option("--pause", help="Suspend the actor for 3 s (SIGSTOP) instead of a kill.")] = False,
     partitions: Partitions = None,
     seed: Seed = 1,
     address: Address = None,
@@ -213,19 +212,19 @@ def failover(
 
 
 @app.command(
-    help="""How many deliveries a second one session makes to many readers, and how far behind the slowest is.
+    help="""Measure deliveries per second from one session to many readers, and the lag of the slowest reader.
 
     Each reader checks that it gets each message once, in order, with the right body.
     """
 )
 def fanout(
-    readers: Annotated[int, _count("How many follow the session.", limits.READERS_MAX)] = 1_000,
-    processes: Annotated[int, _count("In how many client processes.", limits.READER_PROCESSES_MAX)] = 10,
+    readers: Annotated[int, _count("Number of readers of the session.", limits.READERS_MAX)] = 1_000,
+    processes: Annotated[int, _count("Number of reader processes.", limits.READER_PROCESSES_MAX)] = 10,
     messages: Messages = 20_000,
     body_bytes: BodyBytes = 256,
     rate: Annotated[
         int,
-        _count("Messages a second; 0: as fast as the slowest reader takes them.", limits.RATE_PER_S_MAX, 0),
+        _count("Messages per second, or 0 to match the slowest reader.", limits.RATE_PER_S_MAX, 0),
     ] = 0,
     seed: Seed = 1,
     address: Address = None,
@@ -236,11 +235,11 @@ def fanout(
     _run("fanout", **locals())
 
 
-@app.command(help="How fast a reader that is far behind catches up, and what a writer to the same session feels of it.")
+@app.command(help="Measure how fast a lagging reader catches up, and the effect on a writer to the same session.")
 def catchup(
-    messages: Annotated[int, _count("How far behind the reader is.", limits.MESSAGES_MAX)] = 1_000_000,
+    messages: Annotated[int, _count("The reader's backlog, in messages.", limits.MESSAGES_MAX)] = 1_000_000,
     body_bytes: BodyBytes = 256,
-    rate: Annotated[int, _count("Messages a second of the writer.", limits.RATE_PER_S_MAX)] = 1_000,
+    rate: Annotated[int, _count("The writer's messages per second.", limits.RATE_PER_S_MAX)] = 1_000,
     seed: Seed = 1,
     address: Address = None,
     data: Data = None,
@@ -250,9 +249,9 @@ def catchup(
     _run("catchup", **locals())
 
 
-@app.command(help="How fast one session's history becomes an Arrow table, from a warm store.")
+@app.command(help="Measure how fast one session's history is read into an Arrow table from a warm store.")
 def table(
-    messages: Annotated[int, _count("How many messages the session has.", limits.MESSAGES_MAX)] = 1_000_000,
+    messages: Annotated[int, _count("Number of messages in the session.", limits.MESSAGES_MAX)] = 1_000_000,
     body_bytes: BodyBytes = 256,
     seed: Seed = 1,
     address: Address = None,
@@ -262,9 +261,7 @@ def table(
     _run("table", **locals())
 
 
-@app.command(
-    help="How fast everything becomes Parquet files, and how much memory that takes. Ten million messages take 20 GB of disk."
-)
+@app.command(help="Measure the speed and memory use of a full export to Parquet. Ten million messages need 20 GB of disk.")
 def export(
     messages: Messages = 10_000_000,
     sessions: Sessions = 64,
@@ -279,7 +276,7 @@ def export(
 
 
 @app.command(
-    help="""What handlers cost, beside plain sends: rate, latency, a killed worker, a restart, memory, and an idle group.
+    help="""Compare handlers with plain sends: rate, latency, worker failover, restart time, memory and idle CPU use.
 
     Each session's state is compared with the messages that were sent to it.
     """
@@ -287,9 +284,9 @@ def export(
 def handlers(
     messages: Messages = 500_000,
     sessions: Sessions = 64,
-    probes: Annotated[int, _count("How many messages are timed in a row, in each of three ways.", 100_000, 2)] = 2_000,
-    kills: Annotated[int, _count("How many workers are killed, one after another.", limits.KILLS_MAX)] = 5,
-    seconds: Annotated[int, _seconds("For how long the idle group is measured.")] = 10,
+    probes: Annotated[int, _count("Messages to time in each of the three latency tests.", 100_000, 2)] = 2_000,
+    kills: Annotated[int, _count("Number of consecutive worker kills.", limits.KILLS_MAX)] = 5,
+    seconds: Annotated[int, _seconds("Duration of the idle measurement.")] = 10,
     seed: Seed = 1,
     data: Data = None,
     json: Json = None,
@@ -298,13 +295,13 @@ def handlers(
     _run("handlers", **locals())
 
 
-@app.command(help="HTTP: a POST beside a plain send, idle readers, many readers of one session, and unread counts.")
+@app.command(help="Measure the HTTP gateway: POST versus a plain send, idle readers, fan-out and unread counts.")
 def gateway(
-    messages: Annotated[int, _count("How many POSTs are timed, and as many sends.", 100_000)] = 5_000,
-    idle: Annotated[int, _count("How many readers wait, each on a session of its own.", 15_000)] = 2_000,
-    readers: Annotated[int, _count("How many follow one session.", 15_000)] = 1_000,
-    sessions: Annotated[int, _count("Of how many sessions a member asks what is unread.", 10_000)] = 10_000,
-    seconds: Annotated[int, _seconds("For how long the idle readers are measured.")] = 30,
+    messages: Annotated[int, _count("Number of POSTs, and of plain sends, to time.", 100_000)] = 5_000,
+    idle: Annotated[int, _count("Number of idle readers, each on its own session.", 15_000)] = 2_000,
+    readers: Annotated[int, _count("Number of readers in the fan-out test.", 15_000)] = 1_000,
+    sessions: Annotated[int, _count("Number of sessions in each request for unread counts.", 10_000)] = 10_000,
+    seconds: Annotated[int, _seconds("Duration of the idle measurement.")] = 30,
     data: Data = None,
     json: Json = None,
     plot: Plot = None,
@@ -312,11 +309,11 @@ def gateway(
     _run("gateway", seed=1, **locals())
 
 
-@app.command(help="What a system costs that nobody uses: its actors' processor time, beside that of as many empty Ray actors.")
+@app.command(help="Measure the CPU use of an idle system, compared with the same number of empty Ray actors.")
 def idle(
-    seconds: Annotated[int, _seconds("For how long it is measured.")] = 60,
-    after: Annotated[int, _seconds("The pause between the traffic and that.", lowest=0)] = 10,
-    partitions: Annotated[int, _count("Partitions of the system.", PARTITIONS_MAX)] = 4,
+    seconds: Annotated[int, _seconds("Duration of the measurement.")] = 60,
+    after: Annotated[int, _seconds("Delay between the initial traffic and the measurement.", lowest=0)] = 10,
+    partitions: Annotated[int, _count("Number of partitions.", PARTITIONS_MAX)] = 4,
     seed: Seed = 1,
     data: Data = None,
     json: Json = None,
@@ -325,15 +322,15 @@ def idle(
 
 
 @app.command(
-    help="""What a million idle sessions cost: memory, a restart of everything, and the first message of one that comes back.
+    help="""Measure the cost of a million idle sessions: memory, restart time and the latency of a cold session.
 
-    Each session gets three messages. Then everything is killed (kill -9) and started again.
+    Each session gets three messages. Then all processes are killed (kill -9) and restarted.
     """,
 )
 def sessions(
     sessions: Annotated[
         int,
-        _count("How many sessions there are.", limits.SESSIONS_MAX, limits.IDLE_SESSIONS_MIN),
+        _count("Number of sessions.", limits.SESSIONS_MAX, limits.IDLE_SESSIONS_MIN),
     ] = 1_000_000,
     body_bytes: BodyBytes = 256,
     seed: Seed = 1,
@@ -345,7 +342,7 @@ def sessions(
 
 
 @app.command(
-    help="""Send a real conversation for all of its senders, read all of it back, and compare it with the file.
+    help="""Replay a recorded conversation with all its senders, read it back, and compare it with the file.
 
     Each line of the file is {"session", "sender", "sent_at", "text"}; sent_at is milliseconds since 1970.
     """
@@ -362,17 +359,17 @@ def replay(
     _run("replay", **locals())
 
 
-@app.command(help="What no system on this machine can beat: blocking sockets, three receivers, an fdatasync for each frame.")
+@app.command(help="Measure the floor, this machine's baseline: blocking sockets, three receivers, one fdatasync per frame.")
 def floor(seed: Seed = 1, data: Data = None, json: Json = None, plot: Plot = None) -> None:
     _run("floor", **locals())
 
 
 @app.command(
     name="redis-recipe",
-    help="""The recipe that trilogue replaces: SET NX EX 86400, INCR, XADD (and WAIT) with redis-py, on a Redis of its own.
+    help="""Measure the Redis recipe that trilogue replaces: SET NX EX 86400, INCR, XADD (and WAIT), on a private server.
 
-    Its messages are read back and verified like trilogue's. In a second, small run its sender is killed again and again, and
-    its successor sends again what had no answer: what is lost for good then is counted.
+    The messages are sent with redis-py, then read back and verified like trilogue's. A second, small run repeatedly kills the
+    sender, resends the messages that got no response, and counts the messages that are permanently lost.
     """,
 )
 def redis_recipe(
@@ -381,11 +378,11 @@ def redis_recipe(
     body_bytes: BodyBytes = 256,
     wait: Annotated[
         int,
-        _count("WAIT for N replicas (so many are started) before a message counts.", limits.REPLICAS_MAX, 0),
+        _count("Start N replicas, and WAIT for them before a message counts as stored.", limits.REPLICAS_MAX, 0),
     ] = 0,
     crashes: Annotated[
         int,
-        _count("How often the sender of the second run is killed; 0: never.", limits.KILLS_MAX, 0),
+        _count("Number of sender kills in the second run, or 0 to skip that run.", limits.KILLS_MAX, 0),
     ] = 40,
     compare: Annotated[
         bool, typer.Option("--compare", help="Measure trilogue with the same load right afterwards, and show both.")
@@ -412,32 +409,34 @@ def _run(
     store: list[str] | None = None,
     **options: Any,
 ) -> None:
-    """Check the files that will be written, measure, report, and end with the verdict."""
+    """Validate the options, run the scenario, report the result, and exit with 1 if verification failed."""
     for option, given in (("--data", data), ("--partitions", partitions), ("--store", store)):
         if address is not None and given:
-            raise UsageError(f"{option} is for a system of the benchmark's own: leave it out, or leave out --address")
+            raise UsageError(
+                f"{option} applies only to a system that the benchmark starts: leave it out, or leave out --address"
+            )
     if len(store or ()) > limits.COPIES or not all(url.startswith(("redis://", "rediss://")) for url in store or ()):
         raise UsageError(f"--store: give at most {limits.COPIES}, each as redis://HOST:PORT/DB or rediss://…")
     if plot is not None and plot.suffix.lower() not in PICTURES:
         raise UsageError(f"--plot {plot}: end the name in {' or '.join(PICTURES)}")
     for option, file in (("--json", json), ("--plot", plot)):
-        # A run takes long: what cannot be written is found out before it.
+        # A run is slow, so check the output paths first.
         if file is not None and not os.access(file.parent, os.W_OK):
-            raise UsageError(f"{option} {file}: {file.parent} is no directory that can be written")
+            raise UsageError(f"{option} {file}: {file.parent} is not a writable directory")
         if file is not None and file.exists() and not (file.is_file() and os.access(file, os.W_OK)):
-            raise UsageError(f"{option} {file}: it is there already and cannot be written, or is no file")
+            raise UsageError(f"{option} {file}: it exists and is not a writable file")
 
     from trilogue.bench import plots, scenarios
     from trilogue.bench.report import Progress, show, write_json
     from trilogue.bench.system import Where
     from trilogue.cluster.commands.show import Paper
 
-    state = "nothing was written" + ("" if address is not None else ", and the measured system has been ended")
+    state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")
     with Progress() as progress, says("measuring", lambda: f"it was {progress.now}; {state}"):
         where = Where(address, data, partitions or 1, nodes, store or ())
         function = getattr(importlib.import_module(f"trilogue.bench.{module}"), scenario)
         outcome = function(scenarios.Bench(where, seed, progress), **options)
-    # The files first: whoever reads our output may have gone away.
+    # Write the files first, because printing fails if stdout has been closed.
     if json is not None:
         write_json(outcome.result, json)
     if plot is not None:

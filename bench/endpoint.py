@@ -1,7 +1,7 @@
 """The interface through which `chat` and `peers` use a log, and its implementation for trilogue.
 
-A position is a message's place as the log reports it: a seq, a stream sequence, an offset. It is positive, and rises within a
-session.
+A position identifies a message in the log's own terms: a seq, a stream sequence or an offset. It is positive and increases
+within a session.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from trilogue.bench import limits
 from trilogue.bench.load import Target
 from trilogue.client import Ack, Client
 
-TOO_FEW_COPIES: Final = 0  # stands for the position in an ack that reports fewer copies than were requested
+TOO_FEW_COPIES: Final = 0  # the position recorded for an ack with fewer copies than requested
 
 Outgoing = tuple[str, int, bytes]  # the session, a number that is unique within it, and the body
 Visitor = Callable[[str, int, bytes], None]  # receives the session, position and body of a stored message
@@ -47,7 +47,7 @@ class Connection(Protocol):
 
 
 class Endpoint(Protocol):
-    """Says how to reach a running log. It is sent to the client processes."""
+    """How to connect to a running log. Instances are sent to the client processes."""
 
     @property
     def counts_from_one(self) -> bool:
@@ -59,7 +59,7 @@ class Endpoint(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class TrilogueEndpoint:
-    """A running trilogue."""
+    """The endpoint of a running trilogue system."""
 
     target: Target
     counts_from_one: bool = True

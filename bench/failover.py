@@ -1,15 +1,14 @@
-"""One actor is killed after another while a load runs: who is next, when the system is whole again, and how that was felt.
+"""Kills one actor after another under load, waits for recovery, and measures the stalls.
 
-What is hurt follows from what the system says of itself at this moment (`trilogue status`), whatever the actors' names. Rules:
+Victims are chosen from the current `trilogue status`, not by actor name. Rules:
 
-1. The next fault comes only when the system is whole: as many actors of each kind answer as in the beginning, every partition
-   is open with all of its copies, the killed process is none of them, and all that was handed over up to now is acked.
-2. Only a process of this machine that is a Ray actor gets a signal. One that was stopped is let go on, whatever happens.
-3. A stall lasts from the fault to the first ack of a message that was handed over after it, in the partition that the hurt
-   process served; where it served several, until each of them has had such an ack. The clock's doubts lengthen it: it begins
-   before the signal was sent, and only messages count that were handed over after that.
-4. Epochs never fall from one ack of a partition to the next, and a writer that was killed acks nothing that was handed over
-   afterwards. What breaks this is a stale ack, and the run has failed.
+1. The next fault waits for full recovery: as many actors of each role respond as at the start, the killed process is not among
+   them, every partition is open with all its copies, and all messages submitted so far are acked.
+2. Only local Ray actor processes are signalled. A suspended process is always resumed.
+3. A stall lasts from the fault to the first ack of a message submitted after it, in every partition that the victim served.
+   Timing errors lengthen it: it starts before the signal is sent, and only messages submitted after the signal count.
+4. A partition's epoch never decreases from ack to ack, and a killed writer acks no message submitted after the kill. A
+   violation is a stale ack, which fails the run.
 """
 
 from __future__ import annotations
@@ -39,12 +38,12 @@ from trilogue.bench.workload import Ints
 MS: Final = 1_000_000
 STEP_MS: Final = 10.0
 BEFORE_MS: Final = 200.0
-AFTER_MS: Final = (400.0, 20_000.0)  # a strip shows at least and at most so much after the fault
-MARGIN_NS: Final = 250 * MS  # in which every partition is handed messages
+AFTER_MS: Final = (400.0, 20_000.0)  # minimum and maximum time plotted after a fault
+MARGIN_NS: Final = 250 * MS  # long enough for every partition to be sent a message
 
 
 class Victim(NamedTuple):
-    """Who is hurt: the partitions that it serves, and its epoch if it is a writer (else 0)."""
+    """The target of a fault: its process, the partitions it serves, and its epoch if it is a writer (otherwise 0)."""
 
     name: str
     pid: int
@@ -53,9 +52,7 @@ class Victim(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """The victim got its signal between these moments. `whole_s` later (after a pause: since its end) the system was whole
-    again.
-    """
+    """A signal sent between `before_ns` and `after_ns`. Recovery took `whole_s` from the kill or from the end of the pause."""
 
     victim: Victim
     before_ns: int
@@ -63,13 +60,13 @@ class Fault(NamedTuple):
     whole_s: float = 0.0
 
 
-# ------------------------------------------------------------------ whom to hurt, and when
+# ------------------------------------------------------------------ injecting faults
 
 
 def choose(status: Status, kind: str, turn: int) -> Victim:
-    """The victim of turn 0, 1, …: all writers, or all members of the partitions, one after another.
+    """Return the victim of fault number `turn`, cycling through all writers or all replicas.
 
-    Raises `Unavailable` if there is nobody of this kind now, and `UsageError` if it runs on another machine.
+    Raises `Unavailable` if no actor of this kind exists now, and `UsageError` if the victim runs on another machine.
     """
     actors, partitions = status["actors"], status["partitions"]
     serves: dict[str, list[int]] = {}
@@ -89,12 +86,12 @@ def choose(status: Status, kind: str, turn: int) -> Victim:
     if not str(actor.get("address", "")).startswith(LOOPBACK):
         raise UsageError(f"{name} does not run on this machine: failover sends signals, and can only send them here")
     if not is_here(actor):
-        raise Unavailable(f"{name}, process {actor.get('pid')}, has ended, or runs in another container")
+        raise Unavailable(f"{name}, process {actor.get('pid')}, has exited, or runs in another container")
     return Victim(name, actor["pid"], serves[name], int(actor.get("epoch") or 0) if kind == "session" else 0)
 
 
 def lacks(status: Status, before: Status, copies: int, killed_pid: int = 0) -> str:
-    """The first thing that is not as it was `before`, in words; empty when the system is whole."""
+    """Describe the first way in which the system has not recovered to `before`, or return "" if it has recovered."""
     actors = status["actors"].values()
     if missing := sorted(set(status["missing"]) - set(before["missing"])):
         return f"{', '.join(missing)} does not answer"
@@ -116,10 +113,10 @@ def lacks(status: Status, before: Status, copies: int, killed_pid: int = 0) -> s
 
 
 def strike(victim: Victim, number: signal.Signals) -> Fault:
-    """Send the signal, with the clock read before and after it. Raises `Unavailable` unless the process is a Ray actor."""
+    """Send the signal and record the time before and after. Raises `Unavailable` unless the process is a Ray actor."""
     with contextlib.suppress(psutil.Error):
         if not "".join(psutil.Process(victim.pid).cmdline()[:1]).startswith("ray::"):
-            raise Unavailable(f"process {victim.pid} is no Ray actor: {victim.name} has ended, or runs in another container")
+            raise Unavailable(f"process {victim.pid} is not a Ray actor: {victim.name} exited or runs in another container")
     before_ns = time.monotonic_ns()
     try:
         os.kill(victim.pid, number)
@@ -129,7 +126,7 @@ def strike(victim: Victim, number: signal.Signals) -> Fault:
 
 
 class Faults:
-    """Attends a load, and hurts the system meanwhile, again and again; `made` says what was done."""
+    """Injects faults while it monitors a load. `made` lists the faults so far."""
 
     def __init__(self, system: System, kind: str, count: int, *, pause: bool, seed: int) -> None:
         self.made: list[Fault] = []
@@ -138,7 +135,7 @@ class Faults:
         self._acked_upto_ns = 0
 
     def __call__(self, worker: Worker, progress: Progress) -> None:
-        """Raises `Unavailable` when the system does not get well again."""
+        """Inject all faults. Raises `Unavailable` if the system does not recover."""
         status = self._system.status()
         progress.phase("waiting for the first acks")
         self._until_whole(worker, status, "the start", time.monotonic_ns())
@@ -160,7 +157,7 @@ class Faults:
         show_words(worker, progress)
 
     def _wait(self, worker: Worker, seconds: float) -> None:
-        """Let the load run, and hear it: it may have failed."""
+        """Wait while reading the load's progress reports, so that a failed load raises here."""
         until = time.monotonic() + seconds
         while (left := until - time.monotonic()) > 0:
             if worker.ended:
@@ -170,7 +167,7 @@ class Faults:
                 break
 
     def _looks(self, worker: Worker) -> Iterator[bool]:
-        """One after another, as long as the system may take to be whole again; true for the last one."""
+        """Yield once per poll until the recovery timeout. Only the last value is True."""
         deadline = time.monotonic() + limits.WHOLE_TIMEOUT_S
         while time.monotonic() < deadline:
             yield False
@@ -178,7 +175,7 @@ class Faults:
         yield True
 
     def _strike_next(self, worker: Worker, turn: int) -> Fault:
-        """A status that names no victim, or a process that has ended, has not caught up with the last fault: look again."""
+        """Signal the next victim. Retry if the status, still stale from the last fault, names no victim or a dead one."""
         for is_last in self._looks(worker):
             try:
                 victim = choose(self._system.status(), self._kind, turn)
@@ -186,7 +183,7 @@ class Faults:
             except Unavailable:
                 if is_last:
                     raise
-        raise AssertionError("the last look returns or raises")
+        raise AssertionError("the last poll returns or raises")
 
     def _until_whole(self, worker: Worker, before: Status, what: str, since_ns: int, killed_pid: int = 0) -> None:
         for is_last in self._looks(worker):
@@ -197,19 +194,19 @@ class Faults:
             if not why and self._acked_upto_ns > since_ns + MARGIN_NS:
                 return
             if is_last:
-                why = why or "not all that was handed over since is acked"
-                raise Unavailable(f"the system was not whole again {limits.WHOLE_TIMEOUT_S:.0f} s after {what}: {why}")
+                why = why or "some messages submitted since then are not acked"
+                raise Unavailable(f"the system had not recovered {limits.WHOLE_TIMEOUT_S:.0f} s after {what}: {why}")
 
 
-# ------------------------------------------------------------------ how it was felt
+# ------------------------------------------------------------------ measuring the impact
 
 
 @dataclass(frozen=True, slots=True)
 class Felt:
-    """How the faults were felt: of each how long, and the epoch of the ack that ended it; and over the whole run.
+    """The impact of the faults. For each, `stalls_ms` has the stall and `ended_by` the epoch of the ack that ended it.
 
-    `strips` are the acks around each fault, by steps of `STEP_MS` from `BEFORE_MS` before it; NaN where the next fault came
-    earlier. `epochs` are those of each partition's acks.
+    `strips` are ack counts per `STEP_MS`, from `BEFORE_MS` before each fault, and NaN after the next fault. `epochs` lists the
+    epochs seen in each partition's acks.
     """
 
     stalls_ms: list[float]
@@ -221,9 +218,9 @@ class Felt:
 
 
 def felt(faults: Sequence[Fault], report: SteadyReport, partition_of: Ints, *, paused: bool = False) -> Felt:
-    """Message k went to partition ``partition_of[k % len(partition_of)]``.
+    """Compute the stalls and find stale acks. Message k went to partition ``partition_of[k % len(partition_of)]``.
 
-    Raises `Unavailable` if a partition acked nothing that was handed over after one of the faults.
+    Raises `Unavailable` if a partition acked no message submitted after one of the faults.
     """
     handed_ns, acked_ns, epochs = report.handed_ns, report.acked_ns, report.epochs[report.numbers]  # in the order of the acks
     partitions = partition_of[report.numbers % len(partition_of)]
@@ -233,7 +230,7 @@ def felt(faults: Sequence[Fault], report: SteadyReport, partition_of: Ints, *, p
         later = [acks[handed_ns[acks] > fault.after_ns] for acks in (by_partition[one] for one in fault.victim.partitions)]
         for partition, acks in zip(fault.victim.partitions, later, strict=True):
             if not len(acks):
-                raise Unavailable(f"fault {number}: partition {partition} acked nothing that was handed over afterwards")
+                raise Unavailable(f"fault {number}: partition {partition} acked nothing that was submitted afterwards")
             if fault.victim.epoch and not paused and (dead := epochs[acks] <= fault.victim.epoch).any():
                 stale += [f"stale ack: epoch {fault.victim.epoch} acked after kill {number}"] * int(dead.sum())
         ends.append(max(acks[0] for acks in later))

@@ -1,11 +1,11 @@
-"""The floor: what no system on this machine can beat, and what every other measurement is divided by.
+"""The floor: a baseline that no system on this machine can beat, against which all other measurements are compared.
 
-One process with blocking sockets sends to three that write and fdatasync files in the same directory. Latency: one 256-byte
-frame at a time. Rate: 64 KiB frames in lock-step, counted as 256-byte messages. The files are filled with zeros before the
-clock starts, Nagle is off, and a frame counts when all three have answered.
+One process sends over blocking sockets to three receivers, which write and fdatasync files in one directory. Latency is
+measured with one 256-byte frame at a time, and rate with 64 KiB frames in lock-step, counted as 256-byte messages. The files
+are zero-filled beforehand, Nagle's algorithm is off, and a frame counts once all three receivers have responded.
 
-Run as ``python -m trilogue.bench.floor SOCKET FILE`` this file is one of the three: it reads a frame, writes it, syncs it, and
-answers one byte. It does nothing that a store could leave out: no framing, no checksum, no event loop.
+``python -m trilogue.bench.floor SOCKET FILE`` runs a receiver, which reads a frame, writes it, syncs it and responds with one
+byte. It does only what every store must do: there is no framing, checksum or event loop.
 """
 
 from __future__ import annotations
@@ -29,35 +29,35 @@ MESSAGE_BYTES: Final = 256
 RATE_FRAME_BYTES: Final = 64 * 1024
 PHASES: Final = (MESSAGE_BYTES, RATE_FRAME_BYTES)
 WARM_UP_FRAMES: Final = 50
-END: Final = b"\xff"  # a frame that begins so ends its phase
+END: Final = b"\xff"  # a frame that starts with this byte ends the phase
 ANSWER: Final = b"\x01"
 
 
 class Floor(NamedTuple):
-    """Nanoseconds from each frame's sending to the third answer, for small and for large frames."""
+    """Baseline latencies in ns, from sending a frame to the third response, for small and for large frames."""
 
     small_frames_ns: list[int]
     large_frames_ns: list[int]
 
     def and_also(self, other: Floor) -> Floor:
-        """Both measurements as one: a run is put between two, since machines wander."""
+        """Merge two baselines. One is taken before a run and one after, because machine speed drifts."""
         return Floor(self.small_frames_ns + other.small_frames_ns, self.large_frames_ns + other.large_frames_ns)
 
     @property
     def messages(self) -> int:
-        """256-byte messages that the large frames stand for."""
+        """The number of 256-byte messages that the large frames are equivalent to."""
         return len(self.large_frames_ns) * RATE_FRAME_BYTES // MESSAGE_BYTES
 
     @property
     def seconds(self) -> float:
-        """How long the large frames took."""
+        """The total time taken by the large frames."""
         return sum(self.large_frames_ns) / 1e9
 
 
 def measure_floor(directory: Path, part_s: float = limits.FLOOR_PART_S) -> Floor:
-    """Measure each kind of frame for `part_s` seconds, in a directory of its own inside `directory`, which must lie on a disk.
+    """Measure each frame size for `part_s` seconds in a temporary subdirectory of `directory`, which must be on a disk.
 
-    Raises `Unavailable` if it cannot be measured there.
+    Raises `Unavailable` if the measurement fails.
     """
     receivers: list[subprocess.Popen[bytes]] = []
     sockets: list[socket.socket] = []
@@ -82,13 +82,13 @@ def measure_floor(directory: Path, part_s: float = limits.FLOOR_PART_S) -> Floor
 
 
 def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """A receiver that writes `path`, and the sender's end of its connection."""
+    """Start a receiver that writes to `path`, and return its process and the sender's socket."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         ours = socket.create_connection(listener.getsockname(), timeout=limits.FLOOR_ANSWER_TIMEOUT_S)
         theirs, _ = listener.accept()
     for end in (ours, theirs):
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    # Python's own time-out would poll before every read; the kernel's costs nothing.
+    # Python's socket timeout would poll before every read, whereas the kernel's has no overhead.
     ours.settimeout(None)
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", limits.FLOOR_ANSWER_TIMEOUT_S, 0))
     with theirs:
@@ -96,7 +96,7 @@ def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]
             [sys.executable, "-m", "trilogue.bench.floor", str(theirs.fileno()), path],
             pass_fds=[theirs.fileno()],
             stdin=subprocess.DEVNULL,
-            process_group=0,  # Ctrl-C is for this process: the receiver ends with its connection
+            process_group=0,  # shield it from Ctrl-C; it exits when its connection closes
         )
     return process, ours
 
@@ -108,7 +108,7 @@ def _all_answer(sockets: Sequence[socket.socket]) -> None:
 
 
 def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: float) -> list[int]:
-    """Send frames one at a time for so long; the nanoseconds from each one's sending to the third answer."""
+    """Send frames one at a time for `seconds`, and return each frame's latency to the third response, in ns."""
     frame = b"\x00" + os.urandom(frame_bytes - 1)
     clock = time.perf_counter_ns
     spans: list[int] = []
@@ -135,7 +135,7 @@ def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: floa
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """The receiver ends by itself when its connection does; it is killed if it hangs."""
+    """Wait for a receiver to exit after its connection has closed, and kill it if it hangs."""
     try:
         process.wait(timeout=limits.END_TIMEOUT_S)
     except subprocess.TimeoutExpired:
@@ -143,11 +143,11 @@ def _end(process: subprocess.Popen[bytes]) -> None:
         process.wait()
 
 
-# ------------------------------------------------------------------ one of the three
+# ------------------------------------------------------------------ the receiver
 
 
 def preallocate(path: str, size: int) -> int:
-    """A file descriptor on a new file of `size` zero bytes that are on disk: later writes change no metadata."""
+    """Create a synced file of `size` zero bytes, so that later writes change no metadata, and return its descriptor."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     written, zeros = 0, bytes(1 << 20)
     while written < size:
@@ -157,7 +157,7 @@ def preallocate(path: str, size: int) -> int:
 
 
 def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: int) -> None:
-    """Store frames one by one, from the file's start and round again, until one says `END`."""
+    """Write and sync frames one at a time, wrapping around at the end of the file, until a frame starts with `END`."""
     frame = memoryview(bytearray(frame_bytes))
     offset = 0
     read, store, sync, answer = connection.recv_into, os.pwrite, os.fdatasync, connection.send

@@ -1,6 +1,6 @@
-"""The loads of `bench gateway`, and the gateway that they go to: a process of its own, with a key.
+"""The loads of `bench gateway`, and the gateway subprocess that they run against.
 
-Its HTTP client is a few lines of its own. httpx takes longer for a request than the gateway and the system together.
+They use a minimal HTTP client, because httpx takes longer per request than the gateway and the system together.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _LENGTH: Final = re.compile(rb"content-length: (\d+)")
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """A gateway that runs."""
+    """A running gateway and a token for it."""
 
     pid: int
     port: int
@@ -47,7 +47,7 @@ class Served:
 
 @contextlib.contextmanager
 def running(target: Target, scratch: Path) -> Iterator[Served]:
-    """`trilogue gateway`, and a token without limits."""
+    """Run `trilogue gateway` with a new key for the duration of the block, and issue a token without limits."""
     secret, key, token_file = secrets.token_hex(32), scratch / "gateway.key", scratch / "gateway.token"
     for file, text in ((key, secret), (token_file, target.token or "")):
         write_whole(file, text.encode(), mode=0o600)
@@ -69,20 +69,20 @@ def running(target: Target, scratch: Path) -> Iterator[Served]:
 
 
 class Http:
-    """One connection."""
+    """A minimal HTTP/1.1 client connection."""
 
     async def open(self, served: Served) -> Http:
-        """Connect."""
+        """Connect to the gateway."""
         self._reader, self._writer = await asyncio.open_connection("127.0.0.1", served.port)
         self._headers = f"host: bench\r\nauthorization: Bearer {served.token}\r\ncontent-type: application/json\r\n"
         return self
 
     def close(self) -> None:
-        """End it."""
+        """Close the connection."""
         self._writer.close()
 
     async def ask(self, method: str, path: str, body: bytes = b"", headers: str = "") -> bytes:
-        """The answer's body; empty for a stream. Raises `Unavailable` for a refusal."""
+        """Send a request and return the response body, which is empty for a stream. Raises `Unavailable` unless 2xx."""
         head = f"{method} /v1/{path} HTTP/1.1\r\n{self._headers}{headers}content-length: {len(body)}\r\n\r\n"
         self._writer.write(head.encode() + body)
         said = await self._reader.readuntil(b"\r\n\r\n")
@@ -92,7 +92,7 @@ class Http:
         return answer
 
     async def values(self) -> list[Any]:
-        """The values in a stream's next chunk."""
+        """Return the values in the next chunk of an SSE stream."""
         if not (size := int(await self._reader.readline() or b"0", 16)):
             raise Unavailable("a stream has ended")
         lines = (await self._reader.readexactly(size + 2)).splitlines()
@@ -100,7 +100,7 @@ class Http:
 
 
 def judge_numbers(who: str, got: list[int], count: int, verdict: Verdict) -> None:
-    """Count what is wrong with numbers that should be 0, 1, … `count` - 1."""
+    """Record anomalies in `got`, which should equal ``range(count)``."""
     if lost := len({*range(count)} - {*got}):
         verdict.found("lost", f"{who} lacks {lost} of {count}", lost)
     if twice := len(got) + lost - count:
@@ -111,13 +111,13 @@ def judge_numbers(who: str, got: list[int], count: int, verdict: Verdict) -> Non
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PostedReport(Report):
-    """Its messages are the POSTs; `sends_ns` are the waits of the plain sends between them."""
+    """A report on the POSTs. `sends_ns` are the latencies of the plain sends interleaved with them."""
 
     sends_ns: list[int]
 
 
 async def post_in_turn(parent: Parent, target: Target, served: Served, workload: Workload) -> PostedReport:
-    """One message in flight: some by `send`, then as many by a producer's POST, and so on."""
+    """Alternate between batches of `send` calls and of producer POSTs, with one message in flight."""
     http, count, clock, sends_ns = await Http().open(served), workload.messages, time.monotonic_ns, list[int]()
     await http.ask("PUT", "stream/posted")
     async with Load(parent, target, workload, timed_every=1) as load:
@@ -157,7 +157,7 @@ async def _readers(parent: Parent, served: Served, sessions: list[str]) -> Async
 async def idle_readers(
     parent: Parent, target: Target, served: Served, count: int, seconds: int
 ) -> tuple[float, float, Verdict]:
-    """Readers that each wait on a session of their own: the gateway's KiB for each, and its per cent of a core."""
+    """Hold one idle reader per session. Return the gateway's KiB per reader, its CPU use in percent, and the verdict."""
     process, verdict = psutil.Process(served.pid), Verdict()
     before = process.memory_info().rss
     async with _readers(parent, served, [f"idle-{k}" for k in range(count)]) as readers, target.client() as client:
@@ -176,7 +176,7 @@ async def idle_readers(
 
 
 async def fan_out(parent: Parent, served: Served, count: int, messages: int) -> tuple[list[int], Verdict]:
-    """Readers of one session: for how many ns each has waited for each message, from the begin of its POST."""
+    """POST to a session with `count` readers. Return each delivery's latency in ns from the start of its POST."""
     waits_ns, verdict = list[int](), Verdict()
     hold_garbage()
 
@@ -200,7 +200,7 @@ async def fan_out(parent: Parent, served: Served, count: int, messages: int) -> 
 
 
 async def unread(parent: Parent, target: Target, served: Served, count: int, times: int) -> tuple[list[int], Verdict]:
-    """How many ns `GET /v1/unread` takes. Before each one, a message is sent and a position moves."""
+    """Time `GET /v1/unread` in ns. Before each request, one message is sent and one read position advances."""
     parent.enter("unread", times)
     heads, positions = {f"room-{k}": 1 + k % 3 for k in range(count)}, {f"room-{k}": k % 2 for k in range(count)}
     http, waits_ns, verdict = await Http().open(served), list[int](), Verdict()

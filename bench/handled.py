@@ -1,6 +1,6 @@
-"""The handlers that `bench handlers` runs, and the loads that go to them.
+"""The handlers that `bench handlers` runs, and their loads.
 
-A session's state is a count and a CRC of its messages' numbers. So a message that is lost, handled twice or out of order shows.
+A session's state is a count and a CRC of its message numbers, which reveals lost, duplicated and reordered messages.
 """
 
 from __future__ import annotations
@@ -51,21 +51,20 @@ def count(event: Event, ctx: Context) -> None:
 
 @app.on("trouble/*")
 async def trouble(event: Event, _: Context) -> None:
-    """Take as many seconds as the message says, and fail if it says no number."""
+    """Sleep for the number of seconds in the message body, or fail if the body is not a number."""
     await asyncio.sleep(float(event.body))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandledReport(Report):
-    """`seconds` runs from the first hand-over to the last commit. `memory_mib`: each second, of the largest process of each
-    role."""
+    """`seconds` runs from the first send to the last commit. `memory_mib` samples each role's largest process every second."""
 
     commits: int
     memory_mib: dict[str, list[float]]
 
 
 async def worker_pids(client: Client) -> list[int]:
-    """The processes of both workers, as soon as they are there; first the one that has the turn."""
+    """Wait for both workers and return their PIDs, the active worker's first."""
     while True:
         workers = await operating.workers_of(Access(client, 0), NAMES)
         if sorted(workers.values()) == [False, True]:
@@ -74,7 +73,7 @@ async def worker_pids(client: Client) -> list[int]:
 
 
 async def pour(parent: Parent, target: Target, workload: Workload, warm_up: int) -> HandledReport:
-    """Send as `load.send_all` does, wait until all is handled, and compare each state with what was sent."""
+    """Send like `load.send_all`, wait until all messages are handled, and check each state against what was sent."""
     async with Load(parent, target, workload) as load:
         worker = psutil.Process((await worker_pids(load.client))[0])
         roles = {"worker": [worker.pid], **target.pids}
@@ -84,7 +83,7 @@ async def pour(parent: Parent, target: Target, workload: Workload, warm_up: int)
             while True:
                 for role, pids in roles.items():
                     memory_mib[role].append(max(map(_memory_mib, pids)))
-                parent.done += worker.cpu_percent() > 100 * limits.QUIET_CORES  # as long as it works, nothing is stuck
+                parent.done += worker.cpu_percent() > 100 * limits.QUIET_CORES  # a busy worker counts as progress
                 await asyncio.sleep(1.0)
 
         async def until_handled(upto: int) -> None:
@@ -106,7 +105,7 @@ async def pour(parent: Parent, target: Target, workload: Workload, warm_up: int)
 
 
 def _memory_mib(pid: int) -> float:
-    """Without shared pages, which the kernel takes away and gives back as it likes. 0 if the process has ended."""
+    """Return the resident size without shared pages, which the kernel reclaims at will, or 0 if the process has exited."""
     with contextlib.suppress(psutil.NoSuchProcess):
         memory = psutil.Process(pid).memory_info()
         return round(float(memory.rss - memory.shared) / MIB, 1)
@@ -114,14 +113,14 @@ def _memory_mib(pid: int) -> float:
 
 
 async def _judge(parent: Parent, client: Client, workload: Workload, verdict: Verdict) -> tuple[int, int]:
-    """Compare all states with the workload; return how many commits there are, and when the last one was stored."""
+    """Check all states against the workload. Return the number of commits and the time of the last one, in µs."""
     parent.enter("reading the states", len(workload.names))
     wanted: dict[str, tuple[int, int]] = {}
     for session, body, _ in workload.items(0, workload.messages):
         messages, crc = wanted.get(session, (0, 0))
         wanted[session] = messages + 1, crc32(body[: limits.BODY_BYTES_MIN], crc)
     access, left, commits, last_us = Access(client, 0), sorted(wanted), 0, 0
-    while left:  # a session that is never finished keeps this from moving, and that ends the benchmark
+    while left:  # if a session never finishes, the progress timeout stops the benchmark
         some = {NAMES.commits(session): session for session in left[-limits.HEADS_SESSIONS :]}
         del left[-len(some) :]
         heads = await access.heads(some)
@@ -136,7 +135,7 @@ async def _judge(parent: Parent, client: Client, workload: Workload, verdict: Ve
 
 
 def judge_state(session: str, state: dict[str, int], messages: int, crc: int, verdict: Verdict) -> None:
-    """Count what is wrong with a state that should have so many messages, with this CRC."""
+    """Record anomalies in a state that should have this message count and CRC."""
     if more := state["count"] - messages:
         verdict.found("duplicated" if more > 0 else "lost", f"{session} has counted {state['count']} of {messages}", abs(more))
     elif state["crc"] != crc:
@@ -148,7 +147,7 @@ def judge_state(session: str, state: dict[str, int], messages: int, crc: int, ve
 
 @contextlib.asynccontextmanager
 async def _prober(client: Client) -> AsyncIterator[Callable[[], Awaitable[None]]]:
-    """Gives a function that sends a message, and returns when a reader has its commit."""
+    """Yield a function that sends a message and returns once a subscriber has received the handler's commit."""
     async with client.subscribe(NAMES.commits(PROBE), after=None) as commits:
 
         async def probe() -> None:
@@ -174,8 +173,8 @@ async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: i
 
 
 async def waits(parent: Parent, target: Target, probes: int) -> dict[str, list[int]]:
-    """How long single messages take, in ns: until the ack of a `plain` one, until one is `handled`, and the same `beside` a
-    parked and a slow session. Each of these follows the last one at once; those that are `alone` come to a system at rest."""
+    """Return latencies in ns: to the ack (`plain`), to the commit (`handled`), and to the commit `beside` a parked and a slow
+    session. Messages are sent back to back, except in the `_alone` series, where each one reaches an idle system."""
     parent.enter("handling one by one")
     hold_garbage()
     found: dict[str, list[int]] = {"plain": [], "handled": [], "plain_alone": [], "handled_alone": []}
@@ -185,7 +184,7 @@ async def waits(parent: Parent, target: Target, probes: int) -> dict[str, list[i
         found[name] += await _timed(parent, once, times)
 
     async def in_turn(count: int) -> None:
-        """A machine's speed changes within seconds. The worker stands still for the plain ones, or it would slow them down."""
+        """Interleave both kinds, as machine speed drifts. The worker is suspended so that it cannot slow plain sends."""
         for done in range(0, count, limits.PROBES_IN_A_TURN):
             times, worker = min(limits.PROBES_IN_A_TURN, count - done), (await worker_pids(client))[0]
             os.kill(worker, signal.SIGSTOP)
@@ -210,7 +209,7 @@ async def waits(parent: Parent, target: Target, probes: int) -> dict[str, list[i
 
 
 async def stalls(parent: Parent, target: Target, kills: int) -> list[int]:
-    """`kill -9` of the worker that has the turn: how long it takes until a later message is handled, in ns."""
+    """Repeatedly kill the active worker, and return the time in ns until a later message is handled."""
     parent.enter("killing workers")
     stalls_ns: list[int] = []
     async with target.client() as client, _prober(client) as probe:
@@ -223,7 +222,7 @@ async def stalls(parent: Parent, target: Target, kills: int) -> list[int]:
 
 
 async def first_handled(parent: Parent, target: Target) -> list[int]:
-    """Wait until a new message is handled; return the workers' processes."""
+    """Wait until a new message is handled, and return the workers' PIDs."""
     parent.enter("waiting for the workers")
     async with target.client() as client, _prober(client) as probe:
         await probe()

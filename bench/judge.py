@@ -1,13 +1,13 @@
-"""The judge: was anything that had been acked lost, stored twice, or put out of order?
+"""The checker, which detects acked messages that were lost, duplicated or reordered.
 
-It shares no code with what it judges. It knows what was handed over, what the acks say, and what is read back, whoever reads
-it: a history, a subscription, a table, a file. It is for sessions that nobody else writes to: there, every message that is read
-back answers to exactly one hand-over.
+It shares no code with the system under test. It compares the submitted messages, their acks, and what is read back from a
+history, a subscription, a table or a file. It requires sessions without other writers, so that every message read back
+corresponds to exactly one submission.
 
-    lost         acked, and not read back at its seq, or with another body, sender or number; or the ack is no evidence
-                 for this message: another session or sender, or fewer copies than were asked for (G1, G2)
-    duplicated   one seq for two messages, or a message that nobody handed over (G3, G5)
-    reordered    a sender's messages or numbers do not follow its hand-overs, or seqs are not 1, 2, 3, … (G3, G4)
+    lost         acked but not read back at its seq with the same body, sender and number; or acked with another
+                 session, another sender or too few copies (G1, G2)
+    duplicated   two messages share a seq, or a message was never submitted (G3, G5)
+    reordered    a sender's messages or numbers are not in submission order, or seqs are not 1, 2, 3, … (G3, G4)
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Kind = Literal["lost", "duplicated", "reordered"]
 
 @dataclass(slots=True)
 class Verdict:
-    """What was found, with a few examples in words."""
+    """Anomaly counts, with descriptions of the first few anomalies."""
 
     lost: int = 0
     duplicated: int = 0
@@ -37,13 +37,13 @@ class Verdict:
     examples: list[str] = field(default_factory=list)
 
     def found(self, kind: Kind, what: str, count: int = 1) -> None:
-        """Count so many anomalies, of which `what` is one."""
+        """Record `count` anomalies of this kind, with `what` as an example."""
         setattr(self, kind, getattr(self, kind) + count)
         if len(self.examples) < EXAMPLES_MAX:
             self.examples.append(f"{kind}: {what}")
 
     def add(self, other: Verdict) -> None:
-        """Count what `other` found, too."""
+        """Add the counts and examples of `other`."""
         self.lost += other.lost
         self.duplicated += other.duplicated
         self.reordered += other.reordered
@@ -51,10 +51,10 @@ class Verdict:
 
 
 class Acks:
-    """What the acks of a workload say, by the number of the message."""
+    """The contents of a workload's acks, indexed by message number."""
 
     def __init__(self, workload: Workload, copies: int) -> None:
-        """Each ack must state `copies` copies or more."""
+        """Each ack must report at least `copies` copies."""
         self.seqs, self.ns, self.epochs = array("q"), array("q"), array("q")
         self.verdict = Verdict()
         self._workload, self._copies = workload, copies
@@ -63,7 +63,7 @@ class Acks:
         return len(self.seqs)
 
     def add(self, acks: Sequence[Ack]) -> None:
-        """Take in those of the next messages, in the order of the hand-overs."""
+        """Record the acks of the next messages, in submission order."""
         first = len(self)
         for ack, session, sender in zip(acks, *self._workload.who(first, first + len(acks)), strict=True):
             if ack.session != session or ack.sender != sender:
@@ -75,7 +75,7 @@ class Acks:
         self.epochs.extend([ack.epoch for ack in acks])
 
     def judge(self) -> Verdict:
-        """What is wrong with all of them together: their order, and that of the senders' numbers."""
+        """Check the order of all acked seqs and sender numbers, and return the verdict."""
         workload, verdict = self._workload, self.verdict
         seqs, ns = np.array(self.seqs, np.int64), np.array(self.ns, np.int64)
         sessions = np.resize(workload.order, len(seqs))
@@ -91,7 +91,7 @@ class Acks:
         before = _before(seqs[handed], senders[handed])
         found("reordered", handed[seqs[handed] < before], "was acked below an earlier message")
         before = _before(ns[handed], senders[handed])
-        # A client that has forgotten an idle sender numbers from 1 again, under a new id.
+        # A client that has forgotten an idle sender restarts its numbering at 1, under a new id.
         found("reordered", handed[(ns[handed] != before + 1) & (ns[handed] != 1)], "does not follow the number before")
         stored = np.lexsort((seqs, sessions))
         steps = seqs[stored] - _before(seqs[stored], sessions[stored])
@@ -101,14 +101,14 @@ class Acks:
 
 
 def _before(values: Ints, groups: Ints) -> Ints:
-    """For each value the one before it, if that is in the same group, else 0."""
+    """Return each value's predecessor within its group, or 0 for the first value of a group."""
     before = np.zeros_like(values)
     before[1:] = np.where(groups[1:] == groups[:-1], values[:-1], 0)
     return before
 
 
 class Rows(NamedTuple):
-    """Messages of one session that follow each other, by columns."""
+    """Consecutive messages of one session, as columns."""
 
     seqs: list[int]
     senders: list[str]
@@ -117,7 +117,7 @@ class Rows(NamedTuple):
 
 
 def rows_of(messages: Sequence[Message]) -> Rows:
-    """The same messages by columns."""
+    """Convert messages to columns."""
     return Rows(
         [message.seq for message in messages],
         [message.sender for message in messages],
@@ -127,10 +127,10 @@ def rows_of(messages: Sequence[Message]) -> Rows:
 
 
 class Ledger:
-    """What each session must hold, by the acks of its messages; without them, in the order of their hand-overs."""
+    """The expected contents of each session, in the order of the acked seqs, or in submission order without acks."""
 
     def __init__(self, workload: Workload, messages: int, acks: Acks | None = None) -> None:
-        """Of the workload's first `messages` messages. Without acks, one client has sent all of them for one sender."""
+        """Cover the first `messages` messages. Without `acks`, they must all come from one client and one sender."""
         self._workload = workload
         sessions = np.resize(workload.order, messages)
         seqs = np.array(acks.seqs, np.int64) if acks is not None else np.arange(messages)
@@ -139,7 +139,7 @@ class Ledger:
         self._acks = (seqs, np.array(acks.ns, np.int64)) if acks is not None else None
 
     def session(self, index: int) -> Expected:
-        """What the workload's session with this index must hold."""
+        """Return the expected contents of the workload's session with this index."""
         numbers = self._numbers[self._ends[index] : self._ends[index + 1]]
         if self._acks is None:
             seqs = np.arange(1, len(numbers) + 1)
@@ -149,7 +149,7 @@ class Ledger:
 
 
 class Expected:
-    """The rows of one session. Several `Reading`s may share them."""
+    """The expected rows of one session, which several `Reading` objects may share."""
 
     def __init__(self, workload: Workload, index: int, numbers: Ints, seqs: Ints, ns: Ints) -> None:
         self.name: str = workload.names[index]
@@ -158,7 +158,7 @@ class Expected:
         self._ready = self._make(0, len(seqs)) if len(seqs) <= limits.ROWS_READY_MAX else None
 
     def rows(self, first: int, last: int) -> Rows:
-        """From place `first` up to, and without, `last`, counted from 0."""
+        """Return the rows from offset `first` up to but excluding `last`."""
         if self._ready is None:
             return self._make(first, last)
         seqs, senders, ns, bodies = self._ready
@@ -172,15 +172,15 @@ class Expected:
 
 
 class Reading:
-    """One session as somebody reads it, compared with what it must hold while it comes."""
+    """Incrementally checks the messages that one reader receives against a session's expected rows."""
 
     def __init__(self, expected: Expected, verdict: Verdict) -> None:
-        self.at = 0  # how many of the expected messages were passed
+        self.at = 0  # offset of the next expected message
         self._expected, self._verdict = expected, verdict
-        self._missing: set[int] = set()  # seqs that were passed, and had not come
+        self._missing: set[int] = set()  # seqs that were skipped and have not arrived since
 
     def take(self, rows: Rows) -> None:
-        """The next messages. What is as it must be costs 0.2 µs a message: readers take millions a second."""
+        """Check the next messages. Correct ones cost 0.2 µs each, since readers receive millions per second."""
         if rows == self._expected.rows(self.at, self.at + len(rows.seqs)):
             self.at += len(rows.seqs)
             return
@@ -189,11 +189,11 @@ class Reading:
 
     @property
     def got(self) -> int:
-        """How many of the expected messages have come."""
+        """The number of expected messages received so far."""
         return self.at - len(self._missing)
 
     def end(self) -> None:
-        """No more will come."""
+        """Count all expected messages that were not received as lost."""
         expected = self._expected
         missing = sorted(self._missing) + expected.seqs[self.at :].tolist()
         if missing:
@@ -207,10 +207,10 @@ class Reading:
         if self.at < len(expected.seqs) and expected.seqs[self.at] == seq:
             ((_, *wanted),) = zip(*expected.rows(self.at, self.at + 1), strict=True)
             if rest != wanted:
-                self._verdict.found("lost", f"{name} seq {seq} is another message than the acked one")
+                self._verdict.found("lost", f"{name} seq {seq} differs from the acked message")
             self.at += 1
         elif seq in self._missing:
             self._missing.remove(seq)
             self._verdict.found("reordered", f"{name} seq {seq} comes after a higher one")
         else:
-            self._verdict.found("duplicated", f"{name} seq {seq} comes again, or answers to no hand-over")
+            self._verdict.found("duplicated", f"{name} seq {seq} is repeated or was never submitted")

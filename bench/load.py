@@ -1,8 +1,7 @@
-"""One client's messages to a system: handed over, timed, acked, read back and judged.
+"""One client's load on a system: submits messages, times their acks, reads them back and checks them.
 
-The functions below run in a process of their own (``worker``), which imports no Ray and knows no more of the system than any
-client does. While the clock runs, the garbage collector is off, nothing happens but the hand-over and the timing of some acks,
-and processor time is counted over exactly that span.
+These functions run in a subprocess (``worker``) that does not import Ray and sees the system as any client does. During the
+timed span, garbage collection is off and the process only submits messages and times some acks. CPU time covers that span.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from trilogue.client import Ack, Client, Message
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The system that a load goes to. `pids` are its SessionActors' and stores' processes on this machine, by role."""
+    """The system under load. `pids` are the PIDs of its local SessionActors and stores, by role."""
 
     address: str
     token: str | None = field(repr=False)
@@ -41,17 +40,16 @@ class Target:
     tls: str = ""
 
     def client(self, outbox: str | None = None) -> Client:
-        """A new client of it."""
+        """Return a new client of the system."""
         return Client(sender=SENDER, outbox=outbox, address=self.address, token=self.token, tls=self.tls)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """What a load has measured and found.
+    """The measurements and the verdict of a load.
 
-    Of the timed messages, one in `timed_every`: when they were handed over, and when their acks came, in the order of the acks.
-    `cpu_s` is None for a role whose processor time is not known. Moments are those of the machine's monotonic clock, which is
-    the same in every process.
+    One message in `timed_every` is timed: `handed_ns` and `acked_ns` hold its submission and ack times, in ack order, on the
+    monotonic clock that all processes share. `cpu_s` is None for a role whose CPU time is unknown.
     """
 
     messages: int
@@ -65,15 +63,13 @@ class Report:
 
     @property
     def waits_ns(self) -> Ints:
-        """How long the timed messages took from hand-over to ack."""
+        """The latency of each timed message, from submission to ack."""
         return self.acked_ns - self.handed_ns
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SteadyReport(Report):
-    """Of a load that went on while the system was hurt: the number of each timed message, and by number the epoch of its
-    ack.
-    """
+    """The report of a load under faults. `numbers` identifies the timed messages; `epochs` has each message's ack epoch."""
 
     numbers: Ints
     epochs: Ints
@@ -83,7 +79,7 @@ ReportType = TypeVar("ReportType", bound=Report)
 
 
 def hold_garbage() -> None:
-    """Give the garbage collector its last turn in this process: from now on it interrupts nothing."""
+    """Collect garbage once, then disable the collector so that it cannot interrupt a measurement."""
     if gc.isenabled():
         gc.collect()
         gc.freeze()
@@ -91,7 +87,7 @@ def hold_garbage() -> None:
 
 
 class Load:
-    """A client, and what becomes of its messages: ``async with Load(…) as load:``."""
+    """A client together with the timings and acks of its messages. Use it as an async context manager."""
 
     def __init__(
         self,
@@ -104,7 +100,7 @@ class Load:
         timed_every: int | None = None,
     ) -> None:
         self.client = target.client(outbox)
-        self.handed = 0  # so many messages were handed over
+        self.handed = 0  # number of messages submitted so far
         self.acks = Acks(workload, target.copies)
         self.cpu_s: dict[str, float | None] = {}
         self.timed_every = timed_every or max(1, workload.messages // limits.TIMED_MESSAGES)
@@ -112,8 +108,8 @@ class Load:
         self.verdict = Verdict()
         self._parent, self._target, self._workload = parent, target, workload
         self._burst_messages = burst_messages
-        self._futures: list[asyncio.Future[Ack]] = []  # of messages whose acks are not in `acks` yet
-        self.first = self.began_ns = 0  # where the clock began
+        self._futures: list[asyncio.Future[Ack]] = []  # for messages whose acks are not in `acks` yet
+        self.first = self.began_ns = 0  # message number and time at which measurement started
         self._ended_ns = self._span_ns = 0
 
     async def __aenter__(self) -> Load:
@@ -126,12 +122,12 @@ class Load:
     ) -> None:
         await self.client.__aexit__(kind, error, trace)
 
-    # ------------------------------------------------------------------ handing over
+    # ------------------------------------------------------------------ submitting
 
     async def pour(self, upto: int, turn: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)) -> None:
-        """Hand over all messages below number `upto` as fast as the client takes them, and wait until they are acked.
+        """Submit all messages below number `upto` as fast as the client accepts them, and wait for their acks.
 
-        After each burst there is a `turn` of the event loop, so that acks are read while messages are made.
+        `turn` is awaited after each burst, so that the event loop reads acks while messages are being generated.
         """
         post, keep, clock, every = self.client.post, self._futures.append, time.monotonic_ns, self.timed_every
         step, since = min(self._burst_messages, limits.BURST_MESSAGES), 0
@@ -157,7 +153,7 @@ class Load:
         self._ended_ns = clock()
 
     async def drip(self, upto: int) -> None:
-        """Hand over one message at a time, and wait for its ack before the next one."""
+        """Send the messages below number `upto` one at a time, waiting for each ack."""
         send, clock, acks = self.client.send, time.monotonic_ns, list[Ack]()
         for number, (session, body, sender) in enumerate(self._workload.items(self.handed, upto), self.handed):
             handed_ns = clock()
@@ -171,10 +167,10 @@ class Load:
     async def pace(
         self, per_s: int, upto: int, over: Callable[[], bool] = lambda: False, in_flight_max: int = limits.IN_FLIGHT_MAX
     ) -> None:
-        """Hand over so many messages a second, up to number `upto` or until it is over.
+        """Submit `per_s` messages per second, up to number `upto` or until `over` returns true.
 
-        A message is handed over when its time has come, whatever has become of the last ones: a wait is never hidden by not
-        sending. What falls due while `in_flight_max` are in flight, or the outbox is full, is left out, and not made up for.
+        Messages are submitted on schedule regardless of earlier acks, so stalls are not hidden. Send slots that fall due while
+        `in_flight_max` messages are in flight or the outbox is full are skipped and not made up later.
         """
         clock, client = time.monotonic_ns, self.client
         in_flight: deque[tuple[asyncio.Future[Ack], int]] = deque()
@@ -203,7 +199,7 @@ class Load:
         self._ended_ns = clock()
 
     def timed(self, handed_ns: int) -> None:
-        """Time something that began at that moment, and has just ended, as if it was a message."""
+        """Record a latency sample for an operation that started at `handed_ns` and has just finished."""
         self._came(0, handed_ns)
 
     def _came(self, number: int, handed_ns: int, _: object = None) -> None:
@@ -213,9 +209,7 @@ class Load:
         self._parent.done += self.timed_every
 
     def take_acks(self) -> None:
-        """Keep what the acks say that are here, and let go of their futures. Raises `Unavailable` for a message that has
-        failed.
-        """
+        """Move the acks received so far into `acks` and release their futures. Raises `Unavailable` if a message failed."""
         futures = self._futures
         there = next((k for k, future in enumerate(futures) if not future.done()), len(futures))
         for future in futures[:there]:
@@ -224,12 +218,12 @@ class Load:
         self.acks.add([future.result() for future in futures[:there]])
         del futures[:there]
 
-    # ------------------------------------------------------------------ the clock
+    # ------------------------------------------------------------------ timing
 
     @asynccontextmanager
     async def clock(self, phase: str, total: int = 0) -> AsyncIterator[None]:
-        """What is measured: until the last ack inside the block, or its end. Several such spans are added up."""
-        await asyncio.sleep(0)  # the callbacks of the last acks run in the loop's next turn
+        """Time the block, up to its last ack if it sends messages. Several timed spans are summed."""
+        await asyncio.sleep(0)  # let the callbacks of the last acks run
         self.take_acks()
         if not self._span_ns:
             self.forget_times()
@@ -248,24 +242,24 @@ class Load:
 
     @property
     def seconds(self) -> float:
-        """How long the clock ran."""
+        """The total duration of the timed spans."""
         return self._span_ns / 1e9
 
     @property
     def waits_ns(self) -> Ints:
-        """How long the timed messages took from hand-over to ack."""
+        """The latency of each timed message, from submission to ack."""
         waits_ns: Ints = np.array(self.acked_ns) - np.array(self.handed_ns)
         return waits_ns
 
     def forget_times(self) -> None:
-        """Count only what comes from now on."""
+        """Discard the latency samples recorded so far."""
         for times in (self.numbers, self.handed_ns, self.acked_ns):
             del times[:]
 
-    # ------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------ verifying and reporting
 
     async def judged_acks(self) -> Acks:
-        """The acks of all messages, judged. Raises `Unavailable` if one is missing."""
+        """Check and return the acks of all messages. Raises `Unavailable` if an ack is missing."""
         await asyncio.sleep(0)
         self.take_acks()
         if self._futures:
@@ -274,14 +268,14 @@ class Load:
         return self.acks
 
     async def verify(self) -> None:
-        """Read everything back that was handed over, warm-up included, by another client, and compare it with the acks."""
+        """Read back all submitted messages, including the warm-up, with a second client and compare them with the acks."""
         ledger = Ledger(self._workload, self.handed, await self.judged_acks())
         self._parent.enter("reading back", self.handed)
         async with self._target.client() as reader:
             await read_back(self._parent, reader, ledger, range(len(self._workload.names)), self.verdict)
 
     def report(self, kind: type[ReportType], **more: Any) -> ReportType:
-        """What was measured; `more` is what `kind` has besides, or instead."""
+        """Build a report of type `kind`. `more` adds or overrides fields."""
         common: dict[str, Any] = {
             "messages": self.handed - self.first,
             "seconds": self.seconds,
@@ -303,7 +297,7 @@ async def read_back(
     verdict: Verdict,
     rows: Callable[[Sequence[Any]], Rows] = rows_of,
 ) -> None:
-    """Read these sessions from their first message to their last, whatever a page's size, and compare them."""
+    """Read these sessions in full, without assuming a page size, and check them against the ledger."""
     left = iter(sessions)
 
     async def some() -> None:
@@ -314,14 +308,14 @@ async def read_back(
                 reading.take(rows(page))
                 parent.done += len(page)
                 if page[-1].seq <= after:
-                    break  # it goes backwards: the judge says so, and reading on would never end
+                    break  # the seqs did not advance: the checker reports that, and continuing would loop forever
                 after = page[-1].seq
             reading.end()
 
     await asyncio.gather(*(some() for _ in range(limits.READ_AT_ONCE_SESSIONS)))
 
 
-# ------------------------------------------------------------------ what runs in the process of a load
+# ------------------------------------------------------------------ entry points of a load subprocess
 
 
 async def send_all(
@@ -335,7 +329,7 @@ async def send_all(
     burst_messages: int = limits.BURST_MESSAGES,
     is_read_back: bool = True,
 ) -> Report:
-    """Send the whole workload; the first `warm_up` messages are verified like all others, and not measured."""
+    """Send the whole workload. The first `warm_up` messages are verified but not measured."""
     every = 1 if one_by_one else None
     async with Load(parent, target, workload, outbox=outbox, burst_messages=burst_messages, timed_every=every) as load:
         parent.enter("warming up", warm_up)
@@ -347,7 +341,7 @@ async def send_all(
 
 
 async def send_on(parent: Parent, target: Target, workload: Workload, per_s: int, in_flight_max: int) -> SteadyReport:
-    """Send so many messages a second until the parent has had enough."""
+    """Send `per_s` messages per second until the parent requests a stop."""
     async with Load(parent, target, workload, timed_every=1) as load:
         async with load.clock("sending"):
             await load.pace(per_s, limits.MESSAGES_MAX, lambda: parent.is_enough, in_flight_max)
@@ -356,7 +350,7 @@ async def send_on(parent: Parent, target: Target, workload: Workload, per_s: int
 
 
 async def first_ack(parent: Parent, target: Target) -> int:
-    """One message as soon as the system takes it; the moment of its ack."""
+    """Send one message as soon as the system accepts it, and return the monotonic time of its ack, in ns."""
     parent.enter("waiting for the first ack")
     while True:
         try:
@@ -364,14 +358,12 @@ async def first_ack(parent: Parent, target: Target) -> int:
                 await client.send("first", b"hello")
                 return time.monotonic_ns()
         except Unavailable:
-            parent.done += 1  # it is not stuck: there is nobody yet
+            parent.done += 1  # a retry counts as progress while the system starts
             await asyncio.sleep(limits.TICK_S)
 
 
 class Woken(NamedTuple):
-    """How long the first page of a cold session took, and the first message to another one; and what was read back after
-    that.
-    """
+    """The latencies of the first read and the first send of cold sessions, and the totals read back afterwards."""
 
     pages_ns: Ints
     sends_ns: Ints
@@ -383,10 +375,10 @@ class Woken(NamedTuple):
 async def wake(
     parent: Parent, target: Target, workload: Workload, filled: int, asked: Sequence[int], also: Sequence[int]
 ) -> Woken:
-    """Ask for sessions that nobody has asked for since the system began.
+    """Time the first access to sessions that have not been used since the system started.
 
-    The workload's first `filled` messages are there. The first page of each session in `asked` is read, and the other messages
-    are sent, each to another session. Then the heads of all sessions are compared, and all messages of those that were woken,
+    The workload's first `filled` messages are already stored. Reads the first page of each session in `asked`, and sends each
+    remaining message to a different session. Then checks the heads of all sessions, and all messages of the accessed sessions
     and of `also`.
     """
     verdict, pages_ns, sends_ns = Verdict(), list[int](), list[int]()
@@ -395,7 +387,7 @@ async def wake(
 
     def rows(page: Sequence[Message]) -> Rows:
         by_columns = rows_of(page)
-        return by_columns._replace(ns=by_columns.seqs)  # two clients have sent, and each numbers from 1
+        return by_columns._replace(ns=by_columns.seqs)  # two clients have sent, and each numbered its messages from 1
 
     async with target.client() as client:
         await client.send("first", b"warm")
@@ -418,7 +410,7 @@ async def wake(
             if (ack.session, ack.seq, ack.copies >= target.copies) != (name, held[session], True):
                 verdict.found("lost", f"{name} seq {held[session]} was acked as {ack}")
             parent.done += 1
-        parent.enter("asking how far all sessions are", len(held))
+        parent.enter("checking the heads of all sessions", len(held))
         for first in range(0, len(held), limits.HEADS_SESSIONS):
             names = workload.names[first : first + limits.HEADS_SESSIONS].tolist()
             heads = await client.heads(names)

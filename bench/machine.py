@@ -1,6 +1,6 @@
-"""This machine: what a figure was measured on and with, and what processes use of it.
+"""Describes the machine and the code version behind a result, and measures the CPU time of processes.
 
-A fact that cannot be found out is said to be unknown, and never stops a measurement.
+A fact that cannot be determined is reported as unknown and never aborts a measurement.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ import psutil
 
 from trilogue.actors.locks import filesystem_of
 
-SPAN_S_MIN: Final = 0.2  # the kernel counts the processor time of others in ticks of 10 ms
+SPAN_S_MIN: Final = 0.2  # the kernel counts the CPU time of other processes in 10 ms ticks
 
 
 class CpuMeter:
-    """The processor time of this process (`client`) and of others, by role, from now until `stop`."""
+    """Measures the CPU time of this process (`client`) and of others, by role, from construction until `stop`."""
 
     def __init__(self, pids: Mapping[str, Sequence[int]]) -> None:
         self._pids = pids
@@ -30,7 +30,7 @@ class CpuMeter:
         self._own_ns, self._began = time.process_time_ns(), time.monotonic()
 
     def stop(self) -> dict[str, float | None]:
-        """Seconds; None for a role that has no process here, or of which one ended meanwhile, and after too short a span."""
+        """Return CPU seconds by role, or None if the role has no local process, one exited, or the span was too short."""
         used: dict[str, float | None] = {"client": (time.process_time_ns() - self._own_ns) / 1e9}
         is_long = time.monotonic() - self._began >= SPAN_S_MIN
         for role, pids in self._pids.items():
@@ -40,7 +40,7 @@ class CpuMeter:
 
 
 def cpu_s_of(pids: Iterable[int]) -> float | None:
-    """The processor time that these processes have used in all; None if there are none, or one is gone."""
+    """Return the total CPU time of these processes, or None if `pids` is empty or a process has exited."""
     try:
         times = [psutil.Process(pid).cpu_times() for pid in pids]
     except psutil.Error:
@@ -49,7 +49,7 @@ def cpu_s_of(pids: Iterable[int]) -> float | None:
 
 
 def cpu_model() -> str:
-    """The processor's name as its maker writes it, or its architecture."""
+    """Return the CPU model name, or the architecture if the model is unknown."""
     try:
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):
@@ -60,7 +60,7 @@ def cpu_model() -> str:
 
 
 def machine_facts(data: Path) -> dict[str, Any]:
-    """The machine as results name it; `data` is where the stores write."""
+    """Return the machine description included in results. `data` is the directory that the stores write to."""
     return {
         "cpu": cpu_model(),
         "cores": os.cpu_count() or 0,
@@ -72,7 +72,7 @@ def machine_facts(data: Path) -> dict[str, Any]:
 
 
 def commit() -> str:
-    """The source tree's `git describe`, or the installed package's version where there is no tree."""
+    """Return `git describe` of the source tree, or the installed package's version outside a checkout."""
     # Only a checkout holds pyproject.toml beside the package; inside site-packages git would describe someone else's tree.
     here = Path(__file__).resolve().parents[1]
     if (here / "pyproject.toml").is_file():

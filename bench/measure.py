@@ -1,4 +1,4 @@
-"""One measured run: the floor, the load in a process of its own, the floor again; and the result made of them."""
+"""Runs a load in a subprocess between two baseline measurements, and builds the result."""
 
 from __future__ import annotations
 
@@ -25,9 +25,7 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True, slots=True)
 class Run(Generic[ReportType]):
-    """What was measured, verified, and where. `failovers`: how often a SessionActor was replaced; None: no Supervisor says
-    it.
-    """
+    """One measured run and its context. `failovers` counts replaced SessionActors, or is None if no Supervisor reported it."""
 
     report: ReportType
     floor: Floor
@@ -37,11 +35,11 @@ class Run(Generic[ReportType]):
 
     @property
     def floor_ns(self) -> Ints:
-        """The floor's latencies."""
+        """The baseline latencies of small frames."""
         return np.array(self.floor.small_frames_ns)
 
     def result(self, command: str, **own: Any) -> Result:
-        """The run as `--json` writes it; `own` are the keys that only this command has."""
+        """Return the result that `--json` writes. `own` holds the keys specific to this command."""
         report, floor = self.report, self.floor
         used = {
             role: None if cpu_s is None else round(cpu_s / report.messages * 1e6, 3) for role, cpu_s in report.cpu_s.items()
@@ -73,9 +71,9 @@ def measure(
     attend: Callable[[Worker, Progress], Any] | None = None,
     **options: Any,
 ) -> Run[ReportType]:
-    """Let a process carry out ``work(parent, system.target, *arguments, **options)``, while `attend` watches it.
+    """Measure ``work(parent, system.target, *arguments, **options)`` in a subprocess, which `attend` monitors.
 
-    Raises `Unavailable` when it cannot be carried out.
+    Raises `Unavailable` if the work fails.
     """
     progress.phase("measuring the floor")
     floor = measure_floor(system.scratch)
@@ -104,7 +102,7 @@ def carry_out(
     attend: Callable[[Worker, Progress], Any] | None = None,
     **options: Any,
 ) -> Value:
-    """What ``work(parent, *arguments, **options)`` returns, in a process of its own."""
+    """Run ``work(parent, *arguments, **options)`` in a subprocess and return its result."""
     with Worker(work, *arguments, **options) as worker:
         (attend or show_words)(worker, progress)
         result: Value = worker.result
@@ -112,7 +110,7 @@ def carry_out(
 
 
 def show_words(worker: Worker, progress: Progress) -> None:
-    """Show where a work is until it is done. Raises `Unavailable` when nothing has moved for a long while."""
+    """Show the worker's progress until it finishes. Raises `Unavailable` after `STUCK_S` without progress."""
     seen, since = None, time.monotonic()
     for word in worker.words():
         assert isinstance(word, Word)
@@ -121,6 +119,6 @@ def show_words(worker: Worker, progress: Progress) -> None:
             seen, since = word, time.monotonic()
         elif time.monotonic() - since > limits.STUCK_S:
             raise Unavailable(
-                f"{word.phase}: nothing has moved for {limits.STUCK_S:.0f} s after {word.done}: "
-                "ask `trilogue status` what the system waits for"
+                f"{word.phase}: no progress for {limits.STUCK_S:.0f} s after {word.done}: "
+                "run `trilogue status` to see what the system is waiting for"
             )

@@ -1,4 +1,4 @@
-"""An open-loop generator: requests start on a schedule, whatever has become of earlier ones.
+"""An open-loop generator: requests start on a schedule, whether or not earlier ones have finished.
 
 Latency counts from the scheduled time. A stall of the system or of the generator therefore shows in every request that was due
 during it, and there is no coordinated omission.

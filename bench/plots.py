@@ -1,7 +1,7 @@
-"""Pictures of an outcome: a PNG or an SVG that stands on its own.
+"""Plots an outcome as a self-contained PNG or SVG.
 
-A scenario names the panels of its picture; each is made by a function below, and draws itself on its axes. Every axis has its
-unit, and every picture names the answer, the verdict, the commit and the machine.
+The functions here return the panels from which a scenario composes its plot. Every axis has a unit, and every plot shows the
+headline, the verdict, the commit and the machine.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ INK, QUIET, GRID = "#1f2733", "#6b7684", "#e4e8ed"
 BLUE, AMBER, GREEN, RED = "#2f6fde", "#e09f2c", "#3a9d6e", "#c8453b"
 ROLE_COLOURS: Final = {"client": AMBER, "session": BLUE, "store": GREEN}
 BARS_MAX: Final = 24
-BARS_ROOM_MIN: Final = 8  # few bars are not thicker than so many would be
+BARS_ROOM_MIN: Final = 8  # minimum number of bar slots, which limits bar thickness
 FAULTS_NAMED_MAX: Final = 25
 STALL_GOAL_MS: Final = 250.0
 STYLE: Final[Any] = {
@@ -48,10 +48,10 @@ Panel = Callable[[Axes], None]
 
 
 def save(outcome: Outcome, path: Path) -> None:
-    """Draw the outcome's panels, with the answer above and what it was measured on below. Raises `UsageError`."""
+    """Save the outcome's panels with the headline above and the machine details below. Raises `UsageError`."""
     height = outcome.height
     with mpl.rc_context(STYLE):
-        # Room for the words above and below, in inches whatever the figure's height.
+        # Reserve a fixed number of inches for the header and the footer.
         top, bottom = 0.86 / height, 0.36 / height
         layout = ConstrainedLayoutEngine(rect=(0.01, bottom, 0.98, 1 - top - bottom), wspace=0.06, hspace=0.1)
         figure = Figure(figsize=(11, height), layout=layout)
@@ -70,7 +70,7 @@ def save(outcome: Outcome, path: Path) -> None:
         small += f"{machine['cores']} cores · {machine['kernel']} · {machine['filesystem']}"
         figure.text(0.018, 0.1 / height, small, va="bottom", fontsize=7.5, color=QUIET)
         with warnings.catch_warnings():
-            # People name sessions in scripts that the font may lack; a box in their place is no reason to say so.
+            # Session names may use scripts that the font lacks. A placeholder box does not merit a warning.
             warnings.filterwarnings("ignore", message="Glyph .* missing", category=UserWarning)
             try:
                 figure.savefig(path, dpi=160)
@@ -79,7 +79,7 @@ def save(outcome: Outcome, path: Path) -> None:
 
 
 def _legend(axes: Axes) -> None:
-    """In the row of the title, at its other end, where no curve comes."""
+    """Place the legend at the right end of the title row, clear of the curves."""
     axes.legend(
         ncols=3, loc="lower right", bbox_to_anchor=(1, 1), borderaxespad=0.3, handlelength=1.4, columnspacing=1.4, fontsize=9
     )
@@ -89,7 +89,7 @@ def _legend(axes: Axes) -> None:
 
 
 def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentile") -> Panel:
-    """Named latencies by percentile, on an axis on which each further nine takes the same room. The floor is grey."""
+    """Plot latencies by percentile, on an axis where each additional nine takes equal space. The baseline is grey."""
     colours = iter((BLUE, AMBER, GREEN))
     curves = [
         (name, *_curve(waits), QUIET if name.startswith("floor") else next(colours))
@@ -112,7 +112,7 @@ def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentil
         axes.xaxis.set_minor_locator(NullLocator())
         axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
         axes.yaxis.set_minor_formatter(FuncFormatter(lambda value, _: f"{value:g}" if f"{value:.0e}"[0] in "25" else ""))
-        # Wide enough that at least one of the ticks 1, 2, 5 falls into it.
+        # The range must include at least one of the ticks 1, 2 and 5.
         values = [value for _, _, milliseconds, _ in curves for value in (milliseconds[0], milliseconds[-1])] or [1.0]
         axes.set_ylim(min(values) / 1.6, max(values) * 1.6)
         if len(curves) > 1:
@@ -122,7 +122,7 @@ def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentil
 
 
 def _curve(waits_ns: Ints) -> tuple[Floats, Floats]:
-    """One of how many messages takes longer, in steps that grow finer towards the longest wait; and the milliseconds there."""
+    """Return log-spaced values of 1 / (1 - quantile), and the latency in ms at each."""
     ordered = np.sort(waits_ns) / 1e6
     shares = 2 ** np.arange(0, math.log2(len(ordered)) + 1e-9, 1 / 8)
     shares = np.unique(np.append(shares, [at for at in (100 / (100 - marked) for marked in MARKED) if at <= len(ordered)]))
@@ -130,9 +130,7 @@ def _curve(waits_ns: Ints) -> tuple[Floats, Floats]:
 
 
 def _mark(axes: Axes, x: float, milliseconds: float, colour: str, *, above: bool) -> None:
-    """A point on a curve, with its value where a rising curve leaves room: to the lower right, or, of the upper one of two
-    curves, to the upper left.
-    """
+    """Mark and label a point on a curve. The label goes to the lower right, or to the upper left if `above`."""
     axes.plot([x], [milliseconds], "o", color=colour, markersize=5)
     value = f"{milliseconds:.3g} ms" if milliseconds < 1000 else f"{milliseconds / 1000:.3g} s"
     axes.annotate(
@@ -146,7 +144,7 @@ def _mark(axes: Axes, x: float, milliseconds: float, colour: str, *, above: bool
 
 
 def over_time(result: Result, acked_at_s: Floats, messages_each: int) -> Panel:
-    """The rate over the run's time, from the seconds at which some acks came, each for so many messages."""
+    """Plot the rate over time from sampled ack times, each of which represents `messages_each` messages."""
 
     def draw(axes: Axes) -> None:
         steps = min(40, max(1, len(acked_at_s) // 20))
@@ -163,7 +161,7 @@ def over_time(result: Result, acked_at_s: Floats, messages_each: int) -> Panel:
             linestyle=(0, (4, 3)),
             label=f"mean {mean:,.0f}" if mean >= 100 else f"mean {mean:.3g}",
         )
-        axes.set(title="Acks over time", xlabel="seconds since the first hand-over", ylabel=word)
+        axes.set(title="Acks over time", xlabel="seconds since the first send", ylabel=word)
         axes.set_ylim(0, max(*rates, mean) * 1.1)
         axes.set_xlim(0, result.seconds)
         axes.xaxis.set_major_locator(MaxNLocator(5))
@@ -173,7 +171,7 @@ def over_time(result: Result, acked_at_s: Floats, messages_each: int) -> Panel:
 
 
 def memory(mib: Mapping[str, Sequence[float]]) -> Panel:
-    """The memory of each role, second by second."""
+    """Plot each role's memory use, sampled every second."""
 
     def draw(axes: Axes) -> None:
         for role, values in mib.items():
@@ -187,7 +185,7 @@ def memory(mib: Mapping[str, Sequence[float]]) -> Panel:
 
 
 def bars(title: str, unit: str, values: Mapping[str, float], colours: Sequence[str] = (BLUE,), form: str = "{:,.0f}") -> Panel:
-    """A horizontal bar for each name, with its value; of many the first ones."""
+    """Draw a labelled horizontal bar for each of the first `BARS_MAX` values."""
     shown = dict(list(values.items())[:BARS_MAX])
 
     def draw(axes: Axes) -> None:
@@ -220,7 +218,7 @@ def ranking(title: str, values: Mapping[str, float | None], colours: Sequence[st
 
 
 def cpu_by_partitions(rows: Sequence[Result]) -> Panel:
-    """Processor time a message by role, for each number of partitions."""
+    """Plot CPU time per message by role, for each partition count."""
     names = [str(row.own["partitions"]) for row in rows]
     used = {role: [getattr(row.cpu_us_per_message, role) or 0.0 for row in rows] for role in ROLE_COLOURS}
     bases = list(accumulate(used.values(), lambda below, more: [a + b for a, b in zip(below, more, strict=True)]))
@@ -232,14 +230,14 @@ def cpu_by_partitions(rows: Sequence[Result]) -> Panel:
             axes.bar_label(drawn, [f"{each:.1f}" for each in heights], label_type="center", color="white", fontsize=9)
             below = upto
         _totals(axes, below, "{:.1f}")
-        axes.set(title="Processor time a message", xlabel="partitions", ylabel="µs a message, all processes of the role")
+        axes.set(title="CPU time per message", xlabel="partitions", ylabel="µs per message, all processes of the role")
         _legend(axes)
 
     return draw
 
 
 def rate_by_partitions(rows: Sequence[Result]) -> Panel:
-    """The rate for each number of partitions."""
+    """Plot the rate for each partition count."""
 
     def draw(axes: Axes) -> None:
         rates = [row.messages_per_s / 1000 for row in rows]
@@ -252,7 +250,7 @@ def rate_by_partitions(rows: Sequence[Result]) -> Panel:
 
 
 def _totals(axes: Axes, heights: Sequence[float], form: str) -> None:
-    """The value above each column."""
+    """Label each column with its height."""
     for position, height in enumerate(heights):
         axes.annotate(form.format(height), (position, height), (0, 4), textcoords="offset points", ha="center", weight="bold")
     axes.set_ylim(0, max(heights) * 1.12 or 1)
@@ -265,8 +263,9 @@ def _totals(axes: Axes, heights: Sequence[float], form: str) -> None:
 def strips(
     word: str, acks: Sequence[Sequence[float]], step_ms: float, before_ms: float, offered_per_s: int, stalls_ms: Sequence[float]
 ) -> Panel:
-    """The acks around each fault, by steps from `before_ms` before it: a row for each, white where nothing was acked, the
-    darker the more. What was not looked at (NaN), because the next fault came, is grey.
+    """Draw a heat map of the acks around each fault, one row per fault, starting `before_ms` before it.
+
+    White means no acks, darker means more, and grey (NaN) marks the time after the next fault.
     """
     faults = range(1, len(stalls_ms) + 1)
     colours = LinearSegmentedColormap.from_list("acks", ["white", BLUE, INK]).with_extremes(bad=GRID)
@@ -292,7 +291,7 @@ def strips(
 
 
 def stalls(word: str, stalls_ms: Sequence[float]) -> Panel:
-    """How long each fault was felt."""
+    """Plot the stall caused by each fault."""
     faults = range(1, len(stalls_ms) + 1)
 
     def draw(axes: Axes) -> None:
@@ -317,5 +316,5 @@ def stalls(word: str, stalls_ms: Sequence[float]) -> Panel:
 
 
 def _row_points(axes: Axes, rows: int) -> float:
-    """How high one of so many rows is, in points."""
+    """Return the height in points of one row out of `rows`."""
     return (axes.get_figure(root=True).get_figheight() - 2.2) * 72 / rows  # type: ignore[union-attr]

@@ -1,11 +1,11 @@
-"""One session with many readers, and one reader that is far behind: what `bench fanout` and `bench catchup` do.
+"""The loads of `bench fanout` (many readers of one session) and `bench catchup` (one lagging reader).
 
-The writer has a process of its own, and so has each group of readers. Each reader compares every message that it gets with what
-it must get: that is the reading back of these benchmarks. Rules:
+The writer and each group of readers run in separate processes. Each reader checks every message that it receives, which is how
+these benchmarks are verified. Rules:
 
-1. Without a rate the writer sends as fast as the slowest reader lets it, which is not far behind.
-2. Readers that get nothing more for a while, though all was acked, are asked to end, and what they lack is lost.
-3. The moment of a delivery is taken when the reader's own code has it.
+1. Without a target rate, the writer stays a bounded distance ahead of the slowest reader.
+2. Readers that make no progress after all messages are acked are stopped, and their missing messages count as lost.
+3. A delivery is timed when the reader's application code receives it.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from trilogue.client import Subscription
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeliveryReport(Report):
-    """What readers got in `delivery_s`, how late, and how far the slowest was behind what had been acked.
+    """The deliveries made in `delivery_s`, their lag, and the slowest reader's largest backlog of acked messages.
 
-    `alone_ns` are the writer's waits before there was a reader that is behind.
+    `alone_ns` are the writer's latencies before the lagging reader started.
     """
 
     deliveries: int
@@ -44,16 +44,16 @@ class DeliveryReport(Report):
 
 
 class At(NamedTuple):
-    """How far the readers of one process are: the slowest one's place, and all their deliveries."""
+    """The progress of one reader process: its slowest reader's offset, and its total deliveries."""
 
     at: int
     deliveries: int
 
 
 class Found(NamedTuple):
-    """What the readers of one process got in the end: of each how many messages, and what was wrong with them.
+    """The final result of one reader process. `got` is each reader's message count.
 
-    `taken` are messages, by number, and `taken_ns` when a reader had them: of each batch the oldest.
+    `taken` holds the number of the oldest message in each batch, and `taken_ns` the time at which a reader received it.
     """
 
     got: list[int]
@@ -65,7 +65,7 @@ class Found(NamedTuple):
 
 
 async def read_live(parent: Parent, target: Target, workload: Workload, messages: int, readers: int) -> Found:
-    """Follow the workload's session with so many readers, until each has all messages or the parent has had enough."""
+    """Run `readers` subscriptions to the session until each has all messages or the parent requests a stop."""
     verdict = Verdict()
     expected = Ledger(workload, messages).session(0)
     readings = [Reading(expected, verdict) for _ in range(readers)]
@@ -101,10 +101,10 @@ async def read_live(parent: Parent, target: Target, workload: Workload, messages
 
 
 class Crowd:
-    """All processes of readers: ``with Crowd(…) as crowd:``."""
+    """Manages all reader processes. Use it as a context manager."""
 
     def __init__(self, parent: Parent, target: Target, workload: Workload, messages: int, readers: int, processes: int) -> None:
-        self.progress: list[tuple[int, int]] = []  # (moment, the slowest reader's place)
+        self.progress: list[tuple[int, int]] = []  # (time in ns, the slowest reader's offset)
         self._parent, self._ends = parent, ExitStack()
         shares = [readers // processes + (number < readers % processes) for number in range(processes)]
         self._workers = [Worker(read_live, target, workload, messages, share) for share in shares]
@@ -117,11 +117,11 @@ class Crowd:
 
     @property
     def at(self) -> int:
-        """How many messages the slowest reader has."""
+        """The number of messages that the slowest reader has received."""
         return min(one.at if one is not None else 0 for one in self._ats)
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until it holds. Raises `Unavailable` if a process ends before its time."""
+        """Collect progress reports until `condition` is true. Raises `Unavailable` if a process exits early."""
         while not condition():
             await asyncio.sleep(limits.TICK_S)
             for number, worker in enumerate(self._workers):
@@ -131,7 +131,7 @@ class Crowd:
             self._parent.done = sum(one.deliveries for one in self._ats if one is not None)
 
     async def found(self) -> list[Found]:
-        """What all of them have found, when they have everything or get nothing more."""
+        """Return the results of all processes, once they have received everything or have stopped making progress."""
         seen, since = -1, time.monotonic()
 
         def ended() -> bool:
@@ -147,7 +147,7 @@ class Crowd:
         return [worker.result for worker in self._workers]
 
     def enough(self) -> None:
-        """Ask all to end."""
+        """Ask all reader processes to stop."""
         for worker in self._workers:
             worker.enough()
 
@@ -163,9 +163,7 @@ class Crowd:
 async def fan_out(
     parent: Parent, target: Target, workload: Workload, *, warm_up: int, readers: int, processes: int, per_s: int
 ) -> DeliveryReport:
-    """Send to one session while many follow it live: so many messages a second, or (0) as fast as the slowest reader takes
-    them.
-    """
+    """Send to a session with many live readers, at `per_s` messages per second, or at the slowest reader's pace if 0."""
     messages = workload.messages
     with Crowd(parent, target, workload, messages, readers, processes) as crowd:
         async with Load(parent, target, workload, burst_messages=32) as load:
@@ -187,7 +185,7 @@ async def fan_out(
 
 
 async def catch_up(parent: Parent, target: Target, workload: Workload, *, per_s: int) -> DeliveryReport:
-    """Fill a session; then let one reader catch up with it while the writer goes on at a rate, which it also does without."""
+    """Populate a session, then time a writer at `per_s`, first alone and then while one reader catches up."""
     async with Load(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
         await load.pour(workload.messages)
@@ -202,7 +200,7 @@ async def catch_up(parent: Parent, target: Target, workload: Workload, *, per_s:
         behind = load.handed
         most = behind + min(per_s * limits.MEANWHILE_S, limits.MEANWHILE_MESSAGES_MAX)
         with Crowd(parent, target, workload, most, 1, 1) as crowd:
-            # The reader's process starts while the writer is busy: its interpreter's start is no part of the catching up.
+            # Start the reader's process before the timed span, so that interpreter startup is not measured.
             pace = asyncio.create_task(load.pace(per_s, most, lambda: crowd.at >= behind))
             await crowd.until(lambda: crowd.is_ready)
             async with load.clock("catching up", behind):
@@ -217,13 +215,13 @@ async def catch_up(parent: Parent, target: Target, workload: Workload, *, per_s:
 
 
 def _delivered(load: Load, crowd: Crowd, found: list[Found], deliveries: int, delivery_s: float) -> DeliveryReport:
-    """What writer and readers have found, put together."""
+    """Combine the writer's and the readers' results into one report."""
     for number, one in enumerate(found):
         load.verdict.add(one.verdict)
         if missing := sum(load.handed - got for got in one.got):
             load.verdict.found("lost", f"readers of process {number} lack messages", missing)
     numbers, handed_ns, acked_ns = np.array(load.numbers), np.array(load.handed_ns), np.array(load.acked_ns)
-    # A batch's oldest message is as old as the timed one before it.
+    # Estimate when each batch's oldest message was submitted from the nearest earlier timed message.
     taken, taken_ns = (np.concatenate(each) for each in zip(*((one.taken, one.taken_ns) for one in found), strict=True))
     timed = np.searchsorted(numbers, taken, side="right") - 1
     taken_ns, timed = taken_ns[timed >= 0], timed[timed >= 0]

@@ -21,7 +21,7 @@ class Receipts:
 
     def __init__(self, noise: Noise, *, counts_from_one: bool) -> None:
         self.sessions: list[str] = []  # by message number
-        self.positions = array("q")  # by message number; the sender fills in what the ack says
+        self.positions = array("q")  # by message number; the sender sets each entry from its ack
         self._noise, self._counts_from_one = noise, counts_from_one
         self._verdict = Verdict()
         self._seen = bytearray()

@@ -1,13 +1,13 @@
-"""The recipe that trilogue replaces, as a careful user of redis-py writes it: SET NX EX, INCR, XADD (and WAIT).
+"""The Redis recipe that trilogue replaces, implemented carefully with redis-py: SET NX EX, INCR, XADD (and WAIT).
 
-1. A message is claimed first (`SET dedupe:… NX EX 86400`), then numbered (`INCR seq:…`), then added (`XADD stream:…`). Whoever
-   finds it claimed takes it for stored: that is all that the recipe knows of a duplicate.
-2. It is stored when the XADD was answered and, with replicas, when `WAIT` has counted all of them. With `appendfsync always`
-   Redis answers after its own fsync; `WAIT` counts replicas that have received the message, synced or not.
-3. A batch takes each step for all of its messages in one pipeline. The messages of a session go over one connection.
+1. A message is claimed (`SET dedupe:… NX EX 86400`), numbered (`INCR seq:…`) and then appended (`XADD stream:…`). A sender that
+   finds a message already claimed assumes that it is stored; the recipe has no other duplicate detection.
+2. A message is stored once XADD returns and, with replicas, `WAIT` has counted all of them. With `appendfsync always`, Redis
+   responds after its own fsync. `WAIT` counts the replicas that have received the message, synced or not.
+3. A batch runs each step for all its messages in one pipeline. All messages of a session use the same connection.
 
-In a second run the sender is killed again and again, and its successor sends again what had no answer. Half of the kills are
-exact: right after SET NX, or after INCR. The others come at a random moment.
+A second run repeatedly kills the sender, whose successor resends the messages that got no response. Half of the kills are
+targeted, right after SET NX or INCR. The others happen at random times.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ CRASHES: Final = "crashes"  # the session of the second run
 
 
 class Parcel(NamedTuple):
-    """One message: the n-th of its sender in its session."""
+    """A message to send. `n` is its sender's number for it within the session."""
 
     session: str
     n: int
@@ -49,7 +49,7 @@ class Parcel(NamedTuple):
 
 
 class Stored(NamedTuple):
-    """The answer. Of a duplicate the recipe knows no seq: it is 0."""
+    """The result of storing a message. `seq` is 0 for a duplicate, because the recipe cannot find the original's seq."""
 
     seq: int
     copies: int
@@ -57,7 +57,7 @@ class Stored(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """What a stream holds."""
+    """One entry of a Redis stream."""
 
     seq: int
     n: int
@@ -65,17 +65,15 @@ class Entry(NamedTuple):
 
 
 class Recipe:
-    """The path of messages over one connection."""
+    """Runs the recipe over one Redis connection."""
 
     def __init__(self, client: Redis, replicas: int) -> None:
-        # redis-py declares most of its commands as "an answer, or an awaitable of it": what is awaited here is known.
+        # redis-py types most commands as "a result or an awaitable". Here they are always awaitable.
         self._client: Any = client
         self._replicas = replicas
 
     async def store(self, parcels: Sequence[Parcel], reached: Callable[[str], None] = lambda _: None) -> list[Stored]:
-        """Store a batch, or one message; `reached` hears of steps that were answered. Raises `Unavailable` without a
-        replica.
-        """
+        """Store a batch, calling `reached` after SET NX and after INCR. Raises `Unavailable` if WAIT times out."""
         claims = await self._ask([("SET", _dedupe(one.session, one.n), 1, "NX", "EX", DEDUPE_S) for one in parcels])
         new = [parcel for parcel, claimed in zip(parcels, claims, strict=True) if claimed]
         if not new:
@@ -99,7 +97,7 @@ class Recipe:
         ]
 
     async def read_all(self, session: str) -> list[Entry]:
-        """Everything in a session's stream, page by page."""
+        """Return all entries of a session's stream, reading page by page."""
         entries: list[Entry] = []
         after = "-"
         while page := await self._client.xrange(f"stream:{session}", after, "+", PAGE_ENTRIES):
@@ -108,16 +106,16 @@ class Recipe:
         return entries
 
     async def numbered_upto(self, session: str) -> int:
-        """The last number that was given in a session."""
+        """Return the last seq assigned in a session."""
         return int(await self._client.get(f"seq:{session}") or 0)
 
     async def claimed(self, session: str, numbers: Sequence[int]) -> set[int]:
-        """Which of these messages a retry would be told are duplicates."""
+        """Return the message numbers that have a dedupe key, whose retries would be treated as duplicates."""
         answers = await self._ask([("EXISTS", _dedupe(session, n)) for n in numbers])
         return {n for n, there in zip(numbers, answers, strict=True) if there}
 
     async def _ask(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
-        """The answers to these commands: to several in one pipeline."""
+        """Execute the commands, in one pipeline if there are several, and return their responses."""
         if len(commands) == 1:
             return [await self._client.execute_command(*commands[0])]
         pipeline = self._client.pipeline(transaction=False)
@@ -133,7 +131,7 @@ def _dedupe(session: str, n: int) -> str:
 
 @asynccontextmanager
 async def connected(url: str, replicas: int = 0) -> AsyncIterator[Recipe]:
-    """The path over a connection of its own. Raises `Unavailable` for whatever Redis refuses."""
+    """Yield a `Recipe` on a new connection. Redis errors are raised as `Unavailable`."""
     client = Redis.from_url(url)
     try:
         yield Recipe(client, replicas)
@@ -143,12 +141,12 @@ async def connected(url: str, replicas: int = 0) -> AsyncIterator[Recipe]:
         await client.aclose()
 
 
-# ------------------------------------------------------------------ the first run: as fast as it goes
+# ------------------------------------------------------------------ the first run: maximum throughput
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecipeReport(Report):
-    """Its waits are those of whole batches, once for each message; `lonely_ns` are those of single messages."""
+    """Each message's latency is that of its whole batch. `lonely_ns` are the latencies of messages sent one at a time."""
 
     lonely_ns: Ints
 
@@ -156,13 +154,13 @@ class RecipeReport(Report):
 async def send_by_recipe(
     parent: Parent, url: str, replicas: int, pids: Sequence[int], workload: Workload, warm_up: int, lonely: int
 ) -> RecipeReport:
-    """Send the workload, then its last `lonely` messages one at a time, and judge all of them."""
+    """Send the workload in batches, except its last `lonely` messages, which go one at a time. Then verify all of them."""
     parcels = parcels_of(workload)
     answers: dict[int, Stored] = {}
     last = workload.messages - lonely
 
     async def share(recipe: Recipe, numbers: Sequence[int]) -> list[Ints]:
-        """Store these messages in batches; how long each took, once for each of its messages."""
+        """Store these messages in batches, and return each batch's latency, repeated once per message."""
         waits = []
         for first in range(0, len(numbers), limits.BURST_MESSAGES):
             batch = numbers[first : first + limits.BURST_MESSAGES]
@@ -202,12 +200,12 @@ async def send_by_recipe(
     return RecipeReport(
         messages=last - warm_up, seconds=seconds, cpu_s=cpu_s | {"session": 0.0}, verdict=verdict,
         handed_ns=np.zeros_like(batches_ns), acked_ns=batches_ns,
-        lonely_ns=np.concatenate(alone[lonely // 10 :]),  # the first ones warm up
+        lonely_ns=np.concatenate(alone[lonely // 10 :]),  # the first 10 % are warm-up
     )  # fmt: skip
 
 
 def parcels_of(workload: Workload) -> list[Parcel]:
-    """The workload's messages in order, each with its number in its session."""
+    """Return the workload's messages in order, numbered within each session."""
     last: Counter[str] = Counter()
     parcels = []
     for session, body, _ in workload.items(0, workload.messages):
@@ -217,7 +215,7 @@ def parcels_of(workload: Workload) -> list[Parcel]:
 
 
 def acks_of(workload: Workload, parcels: Sequence[Parcel], answers: dict[int, Stored], copies: int) -> Acks:
-    """What was answered to each message, as trilogue's own judge takes it."""
+    """Convert the recipe's responses to acks for the checker."""
     acks = Acks(workload, copies)
     acks.add([
         Ack(one.session, answers[number].seq, SENDER, SENDER, one.n, answers[number].copies, 0, answers[number].duplicate)
@@ -227,7 +225,7 @@ def acks_of(workload: Workload, parcels: Sequence[Parcel], answers: dict[int, St
 
 
 def rows_in(entries: Sequence[Entry]) -> Rows:
-    """What a stream holds, as trilogue's own judge takes it."""
+    """Convert stream entries to rows for the checker."""
     return Rows(
         [one.seq for one in entries], [SENDER] * len(entries), [one.n for one in entries], [one.body for one in entries]
     )
@@ -237,7 +235,7 @@ def rows_in(entries: Sequence[Entry]) -> Rows:
 
 
 class Job(NamedTuple):
-    """Send the messages from `first` to `last`; wait at `halt_step` of message `halt_at` (0: nowhere) for the end."""
+    """A request to send messages `first` to `last`, and to halt at `halt_step` of message `halt_at` (0 to never halt)."""
 
     url: str
     replicas: int
@@ -250,7 +248,7 @@ class Job(NamedTuple):
 
 
 async def send_until_killed(parent: Parent, job: Job) -> None:
-    """Send one message after another; say what is handed over before its first command leaves, and what the answer was."""
+    """Send messages one at a time, notifying the parent before each message's first command and after its response."""
     bodies = Noise(job.body_bytes, job.seed)
     async with connected(job.url, job.replicas) as recipe:
         for n in range(job.first, job.last + 1):
@@ -268,9 +266,9 @@ async def send_until_killed(parent: Parent, job: Job) -> None:
 
 @dataclass(slots=True)
 class Told:
-    """What the senders said, all of them together: the number of the last message, and which were answered how.
+    """The combined reports of all senders: the last submitted message number, and the message numbers by report kind.
 
-    `killed_at` has for each kill the message that it left without an answer (0: none), and the step if it was an exact one.
+    `killed_at` has one entry per kill: the message left without a response (0 if none), and the step if the kill was targeted.
     """
 
     handed_upto: int = 0
@@ -279,11 +277,11 @@ class Told:
 
     @property
     def answered_upto(self) -> int:
-        """One message is in flight: all up to here have an answer."""
+        """The last message with a response. All earlier ones have one too, since only one is in flight at a time."""
         return max((0, *self.answers["stored"], *self.answers["duplicate"]))
 
     def hear(self, word: tuple[str, int]) -> str:
-        """Take in a word, and return its kind."""
+        """Record a sender's report and return its kind."""
         kind, n = word
         if kind == "handed":
             self.handed_upto = max(self.handed_upto, n)
@@ -292,7 +290,7 @@ class Told:
 
 
 def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, killed: Callable[[int], object]) -> Told:
-    """Kill so many senders, and let the last one finish; `killed` hears how many there were so far."""
+    """Start and kill `kills` senders in turn, then let a final one finish. `killed` is called with the count so far."""
     told, choose = Told(), random.Random(seed)
     for number in range(kills):
         killed(number)
@@ -317,7 +315,7 @@ def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, kille
 
 
 async def count_losses(url: str, told: Told, body_bytes: int, seed: int) -> tuple[dict[str, int], list[str]]:
-    """What the kills cost, and what no crash explains."""
+    """Return the losses caused by the kills, and any anomalies that a crash cannot explain."""
     async with connected(url) as reader:
         entries, numbered_upto = await reader.read_all(CRASHES), await reader.numbered_upto(CRASHES)
         claimed = await reader.claimed(CRASHES, range(1, told.handed_upto + 1))
@@ -325,11 +323,11 @@ async def count_losses(url: str, told: Told, body_bytes: int, seed: int) -> tupl
 
 
 def losses(told: Told, entries: Sequence[Entry], numbered_upto: int, claimed: Collection[int]) -> dict[str, int]:
-    """What the kills cost, as `--json` has it under `crash`.
+    """Count the losses caused by the kills, for the `crash` key of `--json`.
 
-    A message is lost for good if it was handed over, the stream does not have it, and its dedupe key says that it does: every
-    retry is taken for a duplicate (`told_duplicate` were). `lost_between` are those of the exact kills, `kills_between`. A hole
-    is a number that no message has.
+    A submitted message is permanently lost if it has a dedupe key but is not in the stream, because every retry is then treated
+    as a duplicate (counted in `told_duplicate`). `lost_between` counts the losses from the targeted kills (`kills_between`). A
+    hole is an assigned seq without a message.
     """
     lost = {n for n in range(1, told.handed_upto + 1) if n in claimed} - {entry.n for entry in entries}
     exact = {n for n, step in told.killed_at if step}
@@ -347,13 +345,13 @@ def losses(told: Told, entries: Sequence[Entry], numbered_upto: int, claimed: Co
 def unexplained(
     told: Told, entries: Sequence[Entry], claimed: Collection[int], bodies: Callable[[Sequence[int]], list[bytes]]
 ) -> list[str]:
-    """What is wrong with the run itself, in words: then its losses are not to be believed."""
+    """Describe the anomalies that a crash cannot explain. Any such anomaly invalidates the loss counts."""
     times = Counter(entry.n for entry in entries)
     handed, stored = set(range(1, told.handed_upto + 1)), told.answers["stored"]
     return [
-        *(f"message {n} is not in the stream, and no dedupe key says so" for n in handed - set(times) - set(claimed)),
+        *(f"message {n} is not in the stream, and has no dedupe key" for n in handed - set(times) - set(claimed)),
         *(f"message {n} was never answered" for n in handed - stored - told.answers["duplicate"]),
         *(f"message {n} is in the stream {count} times" for n, count in times.items() if count > 1),
         *(f"message {one.n} has another body" for one in entries if one.body != bodies([one.n])[0]),
-        *(f"message {n} was told to be stored, and is not" for n in stored - set(times)),
+        *(f"message {n} was reported as stored, but is missing" for n in stored - set(times)),
     ]

@@ -1,7 +1,7 @@
-"""A Redis or Valkey server of one's own, for the benchmark of the recipe and for the tests.
+"""Runs a private Redis or Valkey server for benchmarks and tests.
 
-It listens on loopback only. Directory and port stay the same through `kill` and `restart`. `stop` ends what was started, and so
-does the kernel when the thread that started it is gone.
+The server listens only on loopback, and keeps its directory and port across `kill` and `restart`. It runs until `stop`, or
+until the kernel kills it because the thread that started it has exited.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ PR_SET_PDEATHSIG = 1
 SETTINGS = {
     "save": '""', "protected-mode": "yes", "daemonize": "no", "logfile": "server.log", "repl-diskless-sync-delay": "0",
 }  # fmt: skip
-"""Unless asked otherwise: no snapshots by time, and a replica is filled without waiting for others."""
+"""The defaults: no periodic snapshots, and a replica's initial sync starts without waiting for other replicas."""
 
 _libc = ctypes.CDLL(None)
 
 
 def find_server(name: str = "redis-server") -> Path | None:
-    """The binary `name`: the environment variable of that name (REDIS_SERVER), beside this Python, or on the PATH."""
+    """Find the binary `name` through its environment variable (such as REDIS_SERVER), in this Python's prefix or on PATH."""
     asked = os.environ.get(name.upper().replace("-", "_"))
     if asked:
         return Path(asked)
@@ -49,10 +49,10 @@ def find_server(name: str = "redis-server") -> Path | None:
 
 
 class RedisServer:
-    """One server. `start` it, or use it in `with`; `settings` are lines of redis.conf: {"appendonly": "yes"}."""
+    """One server. Call `start` or use `with`. `settings` are redis.conf directives, such as {"appendonly": "yes"}."""
 
     def __init__(self, binary: Path, directory: Path, settings: Mapping[str, str] | None = None) -> None:
-        """`directory` is made if it is not there, and stays; nothing is started yet."""
+        """Choose a port without starting the server. `start` creates `directory` if needed, and it is never removed."""
         self.binary = binary
         self.directory = directory
         self.settings = dict(settings or {})
@@ -73,24 +73,24 @@ class RedisServer:
 
     @property
     def url(self) -> str:
-        """What redis-py's `from_url` takes, with the password if there is one."""
+        """The URL for redis-py's `from_url`, including the password if one is set."""
         password = self.settings.get("requirepass")
         return f"redis://:{password}@{self.address}/0" if password else f"redis://{self.address}/0"
 
     @property
     def pid(self) -> int:
-        """The process that runs now. Raises `Unavailable` when none does."""
+        """The server's PID. Raises `Unavailable` if the server is not running."""
         if self._process is None:
             raise Unavailable(f"no server runs on {self.address}: start it first")
         return self._process.pid
 
     @property
     def runs(self) -> bool:
-        """Whether the process is there."""
+        """Whether the server process is alive."""
         return self._process is not None and self._process.poll() is None
 
     def start(self) -> None:
-        """Start it, and wait until it has loaded its data and answers. Raises `Unavailable`, with its last words, otherwise."""
+        """Start the server and wait until it has loaded its data. Raises `Unavailable` with the end of its log on failure."""
         self.directory.mkdir(parents=True, exist_ok=True)
         settings = {**SETTINGS, **self.settings, "bind": HOST, "port": str(self.port), "dir": str(self.directory)}
         configuration = self.directory / "server.conf"
@@ -108,16 +108,16 @@ class RedisServer:
         except OSError as error:
             raise Unavailable(f"{self.binary} cannot be started: {error.strerror or error}") from None
         deadline = time.monotonic() + limits.SERVER_TIMEOUT_S
-        while not (self.answers() and self.runs):  # who answers may be somebody else, who took the port
+        while not (self.answers() and self.runs):  # another process may have taken the port and responded
             if not self.runs or time.monotonic() > deadline:
                 self.kill()
                 raise Unavailable(f"{self.binary} on {self.address} did not come up: {self._last_words()}")
             time.sleep(limits.TICK_S)
 
     def answers(self) -> bool:
-        """Whether it answers a PING now, and does not load its data any more."""
+        """Return whether the server has finished loading its data and responds to PING."""
         password = self.settings.get("requirepass", "").encode()
-        # Without the password it would ask for that first, also while it loads its data.
+        # Authenticate first, because otherwise an authentication error would hide that the data is still loading.
         login = b"*2\r\n$4\r\nAUTH\r\n$%d\r\n%b\r\n" % (len(password), password) if password else b""
         try:
             with socket.create_connection((HOST, self.port), timeout=1.0) as connection:
@@ -128,15 +128,15 @@ class RedisServer:
         return b"+PONG" in answer
 
     def kill(self) -> None:
-        """`kill -9`, and wait for the end; nothing happens when it is gone already."""
+        """Send SIGKILL and wait for the process to exit. Does nothing if it is not running."""
         self._end(signal.SIGKILL)
 
     def stop(self) -> None:
-        """End it in peace (it writes what it has to write); with SIGKILL when it does not end."""
+        """Shut the server down gracefully with SIGTERM, and send SIGKILL after a timeout."""
         self._end(signal.SIGTERM)
 
     def restart(self, settings: Mapping[str, str] | None = None) -> None:
-        """Start it again on the same data and port, after killing it if it still runs; `settings` change some of the former."""
+        """Kill the server if it is running, and start it with the same data and port. `settings` override earlier ones."""
         self.kill()
         self.settings.update(settings or {})
         self.start()
@@ -146,7 +146,7 @@ class RedisServer:
         if process is None:
             return
         process.send_signal(by)
-        process.send_signal(signal.SIGCONT)  # a paused one hears nothing else but SIGKILL
+        process.send_signal(signal.SIGCONT)  # a suspended process cannot handle SIGTERM
         try:
             process.wait(limits.SERVER_TIMEOUT_S)
         except subprocess.TimeoutExpired:
@@ -156,10 +156,10 @@ class RedisServer:
     def _last_words(self) -> str:
         log = self.directory / "server.log"
         if not log.exists():
-            return "it said nothing (a setting that it does not know?)"
+            return "it wrote no log (is a setting unknown to it?)"
         return " / ".join(log.read_text(errors="replace")[-LOG_TAIL_BYTES:].split("\n")).strip(" /")
 
 
 def end_with_the_parent() -> None:
-    """Runs in the child: the kernel ends it when the thread that starts it ends."""
+    """Ask the kernel to kill this child process when the thread that started it exits."""
     _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -1,6 +1,6 @@
-"""What a benchmark says: for people a headline, a table and a picture, for programs one JSON object whose keys stay.
+"""Benchmark output: a headline, a table and a plot for people, and a JSON object with stable keys for programs.
 
-A rate is never printed without what the verification of the same run found, and a run that found something says so first.
+Every rate is printed with the verification result of the same run. A run with anomalies reports them first.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from trilogue.cluster.commands.show import Paper
 
 @dataclass(frozen=True, slots=True)
 class Latency:
-    """Milliseconds: the percentiles 50, 99 and 99.9, and the longest. All are 0 when nothing was timed."""
+    """The 50th, 99th and 99.9th percentiles and the maximum, in ms. All are 0 if nothing was timed."""
 
     p50: float = 0.0
     p99: float = 0.0
@@ -36,20 +36,20 @@ class Latency:
 
     @classmethod
     def of(cls, waits_ns: Ints) -> Latency:
-        """Each figure is a wait that occurred, and none flatters: between two waits it is the longer one."""
+        """Compute the percentiles without interpolation, by rounding up to the next observed latency."""
         if not len(waits_ns):
             return cls()
         return cls(*(round(float(ns) / 1e6, 4) for ns in np.percentile(waits_ns, (50, 99, 99.9, 100), method="higher")))
 
 
 def spread(values: Sequence[float]) -> dict[str, float]:
-    """The median (of an even number, the higher of the two in the middle) and the longest."""
+    """Return the median (the higher middle value for an even count) and the maximum."""
     return {"p50": sorted(values)[len(values) // 2], "max": max(values)}
 
 
 @dataclass(frozen=True, slots=True)
 class CpuUs:
-    """Microseconds of processor time a message, user and system, of all processes of the role; None where it is not known."""
+    """User plus system CPU time per message, in µs, summed over each role's processes, or None if unknown."""
 
     client: float | None
     session: float | None
@@ -57,14 +57,14 @@ class CpuUs:
 
     @property
     def total(self) -> float | None:
-        """All roles together; None if one of them is not known."""
+        """The sum over all roles, or None if any is unknown."""
         parts = (self.client, self.session, self.store)
         return None if None in parts else sum(part for part in parts if part is not None)
 
 
 @dataclass(frozen=True, slots=True)
 class FloorFigures:
-    """What no system on this machine can beat, measured in the same run."""
+    """The hardware baseline measured in the same run."""
 
     latency_ms_p50: float
     messages_per_s: float
@@ -72,9 +72,7 @@ class FloorFigures:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What `--json` writes. `seconds` runs from the first hand-over to the last ack. `own` are the keys of one command
-    alone.
-    """
+    """The result that `--json` writes. `seconds` runs from the first send to the last ack; `own` has command-specific keys."""
 
     command: str
     commit: str
@@ -93,19 +91,19 @@ class Result:
     own: Mapping[str, Any] = field(default_factory=dict)
 
     def as_json(self) -> dict[str, Any]:
-        """The object: `own` keys stand beside the others, after them. A row has no rows."""
+        """Return the JSON object, with the `own` keys appended at the top level."""
         values = {one.name: _plain(getattr(self, one.name)) for one in fields(self) if one.name not in ("rows", "own")}
         return {**values, "rows": [row.as_row() for row in self.rows], **_plain(self.own)}
 
     def as_row(self) -> dict[str, Any]:
-        """The same, as a row of another result."""
+        """Return the JSON object without `rows`, for nesting in another result."""
         values = self.as_json()
         del values["rows"]
         return values
 
     @property
     def of_the_floor(self) -> float:
-        """The rate as a part of the floor's."""
+        """The rate as a fraction of the baseline rate."""
         return self.messages_per_s / self.floor.messages_per_s
 
 
@@ -122,18 +120,18 @@ def _plain(value: Any) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """A result, and what a person is told of it.
+    """A result and its human-readable presentation.
 
-    `answer` is the headline; `read` says what was read back and compared. `rows` are (name, value, explanation), before the
-    rows that every result has; `span` says from when to when its rate was measured. `also` counts anomalies besides the
-    result's. `panels` are the picture, from left to right; a list is one above the other. `tables` replace the usual table.
+    `answer` is the headline, and `read` describes what was verified. `rows` are (name, value, explanation) and precede the
+    standard rows, unless `tables` replaces them all. `span` describes the interval over which the rate was measured. `also`
+    counts additional anomalies. `panels` are plotted from left to right, and a nested list is stacked vertically.
     """
 
     result: Result
     answer: str
     read: str = ""
     rows: Sequence[tuple[str, str | Text, str]] = ()
-    span: str = "first hand-over to last ack"
+    span: str = "first send to last ack"
     roles: Mapping[str, str] = field(default_factory=lambda: {"client": "client", "session": "session", "store": "store"})
     also: Mapping[str, int] = field(default_factory=dict)
     examples: Sequence[str] = ()
@@ -144,12 +142,12 @@ class Outcome:
 
     @property
     def failed(self) -> bool:
-        """Whether something was found that makes all figures of the run worthless."""
+        """Whether verification found an anomaly, which invalidates all figures of the run."""
         return any((self.result.lost, self.result.duplicated, self.result.reordered, *self.also.values()))
 
     @property
     def headline(self) -> str:
-        """The answer and the verdict on one line, with " · " between them."""
+        """The main figure and the verdict on one line, separated by " · "."""
         result = self.result
         found = {"lost": result.lost, "duplicated": result.duplicated, "reordered": result.reordered, **self.also}
         verdict = ", ".join(f"{name} {count}" for name, count in found.items())
@@ -186,7 +184,7 @@ def show(outcome: Outcome, console: Console) -> None:
 
 
 def machine_line(machine: Mapping[str, Any]) -> str:
-    """The machine on one line."""
+    """Format the machine description as one line."""
     return (
         f"{machine['cpu']} · {machine['cores']} cores · {machine['memory_gib']} GiB · {machine['kernel']} · "
         f"Python {machine['python']} · {machine['filesystem']}"
@@ -208,7 +206,7 @@ def _one(outcome: Outcome) -> Table:
         table.add_row("floor", f"{floor.messages_per_s:,.0f} messages/s", f"{floor.latency_ms_p50:.3f} ms p50, in this run")
         shares = [f"{name} {microseconds(getattr(cpu, role))}" for role, name in outcome.roles.items()]
         total = microseconds(cpu.total)
-        table.add_row("processor", total if cpu.total is None else f"{total} a message", ", ".join(shares))
+        table.add_row("processor", total if cpu.total is None else f"{total} per message", ", ".join(shares))
     return table
 
 
@@ -250,23 +248,23 @@ def verdict_cell(verdict: Verdict) -> Text:
 
 
 def microseconds(used: float | None) -> str:
-    """Processor time; what is not known is never shown as 0."""
+    """Format a CPU time given in µs. None is shown as "not known", never as 0."""
     return "not known" if used is None else f"{used:.2f} µs" if used < 100 else f"{used:.0f} µs"
 
 
 class Progress:
-    """Where a long benchmark is, on one line of standard error if that is a terminal: ``with Progress() as progress:``."""
+    """A one-line progress bar on stderr, shown only on a terminal. Use it as a context manager."""
 
     def __init__(self) -> None:
         console = Paper(stderr=True)
         columns = SpinnerColumn(), TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
         self._bars = Bars(*columns, console=console, transient=True, disable=not console.is_terminal)
         self._task: TaskID | None = None
-        self.about = ""  # stands before each phase
+        self.about = ""  # prefix of each phase name
         self.now = "starting"
 
     def phase(self, name: str, done: int = 0, total: int = 0) -> None:
-        """The work is in phase `name`, at `done` of `total`; 0: nobody knows how long it takes."""
+        """Show phase `name` at `done` of `total` steps. A `total` of 0 means unknown."""
         if self.about + name != self.now or self._task is None:
             self.now = self.about + name
             if self._task is not None:

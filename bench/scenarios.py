@@ -1,6 +1,6 @@
-"""The benchmarks: what each of them starts, sends and does, and what is said and drawn of it.
+"""The benchmark scenarios. Each one starts a system, runs a load, and returns what to print and plot.
 
-Each function is the command of the same name: its options are the command's (``cli``), where their defaults and bounds stand.
+Each public function implements the command of the same name in ``cli``, which defines the options' defaults and bounds.
 """
 
 from __future__ import annotations
@@ -55,24 +55,24 @@ BODY_BYTES: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class Bench:
-    """What all scenarios are given: where to measure, the seed of what is sent, and who is told how far it is."""
+    """The arguments common to all scenarios: where to measure, the workload seed, and the progress display."""
 
     where: Where
     seed: int
     progress: Progress
 
     def system(self) -> contextlib.AbstractContextManager[System]:
-        """The system to measure."""
+        """Return a context manager that provides the system to measure."""
         return running_system(self.where, self.progress)
 
 
 def _warm_up_of(messages: int) -> int:
-    """Enough for connections, caches and interpreters to be warm, and never the greater part of a short run."""
+    """Return the number of warm-up messages: enough to warm connections and caches, but at most a tenth of the run."""
     return min(limits.WARM_UP_MESSAGES, max(1, messages // 10))
 
 
 def _rate_outcome(run: Run[Report], result: Result, read: str = "") -> Outcome:
-    """The outcome of a load that was sent as fast as it was taken."""
+    """Build the outcome of a load that was sent at the maximum rate."""
     report = run.report
     acked_at_s = (report.acked_ns - report.began_ns) / 1e9
     return Outcome(
@@ -92,7 +92,7 @@ def _rate_outcome(run: Run[Report], result: Result, read: str = "") -> Outcome:
 
 
 def throughput(bench: Bench, *, messages: int, sessions: int, body_bytes: int, outbox: str = "memory") -> Outcome:
-    """As many messages as one client can send, a future for each."""
+    """Measure the maximum send rate of one client, with a future per message."""
     warm_up = _warm_up_of(messages)
     settings = {
         "sessions": sessions, "body_bytes": body_bytes, "outbox": "memory" if outbox == "memory" else "file",
@@ -105,7 +105,7 @@ def throughput(bench: Bench, *, messages: int, sessions: int, body_bytes: int, o
 
 
 def latency(bench: Bench, *, messages: int) -> Outcome:
-    """One message in flight: how long from hand-over to ack."""
+    """Measure the time from send to ack with one message in flight."""
     warm_up = 500
     settings = {"sessions": 1, "body_bytes": BODY_BYTES, "outbox": "memory", "in_flight": 1, "seed": bench.seed}
     with bench.system() as system:
@@ -116,7 +116,7 @@ def latency(bench: Bench, *, messages: int) -> Outcome:
     curves = {"trilogue, one message in flight": run.report.waits_ns, "floor, one frame in flight": run.floor_ns}
     return Outcome(
         result=result,
-        answer=f"{result.latency_ms.p50:.3f} ms (p50) from hand-over to three disks and back, {ratio:.2f} × the floor",
+        answer=f"{result.latency_ms.p50:.3f} ms (p50) from send to ack on three disks, {ratio:.2f} × the floor",
         read=f"{counted(messages, 'message')} read back",
         examples=run.report.verdict.examples,
         panels=[plots.percentiles(curves)],
@@ -124,7 +124,7 @@ def latency(bench: Bench, *, messages: int) -> Outcome:
 
 
 def replay(bench: Bench, *, file: Path) -> Outcome:
-    """A real conversation: one client speaks for all of its senders."""
+    """Replay a recorded conversation through one client, which sends on behalf of all its senders."""
     lines = read_conversation(file)
     sessions, senders = len({line.session for line in lines}), len({line.sender for line in lines})
     settings = {"file": file.name, "sessions": sessions, "senders": senders, "outbox": "memory", "seed": bench.seed}
@@ -138,19 +138,19 @@ def replay(bench: Bench, *, file: Path) -> Outcome:
         counts[line.session] = counts.get(line.session, 0) + 1
     fullest = dict(sorted(counts.items(), key=lambda item: -item[1])[: plots.BARS_MAX])
     title = (
-        f"{len(counts)} sessions" if len(fullest) == len(counts) else f"The {len(fullest)} fullest of {len(counts)} sessions"
+        f"{len(counts)} sessions" if len(fullest) == len(counts) else f"The {len(fullest)} largest of {len(counts)} sessions"
     )
     failovers = "unknown" if run.failovers is None else run.failovers
-    rows = [("failovers", str(failovers), "SessionActors that were replaced meanwhile")]
+    rows = [("failovers", str(failovers), "SessionActors replaced during the run")]
     rates, latencies = outcome.panels[0], plots.percentiles({"replay": run.report.waits_ns})
     panels = [plots.bars(title, "messages", fullest), [rates, latencies]]
     return replace(outcome, rows=rows, panels=panels, widths=(3, 2), height=6.4)
 
 
 def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) -> Outcome:
-    """The same load on systems of more and more partitions, each one fresh."""
-    # A client that fills its outbox before it gives way makes batches of one size for any number of partitions; with small
-    # bursts more partitions mean smaller batches, and the rows would compare batch sizes.
+    """Run the same load on a fresh system for each partition count."""
+    # Filling the outbox before yielding keeps the batch size independent of the partition count. With small bursts, more
+    # partitions would mean smaller batches, and the rows would compare batch sizes.
     burst = DEFAULT_LIMITS.outbox_messages_max
     settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "outbox": "memory", "burst_messages": burst, "seed": bench.seed}
     warm_up = _warm_up_of(messages)
@@ -170,7 +170,7 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
     partitions = counted(counts[0], "partition") if len(counts) == 1 else f"{counts[0]} to {counts[-1]} partitions"
     answer = f"{result.messages_per_s:,.0f} messages/s over {partitions}"
     if len(rows) > 1 and first is not None and last is not None:
-        answer = f"{last / first - 1:+.1%} processor time a message from {partitions}"
+        answer = f"{last / first - 1:+.1%} CPU time per message from {partitions}"
     return Outcome(
         result=result,
         answer=answer,
@@ -183,7 +183,7 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
 
 
 def _together(runs: Sequence[Run[Report]], settings: Mapping[str, Any]) -> Result:
-    """All runs as one result: sums, means over all messages, and the percentiles of all timed acks."""
+    """Merge the runs into one result, with totals, per-message means and the percentiles of all timed acks."""
     verdict, floor, cpu_s = Verdict(), runs[0].floor, dict[str, float | None]()
     for run in runs:
         verdict.add(run.report.verdict)
@@ -201,7 +201,7 @@ def _together(runs: Sequence[Run[Report]], settings: Mapping[str, Any]) -> Resul
 
 @contextlib.contextmanager
 def _new_outbox(path: str) -> Iterator[str | None]:
-    """A new outbox file at `path`, removed afterwards; None for "memory". Raises `UsageError` if there is one already."""
+    """Yield the path of a new outbox file and remove it afterwards, or None for "memory". Raises `UsageError` if it exists."""
     if path == "memory":
         yield None
         return
@@ -209,7 +209,7 @@ def _new_outbox(path: str) -> Iterator[str | None]:
     if file.exists():
         raise UsageError(f"--outbox {path} exists: name a new file, which is removed afterwards")
     if not os.access(file.parent, os.W_OK):
-        raise UsageError(f"--outbox {path}: {file.parent} is no directory that can be written")
+        raise UsageError(f"--outbox {path}: {file.parent} is not a writable directory")
     try:
         yield str(file)
     finally:
@@ -221,7 +221,7 @@ def _new_outbox(path: str) -> Iterator[str | None]:
 
 
 def fanout(bench: Bench, *, readers: int, processes: int, messages: int, body_bytes: int, rate: int) -> Outcome:
-    """One session with many readers, who all follow it live."""
+    """Measure live delivery from one session to many readers."""
     if processes > readers:
         raise UsageError(f"--processes {processes}: at most as many as readers, {readers}")
     settings = {
@@ -240,15 +240,15 @@ def fanout(bench: Bench, *, readers: int, processes: int, messages: int, body_by
     return _reading_outcome(
         run, result, f"{deliveries}, {lag.p50:.0f} ms behind (p50)",
         [
-            ("lag", f"{lag.p50:.1f} ms p50", f"p99 {lag.p99:.1f}, longest {lag.max:.1f}; hand-over to the reader's code"),
-            ("behind", counted(run.report.behind_messages_max, "message"), "the slowest reader behind what was acked, at most"),
+            ("lag", f"{lag.p50:.1f} ms p50", f"p99 {lag.p99:.1f}, longest {lag.max:.1f}; from send to the reader's code"),
+            ("behind", counted(run.report.behind_messages_max, "message"), "largest backlog of the slowest reader"),
         ],
         [plots.percentiles({"delivery": run.report.lags_ns, "ack": run.report.waits_ns})],
     )  # fmt: skip
 
 
 def catchup(bench: Bench, *, messages: int, body_bytes: int, rate: int) -> Outcome:
-    """One reader that is far behind, and a writer that goes on meanwhile."""
+    """Measure how fast a lagging reader catches up while a writer keeps sending."""
     settings = {"behind_messages": messages, "body_bytes": body_bytes, "offered_messages_per_s": rate, "seed": bench.seed}
     with bench.system() as system:
         workload = at_random(messages, 1, body_bytes, bench.seed, system.prefix)
@@ -258,16 +258,15 @@ def catchup(bench: Bench, *, messages: int, body_bytes: int, rate: int) -> Outco
     caught = f"{result.own['deliveries_per_s']:,.0f} messages/s to a reader {run.report.behind_messages_max:,} behind"
     ratio = result.latency_ms.p99 / (alone.p99 or 1)
     return _reading_outcome(
-        run, result, f"{caught}; the writer's p99 is {ratio:.2f} × what it is without",
-        [("writer alone", f"{alone.p50:.2f} ms p50", f"p99 {alone.p99:.2f}, longest {alone.max:.2f}; below: meanwhile")],
-        [plots.percentiles({"writer alone": run.report.alone_ns, "writer meanwhile": run.report.waits_ns})],
+        run, result, f"{caught}; the writer's p99 is {ratio:.2f} × its p99 without the reader",
+        [("writer alone", f"{alone.p50:.2f} ms p50", f"p99 {alone.p99:.2f}, longest {alone.max:.2f}; below: during catch-up")],
+        [plots.percentiles({"writer alone": run.report.alone_ns, "writer during catch-up": run.report.waits_ns})],
     )  # fmt: skip
 
 
 def _reading(run: Run[DeliveryReport], command: str, readers: int, processes: int, **own: Any) -> Result:
-    """`deliveries` are those of the measured span, which ends with the slowest reader's last one. `lag_ms` runs from a
-    message's hand-over until a reader's code has it: of the oldest message of each batch that a reader took.
-    """
+    """Build the result of a reading benchmark. `deliveries` covers the timed span, which ends with the last delivery. `lag_ms`
+    is the time from submission to receipt by the reader's code, for the oldest message of each batch."""
     report, cpu_s = run.report, run.report.cpu_s
 
     def each(used_s: float | None) -> float | None:
@@ -300,13 +299,13 @@ def _reading_outcome(
     shares = ", ".join(f"{role} {microseconds(used)}" for role, used in own["cpu_us_per_delivery"].items())
     return Outcome(
         result=result, answer=answer, read=f"{own['deliveries']:,} deliveries checked",
-        rows=[deliveries, *rows, ("a delivery", "", shares)], examples=run.report.verdict.examples, panels=panels,
+        rows=[deliveries, *rows, ("per delivery", "", shares)], examples=run.report.verdict.examples, panels=panels,
     )  # fmt: skip
 
 
 def table(bench: Bench, *, messages: int, body_bytes: int) -> Outcome:
-    """One session as a table, from a warm store."""
-    from trilogue.bench.tables import read_tables  # only these two need Arrow
+    """Measure reading one session into an Arrow table from a warm store."""
+    from trilogue.bench.tables import read_tables  # only `table` and `export` need Arrow
 
     settings = {"table_messages": messages, "body_bytes": body_bytes, "seed": bench.seed}
     with bench.system() as system:
@@ -325,7 +324,7 @@ def table(bench: Bench, *, messages: int, body_bytes: int) -> Outcome:
 
 
 def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Outcome:
-    """Everything as Parquet files beside the stores, by a process of its own."""
+    """Measure a full export to Parquet files on the stores' disk, run in a separate process."""
     from trilogue.bench.tables import export_all
 
     if messages < sessions:
@@ -347,7 +346,7 @@ def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Ou
         answer=f"{result.messages_per_s:,.0f} messages/s into {files}, {grew_mib:,.0f} MiB above start",
         read=f"{counted(result.messages, 'message')} read back",
         rows=[
-            ("memory", f"{grew_mib:+,.0f} MiB", "resident, at most, of the exporting process"),
+            ("memory", f"{grew_mib:+,.0f} MiB", "peak resident growth of the exporting process"),
             ("files", f"{report.files:,}", f"{report.file_bytes / 1e6:,.0f} MB; every row read back by pyarrow alone"),
         ],
         span="from the call to the last file",
@@ -359,7 +358,7 @@ def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Ou
 
 
 def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> Outcome:
-    """One client that sends on and on, while one actor after another is killed: how long until messages are acked again."""
+    """Measure how long acks stall when actors are killed in turn while one client keeps sending."""
     settings = {
         "kill": kill, "pause_s": limits.PAUSE_S if pause else 0, "sessions": 64, "body_bytes": BODY_BYTES, "outbox": "memory",
         "offered_messages_per_s": limits.OFFERED_PER_S, "in_flight_max": limits.IN_FLIGHT_MAX, "seed": bench.seed,
@@ -396,12 +395,12 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> Outcome:
         ),
         ("", counted(kills, "time"), each),
         ("longest gap", f"{how.longest_gap_ms:,.0f} ms", "between two acks of one partition, in the whole run"),
-        ("whole again", f"{whole['p50']:.1f} s p50", f"longest {whole['max']:.1f}; every actor and every copy is back"),
+        ("full recovery", f"{whole['p50']:.1f} s p50", f"longest {whole['max']:.1f}; every actor and every copy is back"),
         ("epochs", f"{sum(map(len, how.epochs))} acked", epochs),
     ]
     if pause and kill == "session":
         taken = sum(epoch > fault.victim.epoch for fault, epoch in zip(faults.made, how.ended_by, strict=True))
-        rows.append(("taken over", f"{taken} of {kills}", "pauses in which another writer stepped in"))
+        rows.append(("taken over", f"{taken} of {kills}", "pauses in which another writer took over"))
     word = "pause" if pause else "kill"
     return Outcome(
         result=result,
@@ -418,25 +417,25 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> Outcome:
     )
 
 
-# ------------------------------------------------------------------ systems at rest
+# ------------------------------------------------------------------ idle systems
 
 
 class Empty:
-    """An actor that does nothing. It is not free: Ray wakes its process about a hundred times a second."""
+    """An actor that does nothing. It still uses CPU, because Ray wakes its process about 100 times per second."""
 
     async def pid(self) -> int:
-        """Its process."""
+        """Return the actor's PID."""
         return os.getpid()
 
 
 def idle(bench: Bench, *, seconds: int, after: int) -> Outcome:
-    """What a system costs that nobody uses, against as many empty actors on the same Ray at the same time."""
+    """Measure an idle system's CPU use against the same number of empty actors, on the same Ray at the same time."""
     settings = {"idle_s": seconds, "after_s": after, "seed": bench.seed}
     with bench.system() as system:
         run = measure(system, bench.progress, settings, send_all, at_random(20_000, 64, BODY_BYTES, bench.seed))
         pids = {name: int(one["pid"]) for name, one in system.status()["actors"].items()}
         with _empty_actors(len(pids)) as empty:
-            _wait(bench.progress, after, "letting the system come to rest")
+            _wait(bench.progress, after, "waiting for the system to become idle")
             actors_percent, empty_percent = _percents(bench.progress, seconds, [[*pids.values()], empty])
     result = run.result("idle", actors=len(pids), actors_percent=actors_percent, empty_percent=empty_percent)
     more = f"{actors_percent - empty_percent:.1f} % of a core more than as many empty Ray actors"
@@ -448,7 +447,7 @@ def idle(bench: Bench, *, seconds: int, after: int) -> Outcome:
 
 
 def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: int, seconds: int) -> Outcome:
-    """The same load without a group of handlers, and with one: a worker, and its neighbour."""
+    """Measure the same load with and without a handler group of two workers, one active and one standby."""
     warm_up, progress = _warm_up_of(messages), bench.progress
     settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "workers": 2, "seed": bench.seed}
     plain, load = (evenly(warm_up + messages, sessions, BODY_BYTES, bench.seed, name) for name in ("plain/", handled.PREFIX))
@@ -477,7 +476,7 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
 
 
 def _idle_group(system: System, progress: Progress, seconds: int) -> dict[str, float]:
-    """How much of a core two idle workers use, two empty Ray actors, and the SessionActors and stores meanwhile."""
+    """Return the CPU use, in percent of a core, of two idle workers, two empty Ray actors, and the system's actors."""
     with _empty_actors(2) as empty:
         workers = carry_out(progress, handled.first_handled, system.target)
         _until_idle(system, progress)
@@ -497,14 +496,14 @@ def _handlers_outcome(result: Result, verdict: Verdict, curves: Mapping[str, Any
 
     def held(role: str, name: str) -> tuple[str, str, str]:
         first_half = memory[role][: len(memory[role]) // 2 + 1]
-        return name, f"{max(memory[role]):.0f} MiB", f"of memory at most; {max(first_half):.0f} in the first half"
+        return name, f"{max(memory[role]):.0f} MiB", f"peak memory; {max(first_half):.0f} in the first half"
 
     rows = [
         ("plain", f"{own['plain_per_s']:,.0f} messages/s", "the same load, while no worker runs"),
-        ("one alone", *latency("_alone", "until a reader has its commit")),
-        ("in a row", *latency("", "each right after the last one")),
-        ("in trouble", f"{beside.p99:.2f} ms p99", f"beside a parked and a slow session; {one.p99:.2f} without them"),
-        ("a kill", f"{stall.p50:.0f} ms p50", f"longest {stall.max:.0f}; until the neighbour has handled a later message"),
+        ("when idle", *latency("_alone", "until a reader has its commit")),
+        ("back to back", *latency("", "each right after the last one")),
+        ("with failures", f"{beside.p99:.2f} ms p99", f"beside a parked and a slow session; {one.p99:.2f} without them"),
+        ("a kill", f"{stall.p50:.0f} ms p50", f"longest {stall.max:.0f}; until the standby has handled a later message"),
         ("restart", f"{own['restart_s']:.1f} s", "from `app.start` of two new actors to the first commit"),
         held("worker", "a worker"),
         held("session", "a SessionActor"),
@@ -523,7 +522,7 @@ def _handlers_outcome(result: Result, verdict: Verdict, curves: Mapping[str, Any
 
 @contextlib.contextmanager
 def _empty_actors(count: int) -> Iterator[list[int]]:
-    """The processes of so many Ray actors that do nothing."""
+    """Start `count` empty Ray actors and yield their PIDs."""
     import ray
 
     remote: Any = ray.remote(num_cpus=0)(Empty)
@@ -532,9 +531,9 @@ def _empty_actors(count: int) -> Iterator[list[int]]:
 
 
 def _percents(progress: Progress, seconds: int, groups: Sequence[Sequence[int]]) -> list[float]:
-    """How much of a core each group of processes uses from now on. Raises `Unavailable` if one of them ends."""
+    """Measure each process group's CPU use over `seconds`, in percent of a core. Raises `Unavailable` if a process exits."""
     began, before = time.monotonic(), [cpu_s_of(pids) for pids in groups]
-    _wait(progress, seconds, "measuring the system at rest")
+    _wait(progress, seconds, "measuring the idle system")
     passed_s, used = time.monotonic() - began, [cpu_s_of(pids) for pids in groups]
     if None in (*before, *used):
         raise Unavailable("an actor was replaced meanwhile: the system was not at rest; measure again")
@@ -548,16 +547,16 @@ def _wait(progress: Progress, seconds: int, what: str) -> None:
 
 
 def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> Outcome:
-    """Very many sessions that lie idle: what they cost in memory, at a restart of everything, and when somebody comes back.
+    """Measure the cost of many idle sessions: memory, the time of a full restart, and the latency of a first access.
 
-    Memory is what a process has for itself (its unique set size), when all are idle. A restart begins with `trilogue up` after
-    everything was killed, and ends with the first ack; a client tries from the beginning on.
+    Memory is each process's unique set size while idle. A restart is timed from `trilogue up`, after all processes were killed,
+    to the first ack of a client that retries from the start.
     """
     each, asked = 3, min(limits.ASKED_SESSIONS, sessions // 4)
     drawn = random.Random(bench.seed).sample(range(sessions), min(sessions, 2 * asked + limits.READ_BACK_SESSIONS))
     workload = in_rounds(each, sessions, body_bytes, bench.seed)
     filled = workload.messages
-    # The last messages are for sessions that have been idle since.
+    # Append one message for each of `asked` sessions that stay cold until after the restart.
     more = replace(workload, order=np.concatenate([workload.order, drawn[asked : 2 * asked]]))
     settings = {"sessions": sessions, "messages_each": each, "body_bytes": body_bytes, "outbox": "memory", "seed": bench.seed}
     progress = bench.progress
@@ -609,10 +608,10 @@ def _sessions_outcome(
     rows = []
     for one in memory:
         parts = f"empty {one['empty_mib']:.0f}, idle with all {one['full_mib']:.0f}, restarted {one['restarted_mib']:.0f}"
-        rows.append((one["name"], f"{grew[one['name']]:+,.0f} MiB", f"{parts}, read {one['read_mib']:.0f}; of its own (USS)"))
+        rows.append((one["name"], f"{grew[one['name']]:+,.0f} MiB", f"{parts}, read {one['read_mib']:.0f}; private (USS)"))
     rows += [
         ("restart", f"{full_s:.1f} s", f"{empty_s:.1f} with an empty log; `up` after kill -9 of all, to the first ack"),
-        ("idle", f"after {idle_after_s:.0f} s", "the actors were busy for so long after the last ack"),
+        ("idle", f"after {idle_after_s:.0f} s", "from the last ack until the actors were idle"),
     ]
     for name, ms in cold.items():
         what = f"p99 {ms.p99:.2f}, longest {ms.max:.2f}; the first of {len(woken.pages_ns):,} cold sessions"
@@ -627,17 +626,17 @@ def _sessions_outcome(
         examples=run.report.verdict.examples,
         panels=[
             plots.percentiles({"first history": woken.pages_ns, "first send": woken.sends_ns}),
-            plots.bars("Memory over the empty system", "MiB of its own (USS)", grew, colours, "{:+.0f}"),
+            plots.bars("Memory over the empty system", "private MiB (USS)", grew, colours, "{:+.0f}"),
         ],
     )
 
 
 def _restart(place: Standing, system: System, progress: Progress, what: str) -> tuple[System, float]:
-    """Kill everything and start it; how many seconds passed until the first ack."""
+    """Kill all processes and restart the system. Return the system and the seconds until the first ack."""
     progress.phase(f"killing everything: {what}")
     place.kill()
     with Worker(first_ack, system.target) as client:
-        next(client.words())  # it tries
+        next(client.words())  # wait until the client has started retrying
         progress.phase(f"restarting with {what}")
         began_ns = time.monotonic_ns()
         beginning = place.begin()
@@ -651,19 +650,18 @@ def _restart(place: Standing, system: System, progress: Progress, what: str) -> 
 
 
 def _pids(system: System) -> dict[str, int]:
-    """The processes of SessionActors and stores, by name: an actor may have been replaced."""
+    """Return the current PIDs of the SessionActors and stores, by name. They change when an actor is replaced."""
     actors = system.status()["actors"]
     return {name: int(one["pid"]) for name, one in actors.items() if one.get("role") in ROLES and one.get("pid")}
 
 
 def _own_mib(system: System) -> dict[str, float]:
-    """The memory that each process has for itself alone: shared libraries are not in it."""
+    """Return each actor's unique set size in MiB, which excludes shared libraries."""
     return {name: psutil.Process(pid).memory_full_info().uss / (1 << 20) for name, pid in _pids(system).items()}
 
 
 def _until_idle(system: System, progress: Progress) -> float:
-    """Wait until the actors have used next to nothing for a while, or until it is believed that they never will; how long that
-    took."""
+    """Wait until the actors have been idle for `QUIET_S`, or for `IDLE_TIMEOUT_S`. Return the seconds that they stayed busy."""
     pids = _pids(system).values()
     quiet_since = began = time.monotonic()
     used_s = cpu_s_of(pids)
@@ -671,7 +669,7 @@ def _until_idle(system: System, progress: Progress) -> float:
         progress.phase("waiting until all are idle", int(now - began))
         time.sleep(1.0)
         before_s, used_s = used_s, cpu_s_of(pids)
-        if used_s is None or before_s is None:  # one was replaced
+        if used_s is None or before_s is None:  # an actor was replaced
             pids = _pids(system).values()
         if used_s is None or before_s is None or used_s - before_s > limits.QUIET_CORES * len(pids):
             quiet_since = time.monotonic()
@@ -682,7 +680,7 @@ def _until_idle(system: System, progress: Progress) -> float:
 
 
 def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: int, seconds: int) -> Outcome:
-    """One gateway that checks tokens."""
+    """Measure one gateway with token authentication enabled."""
     settings = {"body_bytes": BODY_BYTES, "in_flight": 1, "idle": idle, "readers": readers, "sessions": sessions}
     with bench.system() as system, http.running(system.target, system.scratch) as served:
         target, progress = system.target, bench.progress
@@ -703,24 +701,24 @@ def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: i
         unread_ms=unread,
     )  # fmt: skip
     rows = [
-        ("plain send", f"{send.p50:.2f} ms p50", f"p99 {send.p99:.2f}; in turn with the POSTs"),
-        ("idle", f"{kib:.1f} KiB each", f"{percent:.1f} % of a core: {idle:,} readers, each of a session of its own"),
+        ("plain send", f"{send.p50:.2f} ms p50", f"p99 {send.p99:.2f}; interleaved with the POSTs"),
+        ("idle", f"{kib:.1f} KiB each", f"{percent:.1f} % of a core: {idle:,} readers, each on its own session"),
         ("crowd", f"{crowd.p50:.0f} ms p50", f"p99 {crowd.p99:.0f}; from a POST to each of {readers:,} readers"),
         ("unread", f"{unread.p50:.1f} ms p50", f"p99 {unread.p99:.1f}; {sessions:,} sessions in one call"),
     ]
     return Outcome(
         result=result, rows=rows, examples=run.report.verdict.examples, widths=(1, 1),
         panels=[plots.percentiles(dict([*curves.items()][at : at + 2])) for at in (0, 2)],
-        answer=f"{post.p50:.2f} ms (p50) for a POST, {post.p50 - send.p50:+.2f} beside a plain send",
+        answer=f"{post.p50:.2f} ms (p50) for a POST, {post.p50 - send.p50:+.2f} ms versus a plain send",
         read=f"all messages, {len(crowd_ns):,} deliveries and all counts compared", span="one POST at a time",
     )  # fmt: skip
 
 
-# ------------------------------------------------------------------ what trilogue is compared with
+# ------------------------------------------------------------------ points of comparison
 
 
 def floor(bench: Bench) -> Outcome:
-    """The floor by itself."""
+    """Measure only the hardware baseline."""
     with scratch_directory(bench.where) as directory:
         bench.progress.phase("measuring the floor")
         measured, machine = measure_floor(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
@@ -740,7 +738,7 @@ def floor(bench: Bench) -> Outcome:
 def redis_recipe(
     bench: Bench, *, messages: int, sessions: int, body_bytes: int, wait: int, crashes: int, compare: bool
 ) -> Outcome:
-    """The recipe on servers of its own, and what it loses. Raises `Unavailable` where there is no Redis."""
+    """Measure the Redis recipe's speed and crash losses on private servers. Raises `Unavailable` if Redis is not installed."""
     binary = find_server()
     if binary is None:
         raise Unavailable(
@@ -780,10 +778,10 @@ def redis_recipe(
         between, at_random_ = lost["kills_between"], lost["kills"] - lost["kills_between"]
         where = f"{lost['lost_between']} by {between} kills between SET NX and XADD, "
         where += f"{lost['lost_for_good'] - lost['lost_between']} by {at_random_} at random"
-        loss = Text(f"{lost['lost_for_good']} lost for good", "bold red" if lost["lost_for_good"] else "green")
+        loss = Text(f"{lost['lost_for_good']} permanently lost", "bold red" if lost["lost_for_good"] else "green")
         rows.append(("crashes", loss, f"{where}; of {counted(lost['messages'], 'message')}, second run"))
         rows.append(("", counted(lost["holes"], "hole"), "in the numbering: INCR was done, and nothing added"))
-        costs = {"kills of the sender": lost["kills"], "lost for good": lost["lost_for_good"], "holes": lost["holes"]}
+        costs = {"kills of the sender": lost["kills"], "permanently lost": lost["lost_for_good"], "holes": lost["holes"]}
         colours = (plots.QUIET, plots.RED, plots.AMBER)
         panels.append(plots.bars("Second run: what kills cost", f"of {lost['messages']:,} messages", costs, colours))
     rows.append(("one in flight", f"{single.p50:.2f} ms p50", f"p99 {single.p99:.2f}, p99.9 {single.p999:.2f}"))
@@ -805,7 +803,7 @@ def redis_recipe(
 
 @contextlib.contextmanager
 def _redis_servers(binary: Path, directory: Path, replicas: int) -> Iterator[list[RedisServer]]:
-    """A primary and its replicas, which have caught up; every server syncs each command to its disk before it answers."""
+    """Yield a primary and its caught-up replicas. Each server syncs every write to disk before it responds."""
     durable = {"appendonly": "yes", "appendfsync": "always", "maxmemory-policy": "noeviction"}
     with contextlib.ExitStack() as stack:
         primary = stack.enter_context(RedisServer(binary, directory / "redis", durable))
@@ -828,13 +826,13 @@ def _version(server: RedisServer) -> str:
 
 
 def _trilogue_beside(bench: Bench, messages: int, sessions: int, body_bytes: int) -> dict[str, Any]:
-    """trilogue's own figures for the same load. Raises `Unavailable` if they are not clean."""
+    """Measure trilogue with the same load. Raises `Unavailable` if verification fails."""
     bench.progress.about = "trilogue: "
     full = throughput(bench, messages=messages, sessions=sessions, body_bytes=body_bytes)
     alone = latency(bench, messages=limits.LONELY_MESSAGES)
     bench.progress.about = ""
     if full.failed or alone.failed:
-        raise Unavailable("trilogue's own run beside it was not clean: `trilogue bench throughput` says what was found")
+        raise Unavailable("trilogue's comparison run failed verification: run `trilogue bench throughput` for details")
     return {
         "messages_per_s": full.result.messages_per_s, "latency_ms": full.result.latency_ms,
         "lonely_ms": alone.result.latency_ms, "cpu_us_per_message": full.result.cpu_us_per_message,

@@ -1,8 +1,8 @@
-"""The system that is measured: one of the benchmark's own, or one that runs already.
+"""Starts the system to measure, or connects to a running one. Rules:
 
-1. A directory that a benchmark made is removed, also when that was killed: then by the next one. Nothing else is.
-2. A system and its Ray have ended when the block is left.
-3. Signals go only to processes of the Ray that was started for the system.
+1. Only directories that a benchmark created are removed. If that benchmark was killed, the next one removes them.
+2. A system that the benchmark started is stopped, along with its Ray, when the `with` block exits.
+3. Signals are sent only to processes of the Ray cluster that was started for the system.
 """
 
 from __future__ import annotations
@@ -51,14 +51,12 @@ Status = Mapping[str, Any]
 MEMORY_FILE_SYSTEMS: Final = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs"})
 LOOPBACK: Final = ("127.", "localhost", "[::1]")
 ROLES: Final = ("session", "store")
-SCRATCH_MARK: Final = "made-by-trilogue-bench"  # a file in each directory that may be removed
+SCRATCH_MARK: Final = "made-by-trilogue-bench"  # marker file that allows a directory to be removed
 
 
 @dataclass(frozen=True, slots=True)
 class Where:
-    """The system at `address`, or a fresh one with its files under `data`. `stores` are those of its copies that are on
-    Redis.
-    """
+    """The system to measure: the one at `address`, or a new one under `data`. `stores` are the URLs of its Redis copies."""
 
     address: str | None = None
     data: Path | None = None
@@ -69,10 +67,10 @@ class Where:
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """A running system. `scratch` is on its stores' file system, as far as that is known; `status` asks it how it is now.
+    """A running system. `scratch` is on the stores' file system, if that is known. `status` fetches the current status.
 
-    `prefix` begins the names of its sessions: empty in a fresh system, where sessions, and with them their partitions, follow
-    from the seed; one that others use too gets sessions that nobody else has.
+    `prefix` starts every session name. It is empty for a new system, so that the seed determines sessions and partitions, and
+    unique for a shared system, to avoid other users' sessions.
     """
 
     target: Target
@@ -81,31 +79,31 @@ class System:
     scratch: Path
     status: Callable[[], Status]
     prefix: str = ""
-    on_redis: tuple[str, ...] = ()  # the stores that are there, and must be among a partition's
+    on_redis: tuple[str, ...] = ()  # the stores on Redis, which must remain replicas of every partition
 
     def check_members(self) -> None:
-        """Raise `Unavailable` if a store on Redis is no member any more: then something else was measured."""
+        """Raise `Unavailable` if a store on Redis is no longer a replica, which invalidates the measurement."""
         for partition in self.status()["partitions"] if self.on_redis else ():
             if gone := set(self.on_redis) - set(partition["stores"]):
                 names = ", ".join(sorted(gone))
-                raise Unavailable(f"{names} was replaced by a spare store meanwhile: it was not what was measured")
+                raise Unavailable(f"{names} was replaced by a spare store during the run, so the result is invalid")
 
 
 def is_here(actor: Mapping[str, Any]) -> bool:
-    """Whether the actor's process runs on this machine, as far as can be told."""
+    """Return whether the actor appears to run on this machine."""
     pid, address = actor.get("pid"), str(actor.get("address", ""))
     return isinstance(pid, int) and address.startswith(LOOPBACK) and psutil.pid_exists(pid)
 
 
 def pids_by_role(status: Status) -> dict[str, list[int]]:
-    """The processes of SessionActors and stores that run on this machine."""
+    """Return the PIDs of the local SessionActors and stores, by role."""
     actors = status["actors"].values()
     return {role: [one["pid"] for one in actors if one.get("role") == role and is_here(one)] for role in ROLES}
 
 
 @contextlib.contextmanager
 def running_system(where: Where, progress: Progress) -> Iterator[System]:
-    """The system to measure. It has ended, with its files gone, when the block is left, unless it ran before."""
+    """Yield the system to measure. If it was started here, it is stopped and its files are removed on exit."""
     with scratch_directory(where) as directory:
         if where.address is not None:
             yield _found(where.address, directory)
@@ -116,7 +114,7 @@ def running_system(where: Where, progress: Progress) -> Iterator[System]:
         data = directory / "data"
         urls = _store_urls(where.stores, data)
         with (
-            contextlib.redirect_stdout(io.StringIO()),  # Ray talks there of each worker that starts or dies, at length
+            contextlib.redirect_stdout(io.StringIO()),  # Ray prints a long notice for each worker that starts or dies
             _removed_from_redis(where.stores, data),
             launch(partitions=where.partitions, copies=limits.COPIES, stores=urls, data=data) as cluster,
         ):
@@ -129,11 +127,11 @@ def running_system(where: Where, progress: Progress) -> Iterator[System]:
                 status=cluster.status,
                 on_redis=tuple(one["name"] for one in status["stores"] if one["url"]),
             )
-            progress.phase("ending the system")
+            progress.phase("stopping the system")
 
 
 def _store_urls(on_redis: Sequence[str], data: Path) -> list[str] | None:
-    """Three copies, as many of them in files as are not on Redis, and a spare store in files."""
+    """Return URLs for three copies, with file stores for those not on Redis, plus one spare file store."""
     if not on_redis:
         return None
     urls = [*[""] * (limits.COPIES - len(on_redis)), *on_redis, ""]
@@ -142,7 +140,7 @@ def _store_urls(on_redis: Sequence[str], data: Path) -> list[str] | None:
 
 @contextlib.contextmanager
 def _removed_from_redis(stores: Sequence[str], data: Path) -> Iterator[None]:
-    """Whatever the system of `data` has put on these servers is gone when the block is left."""
+    """On exit, delete everything that the system in `data` has written to these Redis servers."""
     try:
         yield
     finally:
@@ -156,14 +154,14 @@ def _removed_from_redis(stores: Sequence[str], data: Path) -> Iterator[None]:
 
 
 def _found(address: str, scratch: Path) -> System:
-    """The system at `address`, as a client finds it. Raises `Unavailable` or `NotAuthorized`."""
+    """Connect to the running system at `address`. Raises `Unavailable` or `NotAuthorized`."""
     known = locate(address, None)
     status = run(gather(known))
     copies = min(partition["copies"] for partition in status["partitions"])
     pids = pids_by_role(status)
     for role, expected in (("session", len(status["partitions"])), ("store", copies)):
         if len(pids[role]) < expected:
-            pids[role] = []  # a part of a role's processor time would flatter the whole
+            pids[role] = []  # counting only the local processes would understate the role's CPU time
     return System(
         target=Target(address, known.token, copies, pids, known.tls),
         partitions=len(status["partitions"]),
@@ -179,9 +177,9 @@ def _found(address: str, scratch: Path) -> System:
 
 @contextlib.contextmanager
 def scratch_directory(where: Where) -> Iterator[Path]:
-    """A new directory on a disk, under `where.data` or beside the default data directory; it is removed afterwards.
+    """Yield a temporary directory under `where.data`, or next to the default data directory.
 
-    Raises `DirectoryUnusable` when it cannot be made there, or in memory, where fdatasync means nothing.
+    Raises `DirectoryUnusable` if it cannot be created or is on an in-memory file system, where fdatasync has no effect.
     """
     check_platform()
     base = whole_path(where.data) if where.data is not None else data_home()
@@ -207,10 +205,10 @@ def scratch_directory(where: Where) -> Iterator[Path]:
 
 
 def _remove_remains(base: Path) -> None:
-    """Remove the directories of benchmarks that were killed, and what is left of their systems. A living one's is locked."""
+    """Remove the directories and leftover processes of killed benchmarks. A running benchmark's directory is locked."""
     for directory in base.glob("bench-*"):
         if not (directory / SCRATCH_MARK).exists():
-            continue  # it is being made, or is somebody else's
+            continue  # it is still being created, or does not belong to a benchmark
         try:
             lock = lock_directory(directory)
         except (DirectoryInUse, OSError):
@@ -227,9 +225,9 @@ def _remove_remains(base: Path) -> None:
 
 @contextlib.contextmanager
 def ray_nodes(where: Where, progress: Progress) -> Iterator[None]:
-    """The simulated nodes that the systems inside the block share, if there is to be more than one.
+    """Run the simulated Ray nodes that all systems in the block share, if `where.nodes` is more than 1.
 
-    They are started once: within one process Ray keeps the first cluster's token, and no second one can be joined.
+    They are started only once, because a process keeps its first Ray cluster's token and cannot join a second cluster.
     """
     if where.nodes == 1:
         yield
@@ -242,13 +240,13 @@ def ray_nodes(where: Where, progress: Progress) -> Iterator[None]:
 
 @contextlib.contextmanager
 def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
-    """Connect this process to a Ray of `count` nodes on this machine, which ends with the block. Raises `LaunchError`.
+    """Run a local Ray cluster of `count` nodes for the block, and connect this process to it. Raises `LaunchError`.
 
-    Its ports are open to this machine only, and want a token.
+    Its ports accept only local connections and require a token.
     """
     temp_dir = short_temp_dir()
     environment = head_environment(ensure_ray_token(directory))
-    # Ray notes the newest cluster's address under RAY_TMPDIR, where `address="auto"` of other programs would find it.
+    # Ray records the newest cluster's address under RAY_TMPDIR. A private one hides it from other programs' `address="auto"`.
     (temp_dir / "ray").mkdir()
     environment["RAY_TMPDIR"] = str(temp_dir)
     with contextlib.ExitStack() as ends:
@@ -278,7 +276,7 @@ def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
 
 
 class Standing:
-    """The system that `trilogue up` starts in a directory, up or down: it can be killed as a power cut would kill it."""
+    """A system run by `trilogue up` in a directory. All its processes can be killed at once, as in a power failure."""
 
     def __init__(self, directory: Path, partitions: int) -> None:
         self._directory, self._data, self._partitions = directory, directory / "data", partitions
@@ -286,11 +284,11 @@ class Standing:
         self._environment = kept | {"XDG_STATE_HOME": str(directory / "state"), "XDG_DATA_HOME": str(directory / "share")}
 
     def begin(self) -> subprocess.Popen[str]:
-        """`trilogue up`, begun and not waited for: give it to `up` after that."""
+        """Start `trilogue up` without waiting, and return the process to pass to `up`."""
         return self._trilogue("up", "--partitions", str(self._partitions), "--copies", str(limits.COPIES))
 
     def up(self, beginning: subprocess.Popen[str] | None = None) -> System:
-        """The system, with every actor there. Raises `Unavailable` when it cannot be started."""
+        """Start the system and return it once it is healthy. Raises `Unavailable` if it cannot be started."""
         _until_done("up", beginning or self.begin())
         deadline = time.monotonic() + limits.WHOLE_TIMEOUT_S
         while time.monotonic() < deadline:
@@ -301,10 +299,10 @@ class Standing:
                     target = Target(known.addresses[0], known.token, limits.COPIES, pids_by_role(status))
                     return System(target, self._partitions, 1, self._directory, self._status)
             time.sleep(limits.POLL_S)
-        raise Unavailable(f"the system in {self._data} did not become whole within {limits.WHOLE_TIMEOUT_S:.0f} s")
+        raise Unavailable(f"the system in {self._data} did not become healthy within {limits.WHOLE_TIMEOUT_S:.0f} s")
 
     def kill(self) -> None:
-        """`kill -9` of all actors, the raylet, the GCS and the rest of that Ray, at once."""
+        """Send SIGKILL to all actors, the raylet, the GCS and all other processes of the system's Ray."""
         known = read_run_file(data_run_file(self._data))
         deadline = time.monotonic() + limits.DIE_TIMEOUT_S
         while known is not None and (found := members(known.ray)) and time.monotonic() < deadline:
@@ -314,7 +312,7 @@ class Standing:
             psutil.wait_procs(found, 1.0)
 
     def down(self) -> None:
-        """End it, if it is there."""
+        """Stop the system if it was started."""
         if self._data.exists():
             with contextlib.suppress(Unavailable):
                 _until_done("down", self._trilogue("down"))
@@ -335,13 +333,13 @@ class Standing:
 
 @contextlib.contextmanager
 def standing_system(where: Where, progress: Progress) -> Iterator[Standing]:
-    """A system of its own, not started yet."""
+    """Yield a `Standing` system that is not started yet, and stop it on exit."""
     with scratch_directory(where) as directory:
         system = Standing(directory, where.partitions)
         try:
             yield system
         finally:
-            progress.phase("ending the system")
+            progress.phase("stopping the system")
             system.down()
 
 
@@ -351,6 +349,6 @@ def _until_done(command: str, process: subprocess.Popen[str]) -> None:
     except subprocess.TimeoutExpired:
         process.kill()
         process.communicate()
-        raise Unavailable(f"`trilogue {command}` did not end within {limits.UP_TIMEOUT_S:.0f} s") from None
+        raise Unavailable(f"`trilogue {command}` did not finish within {limits.UP_TIMEOUT_S:.0f} s") from None
     if process.returncode != 0:
         raise Unavailable(f"`trilogue {command}` failed: {said.strip()}")

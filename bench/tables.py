@@ -1,7 +1,7 @@
-"""Reading much at once: a session as Arrow tables (`bench table`), and everything as Parquet files (`bench export`).
+"""Bulk reads: a session as Arrow tables (`bench table`), and everything as Parquet files (`bench export`).
 
-An export runs in a process that has done nothing else: its memory is the greatest resident size above what it had before. What
-it has written is read by pyarrow alone.
+An export runs in a fresh process, and its memory use is the peak growth in resident size. Its files are verified with pyarrow
+alone.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ BATCH_ROWS = 64 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportReport(Report):
-    """By how much the exporting process grew, and what it wrote."""
+    """The memory growth of the exporting process, and the number and total size of its files."""
 
     grew_bytes: int
     files: int
@@ -39,7 +39,7 @@ class ExportReport(Report):
 
 
 async def read_tables(parent: Parent, target: Target, workload: Workload) -> Report:
-    """Fill the workload's one session, and read it as a table, again and again; each table is compared."""
+    """Populate the workload's single session, then read it as a table `TABLES` times and check each table."""
     async with Load(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
         await load.pour(workload.messages)
@@ -57,7 +57,7 @@ async def read_tables(parent: Parent, target: Target, workload: Workload) -> Rep
 
 
 async def export_all(parent: Parent, target: Target, workload: Workload, directory: str, *, by_name: bool) -> ExportReport:
-    """Export what was sent; `by_name` where others use the system, too."""
+    """Time and verify an export. `by_name` restricts it to the workload's sessions, for a shared system."""
     known = Known(target.address.split(","), target.token or "", None, tls=target.tls)
     chosen = Chosen(workload.names.tolist() if by_name else [], None, 0)
 
@@ -65,7 +65,7 @@ async def export_all(parent: Parent, target: Target, workload: Workload, directo
         parent.done += 1
 
     async with Load(parent, target, workload) as load:
-        parent.enter("waiting until the stores rest")
+        parent.enter("waiting for the stores to finish indexing")
         await _until_indexed(known)
         async with load.clock("exporting"):
             before = _reset_peak()
@@ -74,7 +74,9 @@ async def export_all(parent: Parent, target: Target, workload: Workload, directo
         files = sorted(Path(directory).glob("partition=*/*.parquet"))
         judge_files(parent, workload, files, load.verdict)
         if told["messages"] != workload.messages:
-            load.verdict.found("lost", f"{told['messages']} of {workload.messages} messages were exported, as it says itself")
+            load.verdict.found(
+                "lost", f"{told['messages']} of {workload.messages} messages were exported, according to the export"
+            )
         file_bytes = sum(file.stat().st_size for file in files)
         return load.report(
             ExportReport, messages=workload.messages, grew_bytes=grew_bytes, files=len(files), file_bytes=file_bytes
@@ -97,7 +99,7 @@ def judge_files(parent: Parent, workload: Workload, files: list[Path], verdict: 
 
 
 def compare(expected: Expected, batches: Iterable[pa.RecordBatch], verdict: Verdict) -> None:
-    """Compare one session's rows."""
+    """Check one session's record batches against its expected rows."""
     reading = Reading(expected, verdict)
     for batch in batches:
         reading.take(Rows(*(batch.column(name).to_pylist() for name in COLUMNS)))
@@ -105,7 +107,7 @@ def compare(expected: Expected, batches: Iterable[pa.RecordBatch], verdict: Verd
 
 
 async def _until_indexed(known: Known) -> None:
-    """Wait until every store has indexed what it knows to be committed, or for a while."""
+    """Wait until every store has indexed its committed frames, for at most `STORES_REST_TIMEOUT_S`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(limits.STORES_REST_TIMEOUT_S):
             while any(one["index"]["percent"] < 100 for one in (await gather(known))["stores"]):  # noqa: ASYNC110
@@ -113,7 +115,7 @@ async def _until_indexed(known: Known) -> None:
 
 
 def _reset_peak() -> int:
-    """Let the kernel's greatest resident size begin anew; the resident size now, in bytes."""
+    """Reset the kernel's peak resident size, and return the current resident size in bytes."""
     Path("/proc/self/clear_refs").write_text("5")
     return _memory_bytes("VmRSS")
 

@@ -72,7 +72,7 @@ class Measurement:
 
 
 class Trial:
-    """Client processes that stay connected to one log for several workloads. They end with `stack`."""
+    """Client processes that stay connected to one log for several workloads. They are stopped when `stack` closes."""
 
     def __init__(
         self, stack: ExitStack, endpoint: Endpoint, pids: Mapping[str, Sequence[int]], progress: Progress,

@@ -1,14 +1,14 @@
-"""A function in a process of its own, so that nothing else runs on its interpreter.
+"""Runs a function in a subprocess, so that it has an interpreter to itself.
 
-Loads, readers and the recipe's sender run this way::
+Loads, readers and the Redis recipe's sender run this way::
 
     with Worker(send_all, target, workload) as worker:
         for word in worker.words():
             ...
         report = worker.result
 
-Both sides exchange objects over a pipe that no other process can read; no token stands in any arguments. The process ends when
-the block is left, and when the process that began it is gone.
+Objects travel over a private pipe, so no token appears on a command line. The subprocess is stopped when the block exits, and
+exits if its parent dies.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from trilogue.bench import limits
 
 
 class Word(NamedTuple):
-    """Where a work is. All messages that were handed over up to `acked_upto_ns` are acked, as far as the work looks at that."""
+    """A progress report. If the load tracks acks, all messages submitted up to `acked_upto_ns` are acked."""
 
     phase: str
     done: int
@@ -41,32 +41,32 @@ class Word(NamedTuple):
 
 
 class Result(NamedTuple):
-    """The last that a process says: what its function returned, or the error that ended it."""
+    """A subprocess's final message: its function's return value or error."""
 
     value: Any
     error: TrilogueError | None
 
 
 class Parent:
-    """The process that began this one: it is told how far the work is, and may end it."""
+    """The subprocess's handle to its parent, for reporting progress and receiving requests."""
 
     def __init__(self, pipe: Connection) -> None:
         self.phase, self.done, self.total, self.acked_upto_ns = "", 0, 0, 0
         self._pipe, self._is_enough = pipe, False
 
     def enter(self, phase: str, total: int = 0) -> None:
-        """A new phase of `total` steps begins; 0: nobody knows how many. Count them in `done`."""
+        """Start a phase of `total` steps (0 if unknown). The caller counts completed steps in `done`."""
         self.phase, self.done, self.total = phase, 0, total
 
     def say(self, word: object) -> None:
-        """Tell the parent now. If the parent is gone, this process ends."""
+        """Send an object to the parent immediately. Exits this process if the parent has died."""
         try:
             self._pipe.send(word)
         except (BrokenPipeError, ConnectionResetError):
             os._exit(1)
 
     async def receive(self) -> Any:
-        """Wait for the object of the next `Worker.send`. If the parent is gone, this process ends."""
+        """Wait for the object of the next `Worker.send`. Exits this process if the parent has died."""
         loop, readable = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._pipe.fileno(), readable.set)
         try:
@@ -81,7 +81,7 @@ class Parent:
 
     @property
     def is_enough(self) -> bool:
-        """Whether the work should end."""
+        """Whether the parent has requested a stop."""
         if not self._is_enough and self._pipe.poll():
             try:
                 self._is_enough = bool(self._pipe.recv())
@@ -90,7 +90,7 @@ class Parent:
         return self._is_enough
 
     async def tell(self) -> None:
-        """Say where the work is, for ever."""
+        """Report progress every `TELL_S`. Never returns."""
         while True:
             await asyncio.sleep(limits.TELL_S)
             if self.phase:
@@ -98,7 +98,7 @@ class Parent:
 
 
 class Worker:
-    """``await work(parent, *arguments, **options)`` in a process of its own; `work` is a function of a module."""
+    """Runs ``await work(parent, *arguments, **options)`` in a subprocess. `work` must be a module-level function."""
 
     def __init__(self, work: Callable[..., Coroutine[Any, Any, Any]], *arguments: object, **options: object) -> None:
         self.result: Any = None
@@ -109,16 +109,15 @@ class Worker:
                 [sys.executable, "-c", f"from {__name__} import main; main({theirs.fileno()})"],
                 pass_fds=[theirs.fileno()],
                 stdin=subprocess.DEVNULL,
-                process_group=0,  # Ctrl-C is for the process that began it, which ends it
+                process_group=0,  # Ctrl-C reaches only the parent, which then stops the subprocess
             )
-        with suppress(BrokenPipeError, ConnectionResetError):  # `words` says how it ended
+        with suppress(BrokenPipeError, ConnectionResetError):  # `words` reports an early exit
             self._pipe.send((work, arguments, options))
 
     def words(self, wait_s: float | None = None) -> Iterator[Any]:
-        """What it says, until it ends; with `wait_s`, until it says nothing for so long.
+        """Yield the subprocess's reports until it finishes and sets `result`, or until none arrives within `wait_s`.
 
-        Then `result` is what the function returned. Raises the error that ended it, and `Unavailable` if the process ended
-        without one: of a `TrilogueError`, anything else stands on standard error.
+        Raises the function's `TrilogueError`, or `Unavailable` if the subprocess exits otherwise, with any traceback on stderr.
         """
         while not self.ended and self._pipe.poll(wait_s):
             try:
@@ -134,16 +133,16 @@ class Worker:
                 yield word
 
     def enough(self) -> None:
-        """Tell it to end its work, and to say what came of it."""
+        """Ask the subprocess to stop its work and return its result."""
         self.send(True)
 
     def send(self, request: object) -> None:
-        """Pass an object to the process. If it has ended, `words` reports that."""
+        """Send an object to the subprocess. If it has exited, `words` reports that."""
         with suppress(BrokenPipeError, ConnectionResetError):
             self._pipe.send(request)
 
     def kill(self) -> list[Any]:
-        """`kill -9`, and wait for the end. Returns what it had said that was not read yet."""
+        """Send SIGKILL, wait for the subprocess to exit, and return its unread reports."""
         self._process.kill()
         self._process.wait()
         words = []
@@ -167,12 +166,12 @@ class Worker:
         try:
             code = self._process.wait(limits.END_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            return "it closed its pipe, and runs"
+            return "it closed its pipe but is still running"
         return f"exit code {code}" if code >= 0 else f"killed by {signal.Signals(-code).name}"
 
 
 def main(descriptor: int) -> None:
-    """The other process, from its beginning to its end."""
+    """Entry point of the subprocess: receive the function, run it, and send back its result."""
     pipe = Connection(descriptor)
     parent = Parent(pipe)
     work, arguments, options = pipe.recv()

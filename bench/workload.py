@@ -1,7 +1,7 @@
-"""What is sent: for each message, by its number, its session, who speaks, and its body.
+"""Workloads, which map each message number to a session, a sender and a body.
 
-Synthetic messages follow from the seed. Each body begins with the message's own number, so that no two are equal and a mix-up
-shows when they are read back. A real conversation is a file with one `{"session", "sender", "sent_at", "text"}` a line.
+Synthetic messages are derived from the seed. Each body starts with its message number, so bodies are unique and a mix-up is
+detected on reading. A recorded conversation is a file with one `{"session", "sender", "sent_at", "text"}` object per line.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ _NUMBER = struct.Struct("<Q")
 Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
 Names = npt.NDArray[np.object_]
-Item = tuple[str, bytes, str]  # session, body, sender: a plain tuple, because one is made for each message while the clock runs
+Item = tuple[str, bytes, str]  # session, body, sender; a plain tuple, as one is built per message in the timed span
 
 
 class Noise:
-    """Bodies of one size: the message's number, then noise that does not compress."""
+    """Generates fixed-size bodies: the message number followed by incompressible noise."""
 
     def __init__(self, body_bytes: int, seed: int) -> None:
         rest = body_bytes - _NUMBER.size
@@ -49,7 +49,7 @@ class Noise:
 
 
 class Texts:
-    """Bodies that are known one by one."""
+    """Supplies bodies from a fixed list of texts."""
 
     def __init__(self, texts: Sequence[str]) -> None:
         self._bodies = [text.encode() for text in texts]
@@ -60,9 +60,7 @@ class Texts:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """Message k goes to the session ``names[order[k]]`` and is said by ``speakers[turns[k]]``; behind their ends both begin
-    anew.
-    """
+    """Message k goes to session ``names[order[k]]`` from sender ``speakers[turns[k]]``. `order` and `turns` wrap around."""
 
     names: Names
     order: Ints
@@ -72,53 +70,51 @@ class Workload:
 
     @property
     def messages(self) -> int:
-        """How many messages the order has."""
+        """The number of messages before `order` wraps around."""
         return len(self.order)
 
     def who(self, first: int, last: int) -> tuple[list[str], list[str]]:
-        """Sessions and speakers of the messages from number `first` up to, and without, `last`."""
+        """Return the sessions and senders of the messages from `first` up to but excluding `last`."""
         numbers = np.arange(first, last)
         return self.names[self.order[numbers % len(self.order)]].tolist(), self.senders(numbers)
 
     def senders(self, numbers: Ints) -> list[str]:
-        """Who says the messages with these numbers."""
-        # Not `take(mode="wrap")`: it subtracts the length until a number fits, 500,000 times for one speaker's last message.
+        """Return the senders of the messages with these numbers."""
+        # `take(mode="wrap")` is too slow: it wraps by repeated subtraction, up to 500,000 times with a single sender.
         return self.speakers[self.turns[numbers % len(self.turns)]].tolist()  # type: ignore[no-any-return]
 
     def items(self, first: int, last: int) -> Iterator[Item]:
-        """These messages, ready to be handed over."""
+        """Return (session, body, sender) for the messages from `first` up to but excluding `last`."""
         sessions, speakers = self.who(first, last)
         return zip(sessions, self.bodies(range(first, last)), speakers, strict=True)
 
 
 def names_of(sessions: int, prefix: str = "") -> Names:
-    """What the sessions are called."""
+    """Return the names of `sessions` synthetic sessions."""
     return np.array([f"{prefix}session-{k}" for k in range(sessions)], object)
 
 
 def at_random(messages: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
-    """Each message goes to a session that is drawn: none is served in step with another."""
+    """Return a workload that sends each message to a random session, so that sessions do not advance in lock-step."""
     order = np.array(random.Random(seed).choices(range(sessions), k=messages), np.int64)
     return Workload(names_of(sessions, prefix), order, Noise(body_bytes, seed))
 
 
 def evenly(messages: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
-    """As `at_random`, but all sessions get the same number of messages."""
+    """Return a workload in random order in which all sessions get the same number of messages."""
     order = np.random.default_rng(abs(seed)).permutation(messages) % sessions
     return Workload(names_of(sessions, prefix), order, Noise(body_bytes, seed))
 
 
 def in_rounds(each: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
-    """Each session gets `each` messages, but never two in a row: 10,000 sessions take turns, then the next ones."""
+    """Return a workload with `each` messages per session, sent round-robin within successive groups of 10,000 sessions."""
     firsts = range(0, sessions, limits.ROUND_SESSIONS)
     rounds = [np.tile(np.arange(first, min(first + limits.ROUND_SESSIONS, sessions)), each) for first in firsts]
     return Workload(names_of(sessions, prefix), np.concatenate(rounds), Noise(body_bytes, seed))
 
 
 def over_partitions(partitions: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
-    """Each partition gets its messages in even steps: of `sessions`, or a few more, it has as many as any other one, in
-    turn.
-    """
+    """Return a workload that cycles through the partitions. `sessions` is rounded up to an equal number per partition."""
     each = -(-sessions // partitions)
     found: list[list[str]] = [[] for _ in range(partitions)]
     number = 0
@@ -149,7 +145,7 @@ class Line(BaseModel):
 
 
 def read_conversation(path: Path) -> list[Line]:
-    """All messages of a .jsonl or .jsonl.gz file, in its order. Raises `UsageError` that names the line that is wrong."""
+    """Return the messages of a .jsonl or .jsonl.gz file in order. Raises `UsageError`, which names any invalid line."""
     lines = []
     try:
         for number, line in enumerate(_text_lines(path), start=1):
@@ -184,7 +180,7 @@ def _parsed(line: str, where: str) -> Line:
 
 
 def said_by(lines: Sequence[Line], prefix: str = "") -> Workload:
-    """The conversation, as one client sends it for all of its senders."""
+    """Return the workload in which one client sends the conversation on behalf of all its senders."""
     sessions = {name: k for k, name in enumerate(dict.fromkeys(line.session for line in lines))}
     speakers = {name: k for k, name in enumerate(dict.fromkeys(line.sender for line in lines))}
     return Workload(

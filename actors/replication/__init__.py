@@ -1,5 +1,5 @@
-"""A partition's log on its stores, as the SessionActor uses it.
+"""The SessionActor's interface to a partition's replicated log.
 
-``replicated_log`` is the entrance. ``store_links`` has the connections to the stores, ``store_requests`` sends them the
-writer's requests, ``store_answers`` makes one answer of several, ``register_client`` reads and changes the register.
+``replicated_log`` is the entry point. ``store_links`` holds the connections to the stores, ``store_requests`` sends the
+writer's requests, ``store_answers`` merges responses, and ``register_client`` reads and updates the register.
 """

@@ -1,16 +1,16 @@
-"""Reads and changes the register, over the connections that a process has anyway.
+"""Reads and updates the register over a process's existing store connections.
 
-It sends what ``protocol.register.proposal`` decides, and finds, founds and changes the charter. Rules:
+It executes the effects of ``protocol.register.proposal``, and discovers, creates and changes the voter set (`Charter`). Rules:
 
-1. A round asks all acceptors at once, and goes on with the first majority. It does not wait for acceptors without a connection.
-2. After a failed round, another one begins after a random time (``backoff``), until the caller's time is over. Then
-   `Unavailable` says which stores are missing, and that the change may have been made.
-3. Charter 1 is founded when all founders say that they know none, and no other store that answers knows one. It is used when
-   all founders have it on disk.
-4. An acceptor that does not know its charter yet is told (FOUND), and asked once more.
-5. A charter is changed in steps, and another process can finish them: all keys in use are moved to the present charter, the
-   next one is decided, its acceptors are told, and all keys in use are moved to it.
-6. Only a rescue adopts a charter of a later era (``charter``, rule 5). It puts in each key with `restore`.
+1. A round is sent to all acceptors at once and continues with the first majority. Disconnected acceptors are not awaited.
+2. A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
+   stores and warns that the change may have been applied.
+3. Voter set 1 is created only if all founders, and all other stores that respond, know no voter set. It is used once all
+   founders have it on disk.
+4. An acceptor that does not know its voter set yet is sent it (FOUND), and the request is retried once.
+5. A voter set changes in steps, which another process can finish: migrate all keys in use to the current set, decide the next
+   set, notify its acceptors, and migrate all keys in use to it.
+6. Only a rescue adopts a voter set of a later era (rule 5 of `Charter`'s module). It writes each key with `restore`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ Done = TypeVar("Done")
 
 
 class Survey(NamedTuple):
-    """What the stores have answered: the newest charter, each store's acceptor, and which stores know an older charter only."""
+    """The result of polling all stores: the newest voter set, each store's acceptor id, and the stores with an outdated set."""
 
     charter: Charter | None
     acceptors: dict[str, str]
@@ -74,7 +74,7 @@ class Survey(NamedTuple):
 
 
 class RegisterClient:
-    """The register, for one process. Any number of operations may run at the same time."""
+    """One process's client of the register. Any number of operations may run concurrently."""
 
     def __init__(
         self,
@@ -84,27 +84,27 @@ class RegisterClient:
         *,
         others: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """`founders`: the stores that found charter 1 (`founders_of`). `others`: further stores that may know a charter. Make a
-        new object after each start of a process: so its ballots are new."""
+        """`founders` are the stores that form voter set 1 (`founders_of`), and `others` returns more stores that may know a
+        voter set. Create a new client after each process start, so that its ballots are unique."""
         require(founders, "a register has founders")
         self._founders, self._connection_of, self._limits, self._others = tuple(founders), connection_of, limits, others
         self._charters = Charters()
         self._ballots = Ballots(uuid.uuid4().hex)
         self._problems: dict[str, str] = {}
-        self._numbers: dict[str, int] = {}  # the newest charter that each store knows, as far as it has said
+        self._numbers: dict[str, int] = {}  # the newest voter set number that each store has reported
 
     # ------------------------------------------------------------------ operations
 
     async def read(self, key: str, *, timeout_ms: int | None = None) -> Found:
-        """The version and data of `key`; 0 and None when it is absent. Raises `Unavailable`."""
+        """Return the version and data of `key`, or 0 and None if it is absent. Raises `Unavailable`."""
         outcome = await self._bounded(f"read {key!r}", self._operate(check_key(key), Read()), timeout_ms)
         assert isinstance(outcome, Found)
         return outcome
 
     async def compare_and_set(self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None) -> Set | NotInForce:
-        """Set `key` if its version is `version` (0: absent). `data` must name its writer: two proposers never propose the same.
+        """Set `key` if its version is `version` (0 if absent). `data` must identify its writer, so that proposals are unique.
 
-        Raises `Unavailable` when the time is over: the change may have been made, or may still be; read again.
+        Raises `Unavailable` on timeout. The change may have been applied or may still be, so read the key again.
         """
         if len(data) > self._limits.register_data_bytes_max:
             raise ProtocolError(f"{len(data)} bytes for the register: {self._limits.register_data_bytes_max} at most")
@@ -114,67 +114,68 @@ class RegisterClient:
         return outcome
 
     def learn(self, charter: Charter) -> None:
-        """Remember a decided charter, which another process knows: so no store has to be asked for it."""
+        """Cache a decided voter set learned from another process, which saves requesting it from a store."""
         self._charters.learn(charter)
 
     async def charter(self, *, timeout_ms: int | None = None) -> Charter:
-        """The newest known charter. If none is known, finds or founds one. Raises `Unavailable`."""
-        return await self._bounded("find its charter", self._known(), timeout_ms)
+        """Return the newest known voter set, discovering or creating one if none is known. Raises `Unavailable`."""
+        return await self._bounded("find its voter set", self._known(), timeout_ms)
 
     async def survey(self) -> Survey:
-        """Ask every store once which charter it knows. Founds nothing."""
+        """Poll every store once for its newest voter set. Never creates a voter set."""
         acceptors = await self._learn(self._everyone(), 0)
         newest = self._charters.newest
         behind = tuple(name for name in acceptors if newest is not None and self._numbers.get(name, 0) < newest.number)
         return Survey(newest, acceptors, behind)
 
     async def tell(self, charter: Charter, stores: Iterable[str]) -> frozenset[str]:
-        """Tell these stores of a decided charter. Returns the names of those that know it now."""
+        """Send a decided voter set to these stores, and return the names of the stores that confirmed it."""
         return frozenset(await self._of_each(stores, Say.FOUND, charter.number, charter.acceptors))
 
     async def settle(self, keys: Iterable[str], *, timeout_ms: int | None = None) -> None:
-        """Move these keys to the present charter, if that was not finished. Raises `Unavailable`."""
+        """Finish migrating these keys to the current voter set. Raises `Unavailable`."""
         await self._bounded("move its keys", self._move_keys(tuple(map(check_key, keys))), timeout_ms)
 
     async def adopt(self, charter: Charter) -> None:
-        """Use a charter that a rescue has made, and tell all its stores. Raises `Unavailable` if one does not answer."""
+        """Adopt a voter set created by a rescue, and send it to all its stores. Raises `Unavailable` if any does not
+        respond."""
         told = await self.tell(charter, charter.acceptors)
         if missing := sorted(set(charter.acceptors) - told):
             reasons = ", ".join(f"{name} ({self._problems.get(name, 'not connected')})" for name in missing)
-            raise Unavailable(f"the register's new charter could not be given to {reasons}: run it again")
+            raise Unavailable(f"the new voter set could not be sent to {reasons}: run it again")
         self._charters.learn(charter)
 
     async def restore(self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None) -> Set | NotInForce:
-        """Give `key` the value that a rescue has found, unless it has a newer one. Raises `Unavailable`."""
+        """Set `key` to the value that a rescue found, unless it has a newer value. Raises `Unavailable`."""
         outcome = await self._bounded(f"restore {key!r}", self._operate(check_key(key), Restore(version, data)), timeout_ms)
         assert not isinstance(outcome, Found)
         return outcome
 
     async def move_charter(self, stores: Sequence[str], keys: Iterable[str], *, timeout_ms: int | None = None) -> Charter:
-        """Let `stores` keep the register from the next charter on. `keys` are all keys in use, also absent ones.
+        """Make `stores` the next voter set, and return the set that was decided. `keys` are all keys in use, even absent ones.
 
-        Returns the next charter. It may have other stores, if another process moved the register meanwhile: call this again
-        then. It is safe to repeat, also for another process. Raises `Unavailable`.
+        If another process changed the voter set concurrently, the result may have other stores, and the caller should retry.
+        Any process may safely repeat the call. Raises `Unavailable`.
         """
-        return await self._bounded("move the charter", self._move(tuple(stores), tuple(map(check_key, keys))), timeout_ms)
+        return await self._bounded("change its voter set", self._move(tuple(stores), tuple(map(check_key, keys))), timeout_ms)
 
     async def _bounded(self, what: str, work: Coroutine[Any, Any, Done], timeout_ms: int | None) -> Done:
         try:
             async with asyncio.timeout((timeout_ms or self._limits.register_wait_ms) / 1000):
                 return await work
         except TimeoutError:
-            raise Unavailable(f"the register could not {what} in time: {self._missing()}") from None
+            raise Unavailable(f"the metadata quorum could not {what} in time: {self._missing()}") from None
 
     def _missing(self) -> str:
         charter = self._charters.newest
         names = sorted(charter.acceptors) if charter is not None else list(self._founders)
-        needed = f"charter {charter.number} needs {charter.majority}" if charter is not None else "founding it needs all"
+        needed = f"voter set {charter.number} needs {charter.majority}" if charter is not None else "founding it needs all"
         away = [name for name in names if self._connection_of(name) is None]
         reasons = {**self._problems, **dict.fromkeys(away, "not connected")}
         lacking = ", ".join(f"{name} ({reason})" for name, reason in sorted(reasons.items())) or "none is missing: try again"
-        return f"{needed} of {', '.join(names)}; missing: {lacking}; a change may have been made all the same: read again"
+        return f"{needed} of {', '.join(names)}; missing: {lacking}; a change may still have been applied: read again"
 
-    # ------------------------------------------------------------------ sending what a proposal asks
+    # ------------------------------------------------------------------ executing a proposal's effects
 
     async def _operate(self, key: str, operation: Operation, pinned: int = 0) -> Outcome:
         await self._known()
@@ -190,7 +191,7 @@ class RegisterClient:
                     case TryAgain(conflict):
                         fruitless += 1
                         await asyncio.sleep(self._wait_s(fruitless))
-                        if not conflict:  # silence may mean that the charter has moved on
+                        if not conflict:  # a missing response may mean that the voter set has changed
                             await self._learn(self._everyone(), 0)
                         effects = proposal.start()
                         break
@@ -212,7 +213,7 @@ class RegisterClient:
                 spawn(self._ask(ask, name, connection, events), f"register: {type(ask).__name__} of {name}")
 
     async def _ask(self, ask: AskPrepare | AskAccept, name: str, connection: Connection, events: asyncio.Queue[Event]) -> None:
-        """Ask one acceptor, and put exactly one event into the queue: a vote, or a failure."""
+        """Send the request to one acceptor and enqueue exactly one event: a vote or a failure."""
         event: Event = Failed(ask.ask, name)
         try:
             try:
@@ -240,28 +241,27 @@ class RegisterClient:
         return await connection.request(say, *items, timeout_ms=self._limits.register_round_ms)
 
     def _wait_s(self, fruitless: int) -> float:
-        """How long to wait after this many failed rounds."""
+        """Return the backoff delay after `fruitless` failed rounds."""
         return register_after_s(fruitless - 1, random.random(), self._limits)
 
     async def _until_done(self, once: Callable[[], Awaitable[Done]]) -> Done:
-        """Call `once` until it does not raise `Unavailable`, and return its result. The caller bounds the time."""
+        """Retry `once` while it raises `Unavailable`, and return its result. The caller must apply a timeout."""
         return await ask_until(math.inf, once, wait_s=self._wait_s)
 
-    # ------------------------------------------------------------------ finding and founding the charter
+    # ------------------------------------------------------------------ discovering and creating the voter set
 
     async def _known(self) -> Charter:
-        """The newest known charter. If none is known, finds or founds one, however long that takes."""
+        """Return the newest known voter set. If none is known, discover or create one, with no timeout."""
         return self._charters.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
-        """Ask all stores for the charter of this number, and learn it from the first answer. The acceptors of this charter and
-        of the next one know it."""
+        """Request voter set `number` from all stores and cache the first response. Its acceptors and the next set's know it."""
 
         async def ask(connection: Connection) -> Charter:
             match await self._request(connection, Say.CHARTER, number):
                 case [str(), int(known), members] if known == number:
                     return charter_from(known, members)
-            raise Unavailable(f"it does not know charter {number}")
+            raise Unavailable(f"it does not know voter set {number}")
 
         links = [link for link in map(self._connection_of, self._everyone()) if link is not None and not link.closed]
         asks = [partial(ask, link) for link in links]
@@ -276,7 +276,7 @@ class RegisterClient:
         return list(dict.fromkeys([*members, *self._founders, *self._others()]))
 
     async def _learn(self, names: Iterable[str], number: int) -> dict[str, str]:
-        """Ask these stores for the charter `number` (0: the newest), and learn it. Returns their acceptors' ids, by name."""
+        """Request and cache voter set `number` (0 for the newest) from these stores. Return acceptor ids by store name."""
         told = await self._of_each(names, Say.CHARTER, *([number] if number else []))
         acceptors: dict[str, str] = {}
         for name, answer in told.items():
@@ -288,14 +288,14 @@ class RegisterClient:
                     acceptors[name] = acceptor
                     self._charters.learn(charter_from(known, members))
                 case _:
-                    self._problems[name] = "it answered CHARTER in an unknown shape"
+                    self._problems[name] = "its response to CHARTER has an unknown shape"
                     continue
             if not number:
                 self._numbers[name] = known
         return acceptors
 
     async def _of_each(self, names: Iterable[str], say: Say, *items: Any) -> dict[str, Any]:
-        """The answers of these stores, by name. Stores that do not answer are left out."""
+        """Send a request to each store and return the responses by store name, omitting stores that fail."""
         connections = {name: c for name in names if (c := self._connection_of(name)) is not None and not c.closed}
         work = (self._request(connection, say, *items) for connection in connections.values())
         answers = await asyncio.gather(*work, return_exceptions=True)
@@ -310,23 +310,23 @@ class RegisterClient:
         return told
 
     async def _find_or_found(self) -> Charter:
-        """Try once to find a charter, or to found charter 1 (rule 3). Raises `Unavailable`."""
+        """Try once to discover a voter set or to create voter set 1 (rule 3). Raises `Unavailable`."""
         acceptors = await self._learn(self._everyone(), 0)
         if self._charters.newest is None:
             founding = {name: acceptors[name] for name in self._founders if name in acceptors}
             if len(founding) < len(self._founders):
-                raise Unavailable("a founder does not answer")
+                raise Unavailable("a founder does not respond")
             charter = following(Charter(0, {}), founding)
             if len(await self.tell(charter, self._founders)) < len(self._founders):
-                raise Unavailable("a founder has not taken the charter")
+                raise Unavailable("a founder has not accepted the voter set")
             self._charters.learn(charter)
         assert self._charters.newest is not None
         return self._charters.newest
 
-    # ------------------------------------------------------------------ changing the charter
+    # ------------------------------------------------------------------ changing the voter set
 
     async def _move(self, stores: tuple[str, ...], keys: tuple[str, ...]) -> Charter:
-        """Change the charter (rule 5)."""
+        """Change the voter set (rule 5)."""
         await self._learn(self._everyone(), 0)
         present = await self._known()
         await self._move_keys(keys)
@@ -346,28 +346,28 @@ class RegisterClient:
         return chosen
 
     async def _acceptors_of(self, stores: tuple[str, ...], present: Charter) -> dict[str, str]:
-        """Ask each store for its acceptor's id. One of the present charter that does not answer keeps its id."""
+        """Request each store's acceptor id. A current voter that does not respond keeps its id."""
 
         async def once() -> dict[str, str]:
             found = {**present.acceptors, **await self._learn(stores, 0)}
             if not all(name in found for name in stores):
-                raise Unavailable("a store that is to keep the register does not answer")
+                raise Unavailable("a store of the new voter set does not respond")
             return {name: found[name] for name in stores}
 
         return await self._until_done(once)
 
     async def _tell(self, present: Charter, chosen: Charter) -> None:
-        """Tell the acceptors of both charters, until a majority of the new one knows it. The others learn it when asked."""
+        """Notify the acceptors of both voter sets until a majority of the new set confirms. The rest learn it by rule 4."""
         names = list(dict.fromkeys([*chosen.acceptors, *present.acceptors]))
 
         async def once() -> None:
             await self.tell(present, names)
             if len(await self.tell(chosen, names) & set(chosen.acceptors)) < chosen.majority:
-                raise Unavailable("no majority knows the new charter")
+                raise Unavailable("no majority knows the new voter set")
 
         await self._until_done(once)
 
     async def _move_keys(self, keys: tuple[str, ...]) -> None:
-        """Move these keys to the present charter: reading a key does that."""
+        """Migrate these keys to the current voter set, which is a side effect of reading them."""
         for key in keys:
             await self._operate(key, Read())

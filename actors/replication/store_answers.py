@@ -1,4 +1,4 @@
-"""Asks several stores, and makes one answer of theirs: where the writers are, and what time it is."""
+"""Queries several stores and merges their responses, for the writers' addresses and for the current time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from trilogue.actors.wire import Connection
 
 
 async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, Any]) -> dict[str, Any]:
-    """The answer to WHERE of an actor that has `known` all but the writers. Without `writers` if no store answers."""
+    """Build a WHERE response by adding the writers to `known`. The `writers` key is absent if no store responds."""
     asks = [partial(_route, store) for store in stores]
     routes = await answers_within(asks, limits.where_gather_ms / 1000)
     if not routes:
@@ -25,7 +25,7 @@ async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, A
 
 
 def newest(routes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Join several answers to WHERE. A store may know old writers only: of each partition the highest epoch counts."""
+    """Merge WHERE responses. A store may know only stale writers, so the highest epoch wins for each partition."""
     writers: dict[int, list[Any]] = {}
     for route in routes:
         for partition, writer in route.get("writers", {}).items():
@@ -37,7 +37,7 @@ def newest(routes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 async def _route(store: Connection) -> dict[str, Any]:
-    """Raises `Unavailable` for a store that is not open: it does not know the writers."""
+    """Send WHERE to a store. Raises `Unavailable` if the store is not open yet and so does not know the writers."""
     route = await store.request(Say.WHERE)
     if not isinstance(route, dict) or "writers" not in route:
         raise Unavailable(f"{store.peer} does not know the writers")
@@ -45,19 +45,19 @@ async def _route(store: Connection) -> dict[str, Any]:
 
 
 async def read_clocks(stores: Iterable[Connection], limits: Limits) -> Reading:
-    """The median of the stores' clocks (``protocol.log_clock``): of a majority of them, or of those that answer in time.
+    """Return the median clock (``protocol.log_clock``) of a majority of the stores, or of those that respond in time.
 
-    Raises `Unavailable` when no store answers in time.
+    Raises `Unavailable` if no store responds in time.
     """
     asks = [partial(_offset, store) for store in stores]
     offsets = await answers_within(asks, limits.hedge_ms / 1000, enough=len(asks) // 2 + 1)
     if not offsets:
-        raise Unavailable("no store says what time it is: try again")
+        raise Unavailable("no store reported its clock: try again")
     found = agreed(offsets)
     return found._replace(clock_us=boot_us() + found.clock_us)
 
 
 async def _offset(store: Connection) -> Reading:
-    """The store's clock, less this machine's `boot_us`: so it stays right while other answers are waited for."""
+    """Return the store's clock minus the local `boot_us`. This offset stays valid while other responses are awaited."""
     reading = Reading(*await store.request(Say.CLOCK))
     return reading._replace(clock_us=reading.clock_us - boot_us())

@@ -1,11 +1,9 @@
-"""The connections of one process to all stores.
+"""One process's connections to all stores. Rules:
 
-Rules:
-
-1. A store is found by its name, and identified by its key: (UUID, incarnation). Another store may answer at an old address.
-2. A lost connection is made again at once, then every `store_find_ms`, at the old address: a restarted store usually has the
-   same one, and exists before Ray knows it. Every `store_ask_ray_ms` the address book is asked, in the background: it can
-   take seconds to answer for a store that has restarted, and the partition may need that store as its only spare.
+1. A store is found by name and identified by its key, (UUID, incarnation). A different store may listen at an old address.
+2. A lost connection is retried at the old address immediately, then every `store_find_ms`: a restarted store usually keeps its
+   address and is up before Ray knows. The address book is queried every `store_ask_ray_ms`, in the background, because it can
+   take seconds to resolve a restarted store, which may be the partition's only spare.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from trilogue.actors.wire import Connection, OnMessage, Refused, connect
 
 
 class StoreLinks:
-    """One connection to each store of `connect_to`, as far as they can be reached."""
+    """Maintains one connection to each reachable store passed to `connect_to`."""
 
     def __init__(
         self,
@@ -33,21 +31,21 @@ class StoreLinks:
         on_up: Callable[[Member], None],
         on_lost: Callable[[str], None],
     ) -> None:
-        """`on_up` and `on_lost` are called once for each connection; `on_lost` with the store's key."""
+        """`on_up` and `on_lost` are each called once per connection. `on_lost` receives the store's key."""
         self._config, self._book, self._trust = config, book, trust_of(config)
         self._on_message, self._on_up, self._on_lost = on_message, on_up, on_lost
-        self.by_key: dict[str, Connection] = {}  # others only read this and `keys`
+        self.by_key: dict[str, Connection] = {}  # `by_key` and `keys` are read-only outside this class
         self.keys: dict[Connection, str] = {}
-        self.last_lost: dict[str, str] = {}  # by name, the key of the store whose connection ended last
+        self.last_lost: dict[str, str] = {}  # by store name, the key of the most recently lost connection
         self._by_name: dict[str, Connection] = {}
         self._members: dict[str, Member] = {}
         self._problems: dict[str, str] = {}
-        self._addresses: dict[str, str] = {}  # by name; they may be out of date
+        self._addresses: dict[str, str] = {}  # by store name; may be stale
         self._wanted: set[str] = set()
-        self._sought: set[str] = set()  # stores for which `_keep_connected` runs
+        self._sought: set[str] = set()  # stores with a running `_keep_connected` task
 
     def connect_to(self, stores: Sequence[str]) -> None:
-        """Connect to these stores from now on. A connection to another one stays, but is not made again."""
+        """Set the stores to stay connected to. Connections to other stores stay open but are not reestablished."""
         self._wanted = set(stores)
         for store in stores:
             if store not in self._sought:
@@ -60,20 +58,20 @@ class StoreLinks:
         return list(self._members.values())
 
     def by_name(self, name: str) -> Connection | None:
-        """The connection to the store of this name."""
+        """Return the connection to the named store, or None if it is not connected."""
         return self._by_name.get(name)
 
     def why_missing(self, name: str) -> str:
-        """Why the store of this name does not answer."""
+        """Return the reason why the named store is unavailable."""
         return "it does not answer" if name in self._by_name else self._problems.get(name, "not connected")
 
     def drop(self, key: str, reason: str) -> None:
-        """End this connection. It is made again."""
+        """Close the connection to the store with this key. It is reestablished automatically."""
         if (connection := self.by_key.get(key)) is not None:
             connection.close(reason)
 
     async def _keep_connected(self, store: str) -> None:
-        """Connect to the store, again and again, for as long as it is wanted."""
+        """Connect and reconnect to the store for as long as it is in `_wanted`."""
         limits, loop = self._config.limits, asyncio.get_running_loop()
         asking: asyncio.Task[None] | None = None
         asked_s = loop.time()
@@ -107,7 +105,6 @@ class StoreLinks:
         self._sought.remove(store)
 
     async def _look_up(self, store: str) -> None:
-        """Ask the address book for the store's address."""
         try:
             self._addresses[store] = await self._book.address_of(store)
         except (Unavailable, NotAuthorized, ProtocolError, Refused) as error:

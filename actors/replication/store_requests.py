@@ -1,13 +1,13 @@
-"""Sends a writer's requests to stores and to the register, and copies frames from one store to another.
+"""Sends a writer's requests to stores and to the register, and copies frames between stores.
 
-It carries out the effects of ``protocol.writer`` that have an answer, for one attempt to own the partition. Rules:
+It executes the effects of ``protocol.writer`` that expect a response, for one attempt to own the partition. Rules:
 
-1. Each request ends with one event. If its store is lost there is none: the writer gets `StoreLost` anyway.
-2. The register is asked until it answers: silence never means "no".
-3. A store names the frames that it lacks one by one, by index and CRC, the newest first (`LACKS`). Each is fetched from any
-   store that has it, and sent to the store (`FILL`) together with those right below it, at `copy_bytes_per_s` at most.
-4. While new frames are committed, copying rests for as long as it has worked. So it slows down when the machines are busy, but
-   never stops. It does not rest while no member has the whole log, since reads wait for that.
+1. Each request produces one event, unless its store is lost, in which case the writer gets `StoreLost` instead.
+2. Register requests are retried until they get a response. A timeout never counts as a rejection.
+3. A store reports its missing frames one at a time, newest first, by index and CRC (`LACKS`). Each is fetched from any store
+   that has it and sent (`FILL`) with its immediate predecessors, at no more than `copy_bytes_per_s`.
+4. While new frames are being committed, backfill pauses for as long as its last step took, so it slows down under load but
+   never stops. It does not pause while no replica has the whole log, because reads are blocked until one does.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ SMALL_FRAMES_FACTOR = 4
 
 
 class WriterOrder(NamedTuple):
-    """The writer for which these requests are sent."""
+    """The identity of the writer that sends the requests."""
 
     attempt: PartitionWriter
     partition: int
@@ -65,19 +65,19 @@ class WriterOrder(NamedTuple):
 
 
 class RequestsOwner(Protocol):
-    """Gets the answers to the requests: a `ReplicatedLog`."""
+    """The callbacks through which `ReplicatedLog` receives the results of requests."""
 
     def is_current(self, attempt: PartitionWriter) -> bool:
-        """Whether this attempt still goes on."""
+        """Return whether `attempt` is still the active attempt."""
 
     def answered(self, attempt: PartitionWriter, event: Any) -> None:
-        """A request of this attempt was answered by `event`."""
+        """Handle `event`, the response to a request of this attempt."""
 
     def waits(self, reason: str) -> None:
-        """A request has to wait, for this reason."""
+        """Record the reason why a request is blocked."""
 
     def reached(self, step: str) -> None:
-        """This step of the takeover is done."""
+        """Record that this step of the takeover has completed."""
 
 
 class StoreRequests:
@@ -88,10 +88,10 @@ class StoreRequests:
     ) -> None:
         self._order, self._attempt = order, order.attempt
         self._limits, self._links, self._register, self._owner = limits, links, register, owner
-        self.stuck = ""  # why a store cannot be given what it lacks; empty if it can
+        self.stuck = ""  # why backfill is blocked; empty if it is not
 
     def run(self, effect: Any) -> None:
-        """Carry this effect out in the background."""
+        """Execute the effect in the background."""
         match effect:
             case ReadRecord():
                 work = self._read_record()
@@ -109,7 +109,7 @@ class StoreRequests:
     def _tell(self, event: Any) -> None:
         self._owner.answered(self._attempt, event)
 
-    # ------------------------------------------------------------------ asking the register
+    # ------------------------------------------------------------------ requests to the register
 
     async def _read_record(self) -> None:
         key = record_key(self._order.partition)
@@ -123,18 +123,18 @@ class StoreRequests:
         outcome = await self._answer_of_register(lambda: self._register.compare_and_set(key, wanted.version, data))
         if outcome is not None:
             self._owner.reached("claimed")
-            other = "" if isinstance(outcome, Set) else "the record in the register is another writer's by now"
+            other = "" if isinstance(outcome, Set) else "another writer has changed the partition record"
             self._tell(Settled(outcome.version, other))
 
     async def _answer_of_register(self, ask: Callable[[], Awaitable[Answer]]) -> Answer | None:
-        """The answer, however long it takes (rule 2); None when this attempt is over."""
+        """Retry `ask` until it gets a response (rule 2). Return None if this attempt is no longer active."""
 
         async def once() -> Answer | None:
             return await ask() if self._goes_on() else None
 
         return await ask_until(math.inf, once, lambda error: self._owner.waits(str(error)))
 
-    # ------------------------------------------------------------------ asking one store
+    # ------------------------------------------------------------------ requests to one store
 
     async def _ask_store(self, effect: Any) -> None:
         key = effect.store
@@ -155,7 +155,7 @@ class StoreRequests:
                 event = None
         except (TrilogueError, TypeError) as error:
             if connection is not None and not isinstance(effect, Fetch):
-                connection.close(f"it was not answered: {error}")
+                connection.close(f"a request failed: {error}")
         if event is None and isinstance(effect, Fetch):
             event = Fetched([])
         if event is not None:
@@ -177,10 +177,10 @@ class StoreRequests:
                 where = (partition, self._attempt.epoch, self._order.writer, self._order.address)
                 answer = await connection.request(Say.JOIN, *where, number, first, prev_crc, [list(one) for one in intervals])
                 return Joined(key, number, FenceAnswer.of(answer))
-        raise AssertionError(f"nobody knows how to do {effect}")
+        raise AssertionError(f"unknown effect: {effect}")
 
     async def _backfill(self, order: Backfill) -> None:
-        """Copy the frames from `first` on that the store lacks, until it has all, or a connection is lost."""
+        """Copy the store's missing frames from `first` on, until none is missing or a connection is lost."""
         base = order.last + 1
         try:
             base = await self.refill(order.store, order.first, order.sources)
@@ -191,9 +191,9 @@ class StoreRequests:
         self._tell(Filled(order.number, order.store, base))
 
     async def refill(self, store: str, first: int, sources: Iterable[str]) -> int:
-        """Copy the frames from `first` on that the store lacks. Returns from which frame on it has all then.
+        """Copy the store's missing frames from `first` on, and return the index from which its log is complete.
 
-        Stops at a frame that no store can give now. Raises an error when the store is lost.
+        Stops at a frame that no store can currently supply. Raises an error if the store is lost.
         """
         partition, target, fetched = self._order.partition, self._links.by_key[store], dict[tuple[int, int], bytes]()
         sources = list(sources)
@@ -222,12 +222,12 @@ class StoreRequests:
         return log.committed if log is not None else 0
 
     def _yields(self, committed_before: int) -> bool:
-        """Whether copying should leave time for new frames (rule 4)."""
+        """Return whether backfill should pause in favour of new frames (rule 4)."""
         log = self._attempt.log
         return log is not None and log.committed > committed_before and bool(log.whole)
 
     def _with_those_below(self, frame: bytes, fetched: dict[tuple[int, int], bytes]) -> list[bytes]:
-        """The frame, and as many fetched ones that lead to it as make one write. Each write costs the store a sync."""
+        """Return `frame` and as many fetched predecessors as fit in one write, since each write costs the store a sync."""
         frames, room = [frame], self._limits.frame_bytes_target - len(frame)
         while True:
             header = header_of(frames[-1], len(frames[-1]))
@@ -239,9 +239,10 @@ class StoreRequests:
     async def _fetch(
         self, index: int, crc: int, first: int, sources: Iterable[str], fetched: dict[tuple[int, int], bytes], are_small: bool
     ) -> bytes | None:
-        """The frame with this CRC, from the first source that has it. Frames that came with it are put into `fetched`."""
+        """Return the frame with this CRC from the first source that has it, or None. The rest of its page goes into
+        `fetched`."""
         usual = self._limits.fill_frames_max
-        # A source with a hole before the frame does not reach it in a longer page, so each attempt asks for fewer frames.
+        # A page stops at a gap in the source's log and may miss the frame, so each retry requests fewer frames.
         pages = [(SMALL_FRAMES_FACTOR * usual, self._limits.frame_bytes_target)] if are_small else []
         for source in sources:
             for count, bytes_max in (*pages, (usual, math.inf), (1, math.inf)):
@@ -255,8 +256,8 @@ class StoreRequests:
         return None
 
     async def _replaced(self, index: int, crc: int, store: str) -> bytes | None:
-        """A frame that takes the place of one that no store has any more. None while an absent store may have it, or if no
-        index knows its numbers: these must not be given out again."""
+        """Build a placeholder for a frame that is lost on all stores. Return None if an unreachable store may still have the
+        frame, or if no index knows its seqs, which must never be reassigned."""
         partition, log = self._order.partition, self._attempt.log
         if log is None:
             return None
@@ -287,7 +288,7 @@ class StoreRequests:
         return lost_frame(header_of(above, len(above)), crc, before[0][0] if before else 0, records)
 
     async def _page(self, source: str, first: int, last: int, bytes_max: float = math.inf) -> list[bytes]:
-        """The source's frames from `first` to `last`, up to the first one that it lacks. It stops asking above `bytes_max`."""
+        """Fetch frames `first` to `last` from the source, stopping at its first gap or after exceeding `bytes_max`."""
         frames: list[bytes] = []
         while first + len(frames) <= last and sum(map(len, frames)) <= bytes_max:
             page = await self._links.by_key[source].request(Say.FRAMES, self._order.partition, first + len(frames), last)

@@ -1,5 +1,5 @@
-"""A SessionActor: the writer of one partition, or a spare.
+"""The SessionActor, which is either the writer of one partition or a spare.
 
-``actor`` is its process. ``reads`` answers clients' requests, ``readers`` serves subscriptions, ``lookups`` asks stores about
-sessions that are not in memory, ``retention`` removes old messages, ``log_time`` has the clock.
+``actor`` is the process, ``reads`` serves read requests, ``readers`` serves subscriptions, ``lookups`` loads uncached session
+state from stores, ``retention`` deletes old messages, and ``log_time`` is the clock.
 """

@@ -17,40 +17,42 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 
 
 class LogTime:
-    """The log time. Call `begin` when the log's end is known, then `run`, which never returns."""
+    """The log-time clock. Call `begin` once the end of the log is known, then `run`."""
 
     def __init__(self, log: ReplicatedLog, limits: Limits, tell: Callable[[Leaps], None]) -> None:
-        """`tell` logs a record, before anything that is submitted later."""
+        """`tell` must append its record to the log ahead of any later submission."""
         self._log, self._limits, self._tell = log, limits, tell
         self._clock = LogClock(0, (), Reading(0), boot_us(), limits)
 
     def now_us(self) -> int:
-        """The log time."""
+        """Return the current log time in µs."""
         return self._clock.now_us(boot_us())
 
     def ago(self, age_us: int) -> int:
-        """The log time `age_us` before now."""
+        """Return the log time `age_us` before now."""
         return self._clock.ago(age_us, boot_us())
 
     @property
     def ahead_s(self) -> float:
-        """By how much log time is ahead of the stores' clocks."""
+        """Seconds by which log time is ahead of the stores' clocks."""
         return round(self._clock.ahead_us(boot_us()) / 1_000_000, 1)
 
     async def begin(self, last_us: int, leaps: Times) -> int:
-        """Begin where the log ends: its last record was stored at `last_us`, and it has these leaps. Returns what the stores'
-        clocks say, for a call of `look` as soon as leaps can be logged."""
+        """Resume from the end of the log, given the time of its last record and its recorded clock jumps.
+
+        Returns the stores' time, which the caller passes to `look` as soon as clock jumps can be logged.
+        """
         reading = await ask_until(math.inf, self._log.read_clocks)
         self._clock = LogClock(last_us, leaps, reading, boot_us(), self._limits)
         return reading.clock_us
 
     def look(self, clock_us: int) -> None:
-        """Follow the stores' clocks, which say that it is `clock_us`."""
+        """Adjust to the stores' time `clock_us`, and log a clock jump if there was one."""
         if (leaps := self._clock.look(clock_us, boot_us())) is not None:
             self._tell(leaps)
 
     async def run(self) -> None:
-        """Ask the stores for the time, again and again."""
+        """Poll the stores' clocks. Never returns."""
         while True:
             await asyncio.sleep(self._limits.clock_look_ms / 1000)
             with contextlib.suppress(Unavailable):

@@ -1,13 +1,11 @@
-"""Asks stores for the last numbers of sessions that are not in memory, and for the log's end after a takeover.
+"""Loads the state of uncached sessions from the stores, and the time at the end of the log after a takeover. Rules:
 
-Rules:
-
-1. Only a store that holds the whole log is asked (`ReplicatedLog.ask`). Its answer covers all frames up to the one asked for.
-2. If a store's index has frames that this writer has not committed, another writer has taken over: this process ends.
-3. After a takeover, it asks until a store answers. Later, if none answers for a second, the submissions that wait are refused
-   for now. Otherwise they would pile up.
-4. Sessions are asked for in the order of their names: among a million, a store finds thousands twice as fast that way.
-5. Answers are used in the order of the questions: a client sends a message again if only later ones are answered.
+1. Only a store with the whole log is queried (`ReplicatedLog.ask`). Its response covers all frames up to the requested one.
+2. If a store's index has frames that this writer has not committed, another writer has taken over, and this process exits.
+3. After a takeover, the query is retried until a store responds. Later, if no store responds for a second, the waiting
+   submissions get a temporary refusal, so that they do not accumulate.
+4. Sessions are queried in name order, in which a store finds thousands among a million twice as fast.
+5. Results are applied in request order, because a client resends a message if only later ones are acknowledged.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 
 
 class Lookups:
-    """The look-ups of one writer. `tell` is called with each answer. `now_us` is the log time."""
+    """Performs one writer's session lookups and passes each result to `tell`. `now_us` returns the log time."""
 
     def __init__(self, log: ReplicatedLog, limits: Limits, tell: Callable[[LookedUp], None], now_us: Callable[[], int]) -> None:
         self._log, self._tell, self._now_us = log, tell, now_us
@@ -41,10 +39,7 @@ class Lookups:
         self._last: asyncio.Task[None] | None = None
 
     async def time_at_end(self, upto: int, waits: Callable[[str], None]) -> tuple[int, Times]:
-        """When the last record of the log was stored, in µs, and the log's leaps.
-
-        The log ends at frame `upto`, and all of it is committed.
-        """
+        """Return the time of the log's last record in µs, and the log's clock jumps. `upto` is its last frame, committed."""
         last_stored_at_us, covered, _, leaps = await ask_until(
             math.inf, partial(self._ask, upto, []), lambda error: waits(str(error))
         )
@@ -53,7 +48,7 @@ class Lookups:
         return last_stored_at_us, leaps
 
     def look_up(self, order: LookUp) -> None:
-        """Carry the order out in the background."""
+        """Execute the lookup in the background."""
         self._last = spawn(self._look_up(order, self._last), "look-up of sessions")
 
     async def _look_up(self, order: LookUp, before: asyncio.Task[None] | None) -> None:
@@ -69,14 +64,14 @@ class Lookups:
             self._tell(LookedUp([one for one in order.asked if one.session not in found], None, self._now_us()))
 
     async def _ask_for_all(self, upto: int, asked: list[Question]) -> dict[str, Told]:
-        """The states of these sessions; of fewer if the stores stop answering."""
+        """Return the states of these sessions. The result is partial if the stores stop responding."""
         found, clock = dict[str, Told](), asyncio.get_running_loop().time
         with contextlib.suppress(Unavailable):
             while asked:
                 _, covered, told, _ = await ask_until(clock() + self._wait_s, partial(self._ask, upto, asked))
                 if covered > self._log.committed:
                     _end(covered)
-                require(covered >= upto and 0 < len(told) <= len(asked), "a store tells what it was asked for")
+                require(covered >= upto and 0 < len(told) <= len(asked), "a store returns the requested states")
                 found.update(zip((one.session for one in asked), told, strict=False))
                 asked = asked[len(told) :]
         return found
@@ -86,7 +81,7 @@ class Lookups:
         match answer:
             case [int(last_stored_at_us), int(covered), list(states), list(leaps)]:
                 return last_stored_at_us, covered, list(map(_told, states)), leaps
-        raise ProtocolError("what a store tells of sessions has an unknown shape")
+        raise ProtocolError("a store's response to STATES has an unknown shape")
 
 
 def _told(item: Any) -> Told:
@@ -94,7 +89,7 @@ def _told(item: Any) -> Told:
         last_seq, last_n, whole, keys, keys_whole, *more = item
         known_keys = {key: KnownKey(*known) for key, known in keys.items()}
         return Told(last_seq, last_n, whole, known_keys, keys_whole, *map(Properties._make, more))
-    raise ProtocolError("what a store tells of a session has an unknown shape")
+    raise ProtocolError("a session state from a store has an unknown shape")
 
 
 def _end(covered: int) -> None:

@@ -1,12 +1,10 @@
-"""Sends committed runs to subscriptions, as ``protocol.subscriptions`` decides, and reads the pages that they need.
+"""Delivers committed runs to subscriptions and reads their catch-up pages, as ``protocol.subscriptions`` directs. Rules:
 
-Rules:
-
-1. While no store answers, a page is asked for again, as long as a subscription needs it. After a page was read, it finds out up
-   to which seq the session may be read now: so no run that was committed meanwhile is missed.
-2. The answer to SUBSCRIBE leaves before the first delivery.
-3. Runs that go to many readers are packed once.
-4. When a socket is full, the connection's subscriptions get nothing live any more, and read pages when there is room again.
+1. A page read is retried while no store responds and a subscription still needs the page. After the read, the session's last
+   readable seq is loaded again, so that no run committed in the meantime is missed.
+2. The response to SUBSCRIBE is sent before the first delivery.
+3. Runs for many readers are serialized once.
+4. While a socket's send buffer is full, its subscriptions get no live deliveries. They catch up by pages once it drains.
 """
 
 from __future__ import annotations
@@ -43,18 +41,18 @@ from trilogue.actors.protocol.vocabulary import DELIVER, SINCE, Code, Say
 from trilogue.actors.wire import Connection, Refused, pack_item, pack_items
 
 Page = Callable[[str, int, int, int], Awaitable[list[Any] | int]]
-"""(session, after, messages, bytes) -> records, as a store sends them; or the first seq that was not trimmed."""
+"""Reads a page: (session, after, messages, bytes) -> raw records, or the first available seq if the range was trimmed."""
 
 Load = Callable[[list[str], Callable[[list[int]], None]], Awaitable[None]]
-"""(sessions, then): calls `then` with the last readable seq of each session, as soon as all are known (`Reads.load`)."""
+"""(sessions, then): calls `then` with the last readable seq of each session, once all are loaded (`Reads.load`)."""
 
 
 class Readers:
-    """All readers of one partition."""
+    """Serves all subscriptions of one partition."""
 
     def __init__(self, limits: Limits, counts: Counts, load: Load, page: Page, tails: Tails) -> None:
         self._tails = tails
-        self.now_us: Callable[[], int] = int  # log time, for the cache's lease: `Reads` sets it
+        self.now_us: Callable[[], int] = int  # log time, for the cache's lease; set by `Reads`
         self._limits, self._counts, self._load, self._page = limits, counts, load, page
         self._page_again_s = limits.page_again_ms / 1000
         self._subscriptions = Subscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)
@@ -62,15 +60,15 @@ class Readers:
 
     @property
     def count(self) -> int:
-        """How many sessions are followed. One that two subscriptions follow counts twice."""
+        """The number of subscribed sessions, counted once per subscription."""
         return self._subscriptions.count()
 
     def lag(self, head_of: Callable[[str], int]) -> int:
-        """How many committed messages were not sent to their subscriptions yet, at least."""
+        """Return a lower bound on the number of committed messages not yet sent to their subscriptions."""
         return sum(max(1, head_of(session) - at) for session, at in islice(self._subscriptions.behind(), LAGGING_PLACES_MAX))
 
     def open(self, connection: Connection, number: int, messages: int, size_bytes: int) -> None:
-        """Begin a subscription, or add credit to it. Its sessions follow later (`follow`). Raises `InvalidRange`."""
+        """Open a subscription or add credit to it. `follow` adds its sessions later. Raises `InvalidRange`."""
         limits, subscriptions = self._limits, self._subscriptions
         low = 0 if subscriptions.has(connection, number) else 1
         if not low <= messages <= limits.credit_messages_max or not low <= size_bytes <= limits.credit_bytes_max:
@@ -79,7 +77,7 @@ class Readers:
         self._run(subscriptions.handle(Subscribed(connection, number, [], messages, size_bytes)))
 
     def follow(self, connection: Connection, request: int, number: int, places: list[tuple[str, int, int]]) -> None:
-        """Answer SUBSCRIBE, and follow these sessions: (session, after, its last readable seq) each. Raises `InvalidRange`."""
+        """Respond to SUBSCRIBE and subscribe to `places`, each (session, after, last readable seq). Raises `InvalidRange`."""
         limits, subscriptions = self._limits, self._subscriptions
         if subscriptions.count(connection) + len(places) > limits.subscriptions_per_connection_max:
             raise InvalidRange(f"{limits.subscriptions_per_connection_max} sessions are followed at most on one connection")
@@ -94,7 +92,7 @@ class Readers:
         self._run(subscriptions.handle(Subscribed(connection, number, places, 0, 0)))
 
     def refuse(self, connection: Connection, request: int, number: int, code: Code, text: str) -> None:
-        """Answer SUBSCRIBE with a refusal."""
+        """Refuse a SUBSCRIBE request."""
         self._subscriptions.refused(connection, number)
         connection.refuse(request, code, text)
 
@@ -103,24 +101,24 @@ class Readers:
         self._run(self._subscriptions.handle(Credited(connection, number, messages, size_bytes)))
 
     def forget(self, connection: Connection, number: int | None = None) -> None:
-        """End one subscription of the connection, or all of them."""
+        """Remove one of the connection's subscriptions, or all of them if `number` is None."""
         self._subscriptions.forget(connection, number)
 
     def tell(self, runs: list[Run]) -> None:
-        """Send these runs, which were just committed, to the subscriptions of their sessions."""
+        """Deliver newly committed runs to the subscriptions of their sessions."""
         subscriptions = self._subscriptions
         if subscriptions.empty:
             return
         followed: dict[str, list[Run]] = {}
         for run in runs:
-            session = run[1]  # a plain tuple comes here
+            session = run[1]  # `run` may be a plain tuple
             if subscriptions.follows(session):
                 followed.setdefault(session, []).append(Run._make(run))
         for of_session in followed.values():
             self._run(subscriptions.handle(Committed(of_session)))
 
     def changed(self, session: str) -> None:
-        """Tell the session's subscriptions of a new revision. Nothing queues for a full socket: they subscribe again."""
+        """Notify subscriptions of the session's new revision. Those on a full socket are closed and must resubscribe."""
         for connection, number in self._subscriptions.followers(session):
             assert isinstance(connection, Connection)
             if not connection.writable:
@@ -151,7 +149,8 @@ class Readers:
 
     @staticmethod
     def _charge(asker: Any, reading: asyncio.Task[None]) -> None:
-        """A principal's page counts as an answer that it is owed. It takes no turn: others may wait for the same page."""
+        """Count a page read as a principal's outstanding request. It takes no concurrency slot, as others may share the
+        page."""
         if asker.principal is not None:
             asker.owes(1)
             reading.add_done_callback(lambda _: asker.owes(-1))
@@ -160,7 +159,7 @@ class Readers:
     def _end(end: End) -> None:
         connection, number, session, first_available = end
         assert isinstance(connection, Connection)
-        text = f"session {session!r} goes on with {first_available}: what was before it is gone"
+        text = f"session {session!r} continues at {first_available}: earlier messages were deleted"
         connection.send([Say.ENDED, number, Code.TRIMMED, text, session, first_available])
 
     async def _free(self, connection: Connection) -> None:

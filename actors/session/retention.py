@@ -1,10 +1,8 @@
-"""Removes messages that are older than `--keep-for`, or more than `--keep-bytes`.
+"""Deletes messages that are older than `--keep-for` or exceed `--keep-bytes`. Rules:
 
-Rules:
-
-1. The writer asks a store up to which frame the log is too old, or too long, and logs that as a *floor*. Like a trim by hand,
-   it counts from its commit on. It never goes down. Stores free the disk space later (``store.compactor``).
-2. Age is counted in log time (``protocol.log_clock``): a wrong clock does not make a young message old.
+1. The writer queries a store for the last frame outside the limits and logs it as a low watermark (`Floor`). Like a manual
+   trim, the watermark takes effect when committed and never decreases. Stores reclaim the space later (``store.compactor``).
+2. Age is measured in log time (``protocol.log_clock``), so a wrong clock cannot expire a recent message.
 """
 
 from __future__ import annotations
@@ -22,10 +20,10 @@ KEEP_ALL_BYTES = 1 << 62
 
 
 class Retention:
-    """The retention of one partition, while this process owns it."""
+    """Enforces retention for the partition that this process owns."""
 
     def __init__(self, config: SessionConfig, old: Callable[[int, int], Awaitable[int]], note: Note, time: LogTime) -> None:
-        """`old` asks a store: (before_us, bytes) -> the frame up to which the log is too old, or too long."""
+        """`old(before_us, bytes)` queries a store for the last frame that is outside the age or size limit."""
         self.change(config)
         self._look_s = config.limits.retention_look_ms / 1000
         self._old, self._note = old, note
@@ -33,23 +31,23 @@ class Retention:
         self.floor = 0
 
     def change(self, config: SessionConfig) -> None:
-        """Use these settings from now on."""
+        """Apply new retention limits."""
         self._keep_us, self._keep_bytes = config.keep_s * 1_000_000, config.keep_bytes
 
     @property
     def keeps_all(self) -> bool:
-        """Whether nothing is ever removed."""
+        """Whether retention is disabled."""
         return not self._keep_us and not self._keep_bytes
 
     async def run(self) -> None:
-        """Look, again and again. Never returns."""
+        """Enforce retention periodically. Never returns."""
         while True:
             await asyncio.sleep(self._look_s)
             if not self.keeps_all:
                 await self.look()
 
     async def look(self) -> None:
-        """Remove what is too old, or too much, now. Does nothing while no store answers."""
+        """Delete messages outside the age or size limit. Does nothing if no store responds."""
         before_us = self._time.ago(self._keep_us) if self._keep_us else 0
         try:
             upto = await self._old(before_us, self._keep_bytes or KEEP_ALL_BYTES)

@@ -54,7 +54,7 @@ def outcome(
     run: Run[Report], shapes: Sequence[Shape], results: Sequence[SystemResult], missing: Mapping[str, Sequence[str]],
     failures: Mapping[str, str],
 ) -> Outcome:  # fmt: skip
-    """`missing` has the installation advice for each absent system, and `failures` the error of each one that broke off."""
+    """Build the outcome. `missing` has install advice for each absent system, and `failures` each failed system's error."""
     result = run.result("peers", systems=[one.as_json() for one in results], not_installed=missing, failures=failures)
     notes = [Text(f"{name} was skipped. {line}", "yellow") for name, advice in missing.items() for line in advice]
     cold = [one for one in results if one.warm_up_s < one.peer.warm_up_s_min]
@@ -66,7 +66,7 @@ def outcome(
         result=result,
         answer=f"The same work on {', '.join(names)}",
         read=f"{counted(result.messages, 'message')} read back",
-        also={"systems that broke off": len(failures)} if failures else {},
+        also={"failed systems": len(failures)} if failures else {},
         examples=[*run.report.verdict.examples, *(f"{name}: {error}" for name, error in failures.items())],
         tables=[*(part for shape in shapes for part in _workload(shape, results)), _acks(results), *notes],
         panels=[*columns, _ack_panel(results)],

@@ -40,7 +40,7 @@ class Deployment:
 class Peer:
     """A system that can be compared.
 
-    `acks` says what an ack means in each configuration. `missing` lists what must be installed first, with the commands.
+    `acks` describes what an ack means in each configuration. `missing` lists what must be installed first, with the commands.
     ``deploy(directory, configuration, progress)`` starts it on loopback. `unsupported` gives the reason for each workload that
     it cannot run.
     """
@@ -101,7 +101,7 @@ def server(command: Sequence[str | Path], log: Path) -> Iterator[Server]:
 
 
 def wait_until(probe: Callable[[], Value | None], what: str, servers: Sequence[Server] = ()) -> Value:
-    """Return the first true result of `probe`. Raises `Unavailable` if a server ends or the time for a start runs out."""
+    """Return the first true result of `probe`. Raises `Unavailable` if a server exits or `UP_TIMEOUT_S` passes."""
     deadline = time.monotonic() + limits.UP_TIMEOUT_S
     while not (result := probe()):
         for one in servers:

@@ -1,4 +1,4 @@
-"""`trilogue bench failover` as a user runs it: two kills of the writer in force, everything read back."""
+"""`trilogue bench failover` as a user runs it, with two kills of the active writer and full verification."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def place() -> Iterator[Path]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def test_bench_failover_kills_the_writer_in_force_measures_the_stalls_and_loses_nothing_g2_g3_g4_g5_g11(place: Path) -> None:
+def test_bench_failover_kills_the_active_writer_measures_stalls_and_loses_nothing_g2_g3_g4_g5_g11(place: Path) -> None:
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     environment = {**kept, "XDG_STATE_HOME": str(place / "state"), "XDG_DATA_HOME": str(place / "share")}
     done = subprocess.run(
@@ -45,6 +45,6 @@ def test_bench_failover_kills_the_writer_in_force_measures_the_stalls_and_loses_
         assert 0 < one["stall_ms"] <= result["stall_ms"]["max"]
     assert len(result["epochs"][0]) >= 3
     assert result["longest_gap_ms"] > 0
-    assert "stall (p50)" in done.stdout.splitlines()[0], "Ray's own words about killed workers are not ours"
+    assert "stall (p50)" in done.stdout.splitlines()[0], "Ray's notices about killed workers are suppressed"
     assert (place / "stalls.png").stat().st_size > 10_000
     assert not (place / "data").exists(), "the system's files are gone"

@@ -1,4 +1,4 @@
-"""`trilogue bench handlers`, small, as a user runs it."""
+"""`trilogue bench handlers` with a small load, as a user runs it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from local_system.system import directory_on_disk
 
 
 @pytest.mark.long
-def test_bench_handlers_kills_a_worker_measures_and_finds_each_state_right_g5() -> None:
+def test_bench_handlers_kills_a_worker_and_verifies_every_state_g5() -> None:
     place = directory_on_disk("trilogue-handlers-")
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     options = "--messages 5000 --probes 50 --kills 1 --seconds 1 --data data --json all.json --plot all.png"

@@ -1,4 +1,4 @@
-"""`trilogue bench sessions` as a user runs it, with some thousand sessions: everything is killed twice, all is read back."""
+"""`trilogue bench sessions` as a user runs it, with a few thousand sessions, two full restarts and full verification."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def place() -> Iterator[Path]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def test_bench_sessions_restarts_everything_measures_and_loses_nothing_g2_g3_g5_g11(place: Path) -> None:
+def test_bench_sessions_restarts_all_processes_and_loses_nothing_g2_g3_g5_g11(place: Path) -> None:
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     done = subprocess.run(
         [sys.executable, "-m", "trilogue.cluster", "bench", "sessions", "--sessions", str(SESSIONS),
@@ -52,4 +52,4 @@ def test_bench_sessions_restarts_everything_measures_and_loses_nothing_g2_g3_g5_
     assert not (place / "data").exists(), "the system's files are gone"
     here = str(place)
     left = [one.pid for one in psutil.process_iter(["cmdline"]) if here in " ".join(one.info["cmdline"] or [])]
-    assert left == [], "nothing of the system runs"
+    assert left == [], "no process of the system is left"

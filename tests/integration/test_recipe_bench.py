@@ -1,4 +1,5 @@
-"""`trilogue bench redis-recipe` with a real server: clean while nothing crashes, and what kills of its sender cost."""
+"""`trilogue bench redis-recipe` on a real server: no anomalies without crashes, and counted losses when the sender is
+killed."""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ def place() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("redis_binary", ["redis-server"], indirect=True)
-def test_the_recipe_is_clean_until_its_sender_is_killed_between_set_nx_and_xadd(
+def test_recipe_loses_messages_only_when_its_sender_is_killed_between_set_nx_and_xadd(
     redis_binary: Path, place: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     children_before = set(psutil.Process().children())
@@ -49,16 +50,16 @@ def test_the_recipe_is_clean_until_its_sender_is_killed_between_set_nx_and_xadd(
     assert 0 < result["lonely_ms"]["p50"] <= result["latency_ms"]["p50"]
     crash = result["crash"]
     assert (crash["kills"], crash["kills_between"]) == (KILLS, EXACT)
-    assert crash["lost_between"] == EXACT, "each message that was claimed and not added is lost for good"
+    assert crash["lost_between"] == EXACT, "each message that was claimed and not added is permanently lost"
     assert EXACT <= crash["lost_for_good"] <= KILLS
     assert AFTER_INCR <= crash["holes"] <= KILLS - EXACT + AFTER_INCR
-    assert f"{crash['lost_for_good']} lost for good" in said.out
+    assert f"{crash['lost_for_good']} permanently lost" in said.out
     assert (place / "recipe.png").stat().st_size > 10_000
     assert not (place / "data").exists(), "the servers' files are gone"
-    assert set(psutil.Process().children()) <= children_before, "the servers have ended"
+    assert set(psutil.Process().children()) <= children_before, "the servers have exited"
 
 
-def test_the_judge_of_a_stream_sees_an_entry_that_was_deleted_or_added_by_hand(new_server: NewServer) -> None:
+def test_checker_detects_stream_entries_that_were_deleted_or_added_externally(new_server: NewServer) -> None:
     server = new_server(appendonly="yes", appendfsync="always")
     workload = at_random(2000, 1, 32, seed=1)
     parcels = parcels_of(workload)
@@ -80,7 +81,7 @@ def test_the_judge_of_a_stream_sees_an_entry_that_was_deleted_or_added_by_hand(n
         reading.end()
         return verdict.lost, verdict.duplicated
 
-    assert judged() == (0, 0), "over more than one page"
+    assert judged() == (0, 0), "the stream spans more than one page"
     with Redis.from_url(server.url) as client:
         ((third, _),) = client.xrange("stream:session-0", count=3)[2:]
         client.xdel("stream:session-0", third)

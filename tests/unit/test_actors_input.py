@@ -1,4 +1,4 @@
-"""What a peer may send to an actor: anything malformed ends its connection, and never the actor."""
+"""A malformed message from a peer may close its connection, but never terminates the actor."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ MALFORMED: list[list[Any]] = [
 
 
 class Book(dict[str, str]):
-    """An address book."""
+    """An in-memory `AddressBook`."""
 
     async def address_of(self, name: str) -> str:
         if name not in self:
-            raise Unavailable(f"{name} is not there")
+            raise Unavailable(f"{name} is unknown")
         return self[name]
 
 
@@ -69,7 +69,7 @@ def session_of(*stores: str, book: Book) -> SessionActor:
 
 @pytest.fixture
 def ends(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The reasons for which the process would have ended."""
+    """Record the reasons passed to `end_process` instead of exiting."""
     found: list[str] = []
     monkeypatch.setattr(process, "end_process", found.append)
     monkeypatch.setattr(session_actor, "settle_process", lambda: None)
@@ -78,7 +78,7 @@ def ends(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 async def bombard(address: str, ends: list[str]) -> None:
-    """Every malformed message, each on a connection of its own; the actor answers a PING after each."""
+    """Send each malformed message on its own connection, and check that the actor still responds to PING."""
     for message in MALFORMED:
         ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         bad = await connect(
@@ -90,7 +90,7 @@ async def bombard(address: str, ends: list[str]) -> None:
         bad.send(message)
         pings = asyncio.ensure_future(bad.request(Say.PING))
         await asyncio.wait([ended, pings], return_when=asyncio.FIRST_COMPLETED)
-        assert ends == [], f"{message} ended the process"
+        assert ends == [], f"{message} terminated the process"
         bad.close()
         await asyncio.wait([pings])
         pings.exception()
@@ -109,14 +109,14 @@ def run(work: Any) -> None:
     asyncio.run(bounded())
 
 
-def test_malformed_message_never_ends_a_session_actor(ends: list[str], tmp_path: Path) -> None:
+def test_malformed_message_never_terminates_a_session_actor(ends: list[str], tmp_path: Path) -> None:
     async def work() -> None:
         book = Book()
         address = await session_of("store-1", book=book).ready()
         await bombard(address, ends)
         supervisor = await connect(address, "token", on_message=lambda *_: None, on_closed=lambda *_: None)
         await supervisor.request(Say.TAKE, 0, 0)
-        assert (await supervisor.request(Say.PING))[2] == 0, "it is no spare any more"
+        assert (await supervisor.request(Say.PING))[2] == 0, "the actor is no longer a spare"
         await bombard(address, ends)
         book["store-1"] = await store_in(tmp_path).ready()
         while (await supervisor.request(Say.PING))[4] != "open":  # noqa: ASYNC110
@@ -126,7 +126,7 @@ def test_malformed_message_never_ends_a_session_actor(ends: list[str], tmp_path:
     run(work)
 
 
-def test_malformed_message_never_ends_a_store(ends: list[str], tmp_path: Path) -> None:
+def test_malformed_message_never_terminates_a_store(ends: list[str], tmp_path: Path) -> None:
     interval = sys.getswitchinterval()
 
     async def work() -> None:

@@ -1,4 +1,4 @@
-"""One question, several stores: who is asked when, and whose answer counts (G8, G11)."""
+"""Hedged requests: when each store is queried, and which response is used (G8, G11)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FOR_EVER_S = 3600.0
 
 
 class Stores:
-    """Stores that answer when they are told to."""
+    """Fake stores whose responses the test completes through `answers`."""
 
     def __init__(self) -> None:
         self.answers: dict[str, asyncio.Future[str]] = {}
@@ -39,7 +39,7 @@ class Stores:
 
 
 async def turns() -> None:
-    """Everything that can happen now has happened."""
+    """Run the event loop until all ready callbacks have run."""
     for _ in range(20):
         await asyncio.sleep(0)
 
@@ -49,7 +49,7 @@ def run(story: Coroutine[Any, Any, None]) -> None:
         runner.run(story)
 
 
-def test_nobody_else_is_asked_while_the_first_store_may_still_answer() -> None:
+def test_no_second_request_is_sent_before_the_hedge_delay() -> None:
     async def story() -> None:
         stores = Stores()
         question = stores.question("a", "b")
@@ -63,7 +63,7 @@ def test_nobody_else_is_asked_while_the_first_store_may_still_answer() -> None:
 
 
 @pytest.mark.parametrize("problem", [Unavailable("lost"), Refused(Code.UNAVAILABLE, "not now")])
-def test_next_store_is_asked_at_once_when_one_fails_G8(problem: Exception) -> None:
+def test_next_store_is_queried_immediately_when_one_fails_G8(problem: Exception) -> None:
     async def story() -> None:
         stores = Stores()
         question = stores.question("a", "b")
@@ -77,7 +77,7 @@ def test_next_store_is_asked_at_once_when_one_fails_G8(problem: Exception) -> No
 
 
 @pytest.mark.parametrize("first", ["a", "b", "c"])
-def test_when_a_store_says_nothing_others_are_asked_and_the_first_answer_counts_G11(first: str) -> None:
+def test_unresponsive_store_triggers_hedged_requests_and_the_first_response_wins_G11(first: str) -> None:
     async def story() -> None:
         stores = Stores()
         question = stores.question("a", "b", "c", patience_s=0.0)
@@ -87,12 +87,12 @@ def test_when_a_store_says_nothing_others_are_asked_and_the_first_answer_counts_
         stores.answers[first].set_result(f"of {first}")
         assert await question == f"of {first}"
         await turns()
-        assert sorted([first, *stores.let_go]) == ["a", "b", "c"], "the others are not waited for"
+        assert sorted([first, *stores.let_go]) == ["a", "b", "c"], "the other requests are cancelled"
 
     run(story())
 
 
-def test_last_problem_is_told_when_nobody_has_an_answer_G8() -> None:
+def test_last_error_is_raised_when_all_stores_fail_G8() -> None:
     async def story() -> None:
         stores = Stores()
         question = stores.question("a", "b")
@@ -108,7 +108,7 @@ def test_last_problem_is_told_when_nobody_has_an_answer_G8() -> None:
     run(story())
 
 
-def test_bug_is_not_taken_for_a_store_without_an_answer() -> None:
+def test_unexpected_exception_propagates_without_trying_another_store() -> None:
     async def story() -> None:
         stores = Stores()
         question = stores.question("a", "b")
@@ -121,7 +121,7 @@ def test_bug_is_not_taken_for_a_store_without_an_answer() -> None:
     run(story())
 
 
-def test_whoever_does_not_wait_any_more_leaves_no_question_behind() -> None:
+def test_cancelling_the_caller_cancels_all_requests() -> None:
     async def story() -> None:
         stores = Stores()
         question = stores.question("a", "b", patience_s=0.0)

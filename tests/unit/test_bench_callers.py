@@ -112,7 +112,7 @@ def test_workload_counts_exactly_what_the_log_stored(kind, few_messages):
     assert findings(receipts, log.rows()) == (0, 0, 0)
 
 
-def test_read_that_misses_the_acked_message_is_found(few_messages):
+def test_read_that_misses_an_acked_message_is_detected(few_messages):
     log = MemoryLog(lag=1)
     sample, receipts = run_share(log, Shape("history", "", "history", callers=2, sessions=2))
     assert findings(receipts, log.rows()) == (sample.operations, 0, 0)
@@ -136,7 +136,7 @@ def test_schedule_has_the_requested_rate_and_exponential_gaps():
 
 
 class SteppedClock:
-    """Jumps to the next deadline whenever all tasks wait."""
+    """A fake clock that jumps to the next deadline whenever all tasks are waiting."""
 
     def __init__(self):
         self.now, self.sleepers, self.order = 0, [], itertools.count()

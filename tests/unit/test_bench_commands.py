@@ -1,4 +1,4 @@
-"""`trilogue bench`: wrong usage is refused in one line before anything is started; what it says has stable keys and words."""
+"""`trilogue bench` reports usage errors in one line before it starts anything, and its output has a stable format."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ from trilogue.cluster.files import PROGRAM, RayRun, RunFile
         ("throughput --body-bytes 3", "--body-bytes"),
         ("throughput --partitions 0", "--partitions"),
         ("throughput --plot picture.gif", ".png or .svg"),
-        ("throughput --json /nowhere/at/all.json", "no directory that can be written"),
-        ("throughput --json /", "is no file"),
+        ("throughput --json /nowhere/at/all.json", "not a writable directory"),
+        ("throughput --json /", "is not a writable file"),
         ("throughput --address 127.0.0.1:1 --data here", "leave out --address"),
         ("throughput --address 127.0.0.1:1 --partitions 2", "leave out --address"),
         ("throughput --store h:1", "--store: give at most 3, each as redis"),
@@ -57,11 +57,11 @@ from trilogue.cluster.files import PROGRAM, RayRun, RunFile
         ("peers --workloads ,", "--workloads"),
     ],
 )
-def test_wrong_usage_is_one_line_and_exit_code_2(
+def test_usage_error_prints_one_line_and_exits_with_2(
     arguments: str, named: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def started(*_: object) -> None:
-        raise AssertionError("wrong usage must be found out before anything is started")
+        raise AssertionError("usage errors must be detected before anything is started")
 
     monkeypatch.setattr(system, "scratch_directory", started)
     assert run(["bench", *arguments.split()]) == 2
@@ -82,7 +82,7 @@ def test_missing_peer_is_named_with_an_install_command(peer, variable, command, 
     assert command in message
 
 
-def test_without_a_redis_server_one_line_says_how_to_get_one(
+def test_missing_redis_server_prints_install_advice(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(scenarios, "find_server", lambda: None)
@@ -93,16 +93,14 @@ def test_without_a_redis_server_one_line_says_how_to_get_one(
 # ------------------------------------------------------------------ directories and systems
 
 
-def test_a_directory_for_a_run_is_refused_in_memory_and_leaves_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_scratch_directory_on_tmpfs_is_refused_and_removed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(system, "filesystem_of", lambda _: "tmpfs")
     with pytest.raises(DirectoryUnusable, match="fdatasync means nothing"), scratch_directory(Where(data=tmp_path / "deep")):
         raise AssertionError("not reached")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_directory_for_a_run_is_removed_with_all_that_was_made_for_it(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_scratch_directory_is_removed_with_the_parents_created_for_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(system, "filesystem_of", lambda _: "ext4")
     with scratch_directory(Where(data=tmp_path / "deep" / "down")) as directory:
         (directory / "data").mkdir()
@@ -110,7 +108,7 @@ def test_a_directory_for_a_run_is_removed_with_all_that_was_made_for_it(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_a_killed_benchmark_left_is_removed_by_the_next_one_and_a_living_ones_is_not(
+def test_directory_of_a_killed_benchmark_is_removed_and_that_of_a_running_one_is_kept(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(system, "filesystem_of", lambda _: "ext4")
@@ -134,17 +132,17 @@ def test_only_processes_on_this_machine_are_counted() -> None:
     assert pids_by_role(status) == {"session": [1], "store": []}
 
 
-def test_a_store_on_redis_that_was_replaced_meanwhile_was_not_measured(tmp_path: Path) -> None:
+def test_replacement_of_a_redis_store_invalidates_the_run(tmp_path: Path) -> None:
     def checked(*members: str) -> None:
         status: dict[str, Any] = {"partitions": [{"stores": list(members)}]}
         System(None, 1, 1, tmp_path, lambda: status, on_redis=("store-3",)).check_members()  # type: ignore[arg-type]
 
     checked("store-1", "store-2", "store-3")
-    with pytest.raises(Unavailable, match="store-3 was replaced by a spare store meanwhile"):
+    with pytest.raises(Unavailable, match="store-3 was replaced by a spare store during the run"):
         checked("store-1", "store-2", "store-4")
 
 
-def test_the_floor_is_measured_and_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_baseline_measurement_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scenarios, "scratch_directory", lambda _: nullcontext(tmp_path))
     monkeypatch.setattr(scenarios, "measure_floor", lambda directory, _: floor.measure_floor(directory, 0.01))
 
@@ -158,7 +156,7 @@ def test_the_floor_is_measured_and_leaves_nothing_behind(tmp_path: Path, monkeyp
     assert list(tmp_path.iterdir()) == []
 
 
-# ------------------------------------------------------------------ what is said
+# ------------------------------------------------------------------ output
 
 KEYS = [
     "command", "commit", "machine", "settings", "messages", "seconds", "messages_per_s", "latency_ms", "lost", "duplicated",
@@ -182,7 +180,7 @@ def shown(outcome: Outcome) -> str:
     return console.file.getvalue()  # type: ignore[attr-defined]
 
 
-def test_the_keys_of_the_json_are_the_contracts_then_the_commands_own(tmp_path: Path) -> None:
+def test_json_has_the_common_keys_followed_by_command_specific_keys(tmp_path: Path) -> None:
     row = result(own={"partitions": 1, "nodes": 1})
     write_json(result(rows=[row], own={"stalls": [{"epoch": 1}], "lag_ms": Latency()}), tmp_path / "result.json")
     written = json.loads((tmp_path / "result.json").read_text())
@@ -193,7 +191,7 @@ def test_the_keys_of_the_json_are_the_contracts_then_the_commands_own(tmp_path: 
     assert set(written["rows"][0]) == {*KEYS, "partitions", "nodes"} - {"rows"}
 
 
-def test_the_answer_comes_first_with_its_verification_and_what_is_not_known_is_never_zero() -> None:
+def test_headline_includes_the_verdict_and_unknown_cpu_time_is_not_shown_as_zero() -> None:
     text = shown(Outcome(result=result(), answer="100,000 messages/s", read="1,000 messages read back", also={"stale acks": 0}))
     first = "100,000 messages/s · 1,000 messages read back: lost 0, duplicated 0, reordered 0, stale acks 0"
     assert text.splitlines()[0] == first
@@ -202,7 +200,7 @@ def test_the_answer_comes_first_with_its_verification_and_what_is_not_known_is_n
 
 
 @pytest.mark.parametrize("found", [{"lost": 2}, {"duplicated": 2}, {"reordered": 2}, {"stale acks": 2}])
-def test_a_run_that_found_something_says_so_first_and_has_failed(found: dict[str, int]) -> None:
+def test_run_with_anomalies_fails_and_reports_them_first(found: dict[str, int]) -> None:
     changed = {} if "stale acks" in found else found
     outcome = Outcome(result=result(**changed), answer="fast", also={} if changed else found, examples=["room seq 7"])
     text = shown(outcome)
@@ -212,7 +210,7 @@ def test_a_run_that_found_something_says_so_first_and_has_failed(found: dict[str
     assert "room seq 7" in text
 
 
-def test_figures_are_waits_that_occurred_and_none_flatters() -> None:
+def test_percentiles_round_up_to_an_observed_latency() -> None:
     assert Latency.of(np.arange(1, 5) * 1_000_000) == Latency(3, 4, 4, 4)
     assert Latency.of(np.zeros(0, np.int64)) == Latency()
     assert spread([4.0, 1.0, 2.0, 3.0]) == {"p50": 3.0, "max": 4.0}
@@ -231,7 +229,7 @@ ROWS = [result(own={"partitions": count}) for count in (1, 2)]
             [plots.over_time(result(), WAITS / 1e9, 16), [plots.bars("Sessions", "messages", {"tea ☕": 3})] * 2],
             "Acks over time",
         ),
-        ([plots.cpu_by_partitions(ROWS), plots.rate_by_partitions(ROWS)], "Processor time a message"),
+        ([plots.cpu_by_partitions(ROWS), plots.rate_by_partitions(ROWS)], "CPU time per message"),
         (
             [
                 plots.strips("kill", [[40.0, 0.0, float("nan")]] * 60, 10, 10, 4000, [9.0] * 60),
@@ -241,7 +239,7 @@ ROWS = [result(own={"partitions": count}) for count in (1, 2)]
         ),
     ],
 )
-def test_each_panel_is_drawn_with_the_answer_and_the_verdict(
+def test_each_panel_is_drawn_with_the_headline_and_the_verdict(
     panels: list[Callable[..., None]], drawn: str, tmp_path: Path
 ) -> None:
     outcome = Outcome(result=result(), answer="100 messages/s", read="all read back", panels=panels)

@@ -1,4 +1,4 @@
-"""`trilogue bench failover`: whom it hurts, when it thinks that the system is whole, and how long a fault was felt."""
+"""`trilogue bench failover`: victim selection, recovery detection and stall measurement."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SERVED = {0: "session-0", 1: "session-1"}
 def status(
     served: dict[int, str] = SERVED, *, missing: Sequence[str] = (), without: str = "", **of_actor: Any
 ) -> dict[str, Any]:
-    """What `trilogue status` says of two partitions, a spare SessionActor and four stores; `of_actor` changes session-0."""
+    """Return a status with two partitions, a spare SessionActor and four stores. `of_actor` overrides fields of session-0."""
     names = {"session": ["session-0", "session-1", "session-2"], "store": [f"store-{k}" for k in range(1, 5)]}
     names["supervisor"] = ["supervisor"]
     actors = {
@@ -44,7 +44,7 @@ def status(
     return {"actors": actors, "partitions": partitions, "missing": list(missing)}
 
 
-def test_the_writers_in_force_and_the_members_of_ensembles_are_hurt_in_turn() -> None:
+def test_victims_cycle_through_the_active_writers_or_the_replicas() -> None:
     moved = status({0: "session-2", 1: "session-1"})
     assert [choose(moved, "session", turn).name for turn in range(3)] == ["session-2", "session-1", "session-2"]
     assert choose(moved, "session", 0) == Victim("session-2", PID, [0], 5)
@@ -54,21 +54,21 @@ def test_the_writers_in_force_and_the_members_of_ensembles_are_hurt_in_turn() ->
     assert choose(moved, "supervisor", 7) == Victim("supervisor", PID, [0, 1], 0)
 
 
-def test_nobody_is_hurt_who_serves_nothing_or_runs_elsewhere_or_is_no_ray_actor() -> None:
+def test_victim_must_be_a_local_ray_actor_that_serves_a_partition() -> None:
     waiting = status()
     waiting["partitions"][0] |= {"state": "waiting: store-2 does not answer"}
     with pytest.raises(Unavailable, match="no session to kill"):
         choose(waiting, "session", 0)
     with pytest.raises(UsageError, match="does not run on this machine"):
         choose(status(address="10.0.0.7:1"), "session", 0)
-    with pytest.raises(Unavailable, match="is no Ray actor"):
+    with pytest.raises(Unavailable, match="is not a Ray actor"):
         strike(Victim("session-0", PID, [0]), signal.SIGKILL)
 
 
-def test_a_strike_reads_the_clock_before_and_after_the_signal() -> None:
+def test_fault_records_the_time_before_and_after_the_signal() -> None:
     victim = subprocess.Popen(["ray::not", "60"], executable="/bin/sleep")
     named = Path(f"/proc/{victim.pid}/cmdline")
-    while not named.read_bytes():  # a process has no command line for a moment after it was replaced by another program
+    while not named.read_bytes():  # the command line is briefly empty after exec
         assert victim.poll() is None
     fault = strike(Victim("session-0", victim.pid, [2], 9), signal.SIGKILL)
     assert victim.wait() == -signal.SIGKILL
@@ -79,7 +79,7 @@ def test_a_strike_reads_the_clock_before_and_after_the_signal() -> None:
     ("now", "killed_pid", "why"),
     [
         (status(), 0, ""),
-        (status({0: "session-2", 1: "session-1"}), 0, ""),  # one spare is as good as another
+        (status({0: "session-2", 1: "session-1"}), 0, ""),  # any spare may have taken over
         (status(), PID, "still seems to answer"),
         (status(missing=["session-3"]), 0, "session-3 does not answer"),
         (status(without="store-4"), 0, "3 of 4 actors with the role store"),
@@ -88,25 +88,25 @@ def test_a_strike_reads_the_clock_before_and_after_the_signal() -> None:
     ],
     ids=range(7),
 )
-def test_the_system_is_whole_when_every_actor_and_copy_is_back(now: dict[str, Any], killed_pid: int, why: str) -> None:
+def test_system_has_recovered_when_every_actor_and_copy_is_back(now: dict[str, Any], killed_pid: int, why: str) -> None:
     found = lacks(now, status(), 3, killed_pid)
     assert why in found
     assert bool(found) == bool(why)
 
 
-def test_a_partition_that_lacks_a_copy_is_not_whole() -> None:
+def test_partition_with_a_missing_copy_has_not_recovered() -> None:
     now = status()
     now["partitions"][1] |= {"copies": 2}
     assert "2 of 3 copies" in lacks(now, status(), 3)
 
 
-# ------------------------------------------------------------------ how it was felt: (handed over, acked, epoch) in ms
+# ------------------------------------------------------------------ stalls, from (submit ms, ack ms, epoch)
 
 Told = Sequence[tuple[float, float, int]]
 
 
 def report(told: Told) -> SteadyReport:
-    """Message k is the k-th that was handed over."""
+    """Build a report from tuples in submission order."""
     acked = sorted(range(len(told)), key=lambda k: told[k][1])
     return SteadyReport(
         messages=len(told), seconds=1.0, cpu_s={}, verdict=Verdict(), numbers=np.array(acked),
@@ -124,18 +124,18 @@ def of(told: Told, *faults: Fault, partitions: int = 1, paused: bool = False) ->
     return felt(faults, report(told), np.arange(partitions), paused=paused)
 
 
-def test_a_stall_ends_with_the_first_ack_of_a_message_that_was_handed_over_after_the_fault() -> None:
+def test_stall_ends_with_the_first_ack_of_a_message_submitted_after_the_fault() -> None:
     told = [(1000, 1001, 1), (1009, 1300, 2), (1010, 1290, 2), (1011, 1500, 2), (1012, 1450, 2), (1460, 1461, 2)]
     found = of(told, kill(1010, epoch=1))
     assert (found.stalls_ms, found.ended_by, found.stale) == ([440], [2], [])
 
 
-def test_the_doubts_of_the_clock_lengthen_a_stall() -> None:
-    """The signal was sent at some moment between 1010 and 1012: a message of 1011 may have been acked before it."""
+def test_uncertainty_about_the_signal_time_lengthens_a_stall() -> None:
+    """The signal was sent between 1010 and 1012 ms, so a message submitted at 1011 ms may have been acked before it."""
     assert of([(1011, 1011.5, 1), (1013, 1200, 2)], kill(1010, 1012, epoch=1)).stalls_ms == [190]
 
 
-def test_only_the_partitions_that_the_process_served_count_and_of_several_the_last_one() -> None:
+def test_stall_lasts_until_every_partition_of_the_victim_has_acked() -> None:
     told = [(1000, 1001, 1), (1000, 1001, 7), (1011, 1200, 2), (1012, 1013, 7), (1014, 1300, 2), (1015, 1320, 7)]
     faults = [kill(1010, None, 0), kill(1010, None, 1), kill(1010, None, 0, 1)]
     found = [of(told, fault, partitions=2) for fault in faults]
@@ -144,18 +144,18 @@ def test_only_the_partitions_that_the_process_served_count_and_of_several_the_la
     assert found[0].longest_gap_ms == 307, "between two acks of one partition"
 
 
-def test_a_fault_after_which_nothing_was_acked_is_an_error_and_never_a_short_stall() -> None:
+def test_fault_without_a_later_ack_raises_instead_of_reporting_a_short_stall() -> None:
     with pytest.raises(Unavailable, match="fault 2: partition 0 acked nothing"):
         of([(1000, 1001, 1), (1011, 1100, 2)], kill(1010), kill(2010))
 
 
-def test_acks_of_a_writer_that_could_not_have_been_one_any_more_are_stale_g9() -> None:
+def test_acks_from_a_deposed_or_killed_writer_are_stale_g9() -> None:
     slept = [(1000, 1001, 4), (1011, 1200, 5), (1012, 4011, 4), (1013, 4012, 5)]
     assert len(of(slept, kill(1010, epoch=4), paused=True).stale) == 1, "it lost its partition, woke up, and acked"
     lives = [(1000, 1001, 4), (1011, 1012, 4), (1013, 1200, 5)]
-    assert len(of(lives, kill(1010, epoch=4)).stale) == 1, "a killed writer acks nothing that was handed over afterwards"
+    assert len(of(lives, kill(1010, epoch=4)).stale) == 1, "a killed writer acks nothing that was submitted afterwards"
     assert of(lives, kill(1010)).stale == [], "a store has no epoch"
-    assert of(lives, kill(1010, epoch=4), paused=True).stale == [], "one that was paused may go on if nobody took over"
+    assert of(lives, kill(1010, epoch=4), paused=True).stale == [], "a paused writer may resume unless deposed"
 
 
 def test_a_strip_counts_the_acks_around_a_fault_up_to_the_next_one() -> None:

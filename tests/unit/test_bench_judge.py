@@ -1,4 +1,4 @@
-"""The judge of the benchmarks finds each anomaly in what acks say and what is read back, and none in a good run."""
+"""The benchmarks' checker detects every kind of anomaly in acks and histories, and reports none for a correct run."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from trilogue.bench.tables import compare
 from trilogue.bench.workload import Line, at_random, said_by
 from trilogue.client import Ack, Message
 
-SAID = [("alice", 1), ("bob", 1), ("alice", 2), ("alice", 3), ("bob", 2)]  # who, and the number of the sender's message
+SAID = [("alice", 1), ("bob", 1), ("alice", 2), ("alice", 3), ("bob", 2)]  # (sender, the sender's message number)
 WORKLOAD = said_by([Line(session="room", sender=who, sent_at=0, text=f"{who} {n}") for who, n in SAID])
 Change = Callable[[list[Ack], list[Message]], None]
 
 
 def run() -> tuple[list[Ack], list[Message]]:
-    """What a good run says: acks in the order of the hand-overs, and what is read back."""
+    """Return the acks, in submission order, and the history of a correct run."""
     acks = [Ack("room", seq, who, f"{who}/id", n, 3, 1, False) for seq, (who, n) in enumerate(SAID, 1)]
     return acks, [
         Message("room", ack.seq, ack.sender, ack.sender_id, ack.n, f"{ack.sender} {ack.n}".encode(), 0, 0) for ack in acks
@@ -41,11 +41,11 @@ def counts(verdict: Verdict) -> tuple[int, int, int]:
     return verdict.lost, verdict.duplicated, verdict.reordered
 
 
-def test_a_good_run_has_nothing_against_it() -> None:
+def test_correct_run_has_no_anomalies() -> None:
     assert judged(*run()) == Verdict()
 
 
-def test_the_order_between_senders_is_free() -> None:
+def test_messages_of_different_senders_may_be_stored_in_any_order() -> None:
     acks, history = run()
     acks[0], acks[1] = acks[0]._replace(seq=2), acks[1]._replace(seq=1)
     history[0], history[1] = history[1]._replace(seq=1), history[0]._replace(seq=2)
@@ -63,20 +63,20 @@ def swap_two_of_alice(acks: list[Ack], history: list[Message]) -> None:
         pytest.param(lambda _, history: history.pop(), (1, 0, 0), id="the last one cannot be read back (G2)"),
         pytest.param(lambda _, history: history.pop(2), (1, 0, 0), id="one in the middle cannot be read back (G2)"),
         pytest.param(lambda _, history: history.clear(), (5, 0, 0), id="nothing can be read back (G2)"),
-        pytest.param(lambda _, history: history.append(history[3]._replace(seq=6)), (0, 1, 0), id="one is there again (G5)"),
+        pytest.param(lambda _, history: history.append(history[3]._replace(seq=6)), (0, 1, 0), id="one is stored twice (G5)"),
         pytest.param(lambda _, history: history.insert(3, history[2]), (0, 1, 0), id="one seq is read twice (G3)"),
         pytest.param(lambda _, history: history.reverse(), (0, 0, 4), id="everything comes backwards (G3)"),
         pytest.param(swap_two_of_alice, (0, 0, 1), id="two messages of one sender are swapped (G4)"),
     ],
 )
-def test_what_is_missing_too_much_or_out_of_order_is_counted(change: Change, found: tuple[int, int, int]) -> None:
+def test_lost_duplicated_and_reordered_messages_are_counted(change: Change, found: tuple[int, int, int]) -> None:
     acks, history = run()
     change(acks, history)
     assert counts(judged(acks, history)) == found
 
 
 @pytest.mark.parametrize("other", [{"body": b"something else"}, {"sender": "eve"}, {"n": 7}])
-def test_another_message_at_the_acked_place_is_a_loss_g2(other: dict[str, object]) -> None:
+def test_different_message_at_the_acked_seq_counts_as_lost_g2(other: dict[str, object]) -> None:
     acks, history = run()
     history[4] = history[4]._replace(**other)  # type: ignore[arg-type]
     assert counts(judged(acks, history)) == (1, 0, 0)
@@ -88,24 +88,24 @@ def test_another_message_at_the_acked_place_is_a_loss_g2(other: dict[str, object
         ({"copies": 2}, "lost"),  # G1
         ({"session": "another"}, "lost"),
         ({"sender": "mallory"}, "lost"),
-        ({"seq": 3}, "duplicated"),  # of two messages
-        ({"seq": 9}, "reordered"),  # and nobody has 4 to 8
+        ({"seq": 3}, "duplicated"),  # two messages share seq 3
+        ({"seq": 9}, "reordered"),  # no message has seqs 6 to 8
         ({"n": 5}, "reordered"),
     ],
 )
-def test_an_ack_that_is_no_evidence_is_found(other: dict[str, object], kind: str) -> None:
+def test_inconsistent_ack_is_detected(other: dict[str, object], kind: str) -> None:
     acks, history = run()
     acks[3] = acks[3]._replace(**other)  # type: ignore[arg-type]
     assert getattr(judged(acks, history), kind) >= 1
 
 
-def test_a_client_that_has_forgotten_a_sender_numbers_from_one_again() -> None:
+def test_sender_numbering_may_restart_at_one() -> None:
     acks, history = run()
     acks[3], history[3] = acks[3]._replace(n=1), history[3]._replace(n=1)
     assert judged(acks, history) == Verdict()
 
 
-def test_verdicts_add_up_and_keep_a_few_examples_only() -> None:
+def test_verdicts_sum_their_counts_and_limit_their_examples() -> None:
     total = Verdict()
     for _ in range(2 * EXAMPLES_MAX):
         total.add(judged(run()[0], []))
@@ -113,8 +113,8 @@ def test_verdicts_add_up_and_keep_a_few_examples_only() -> None:
     assert len(total.examples) == EXAMPLES_MAX
 
 
-def test_a_table_is_judged_like_a_history() -> None:
-    """Without acks: what one client sent must be there in its order."""
+def test_table_is_checked_like_a_history() -> None:
+    """Without acks, one client's messages are expected in submission order."""
     workload = at_random(30, 1, 32, seed=1)
     expected = Ledger(workload, 30).session(0)
     seqs, senders, ns, bodies = expected.rows(0, 30)
@@ -128,6 +128,6 @@ def test_a_table_is_judged_like_a_history() -> None:
 @pytest.mark.parametrize(
     ("count", "crc", "found"), [(5, 7, (0, 0, 0)), (3, 1, (2, 0, 0)), (6, 1, (0, 1, 0)), (5, 1, (0, 0, 1))]
 )
-def test_a_state_that_is_not_the_fold_of_its_messages_is_found(count: int, crc: int, found: tuple[int, int, int]) -> None:
+def test_handler_state_that_does_not_match_its_messages_is_detected(count: int, crc: int, found: tuple[int, int, int]) -> None:
     judge_state("s", {"count": count, "crc": crc}, 5, 7, verdict := Verdict())
     assert (verdict.lost, verdict.duplicated, verdict.reordered) == found

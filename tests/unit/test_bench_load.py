@@ -1,4 +1,4 @@
-"""A load hands each message over once, times its ack, and reads all back; its process ends when nobody needs it."""
+"""A load submits each message once, times its ack and reads it back. Its subprocess exits when the parent dies."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ from trilogue.client import Ack, Message
 
 
 class FakeSystem:
-    """A `Target` whose clients store at once, and hear of it a millisecond later; refuses every tenth hand-over once, as a full
-    outbox does."""
+    """A fake `Target` and client that stores immediately and acks 1 ms later. Every tenth `post` raises `Overloaded`."""
 
     copies = 3
 
@@ -31,7 +30,7 @@ class FakeSystem:
         self.sessions: dict[str, list[Message]] = defaultdict(list)
         self.calls = self.drained = self.waiting = self.most_waiting = 0
         self.stands_still = False
-        self.is_full_at = 10  # every so many calls the outbox is full
+        self.is_full_at = 10  # every Nth call finds the outbox full; 0 disables this
         self.epoch = 1
         self.page_messages = 7
 
@@ -82,7 +81,7 @@ class FakeSystem:
 
 
 class FakeParent:
-    """Hears nothing."""
+    """A `Parent` that discards progress reports."""
 
     done = acked_upto_ns = 0
     is_enough = False
@@ -93,13 +92,13 @@ class FakeParent:
 
 @pytest.fixture
 def parent(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Who began the load. This process keeps its garbage collector."""
+    """Return a fake parent, and keep garbage collection enabled in the test process."""
     monkeypatch.setattr(load, "hold_garbage", lambda: None)
     return FakeParent()
 
 
 @pytest.mark.parametrize("one_by_one", [False, True])
-def test_every_message_is_handed_over_once_and_in_order_and_all_is_read_back(parent: Any, one_by_one: bool) -> None:
+def test_every_message_is_submitted_once_in_order_and_read_back(parent: Any, one_by_one: bool) -> None:
     system: Any = FakeSystem()
     workload = at_random(1000, 5, 32, seed=1)
     report = asyncio.run(send_all(parent, system, workload, warm_up=100, one_by_one=one_by_one))
@@ -112,7 +111,7 @@ def test_every_message_is_handed_over_once_and_in_order_and_all_is_read_back(par
     assert system.drained > 0
 
 
-def test_a_message_that_cannot_be_read_back_is_found_g2(parent: Any) -> None:
+def test_message_that_cannot_be_read_back_counts_as_lost_g2(parent: Any) -> None:
     class Forgetful(FakeSystem):
         async def history(self, session: str, after: int, limit: int) -> list[Message]:
             return [message for message in await super().history(session, after, limit) if message.seq != 9]
@@ -121,7 +120,7 @@ def test_a_message_that_cannot_be_read_back_is_found_g2(parent: Any) -> None:
     assert (report.verdict.lost, report.verdict.duplicated, report.verdict.reordered) == (1, 0, 0)
 
 
-def test_a_load_goes_on_through_a_stall_and_leaves_out_what_would_be_too_much(parent: Any) -> None:
+def test_paced_load_continues_through_a_stall_and_skips_sends_above_the_in_flight_limit(parent: Any) -> None:
     system: Any = FakeSystem()
     system.is_full_at = 0
 
@@ -137,13 +136,13 @@ def test_a_load_goes_on_through_a_stall_and_leaves_out_what_would_be_too_much(pa
 
     report = asyncio.run(hurt())
     assert report.verdict.examples == []
-    assert system.most_waiting == 300, "1,000 messages fell due meanwhile: they are not made up for"
+    assert system.most_waiting == 300, "1,000 messages were due during the stall, and the excess was skipped"
     assert report.messages == sum(map(len, system.sessions.values()))
     assert report.waits_ns.max() > 400_000_000
     assert set(report.epochs.tolist()) == {1, 2}
 
 
-def test_a_process_says_where_it_is_and_which_error_ended_it() -> None:
+def test_subprocess_reports_its_progress_and_its_error() -> None:
     job = Job("redis://127.0.0.1:1/0", 0, 32, 1, first=5, last=9)
     with Worker(send_until_killed, job) as worker:
         words = worker.words()
@@ -152,13 +151,13 @@ def test_a_process_says_where_it_is_and_which_error_ended_it() -> None:
             next(words)
 
 
-def test_a_process_that_ends_without_a_word_is_said_to_have_ended_how() -> None:
+def test_subprocess_that_exits_without_a_result_is_reported_with_its_exit_code() -> None:
     with Worker(os._exit) as worker, pytest.raises(Unavailable, match="exit code 1"):  # type: ignore[arg-type]
         list(worker.words())
 
 
-def test_a_process_whose_parent_was_killed_ends_without_a_word() -> None:
-    """It holds the standard output that is read here to its end."""
+def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
+    """The subprocess inherits stdout, so `subprocess.run` returns only after it has exited."""
     program = (
         "import os; from trilogue.bench.load import Target, first_ack; from trilogue.bench.worker import Worker;"
         "worker = Worker(first_ack, Target('127.0.0.1:1', 'secret', 3, {})); next(worker.words()); os.kill(os.getpid(), 9)"
@@ -172,4 +171,4 @@ def test_a_load_imports_neither_ray_nor_matplotlib_and_shows_no_token() -> None:
     code = f"import sys, {modules}; sys.exit(any(name in sys.modules for name in ('ray', 'matplotlib')))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
     assert "secret" not in repr(Target("127.0.0.1:1", "secret", 3, {}))
-    assert limits.FUTURES_MAX > 520_000, "`throughput` takes its acks after the clock"
+    assert limits.FUTURES_MAX > 520_000, "`throughput` collects its acks after the timed span"

@@ -1,4 +1,4 @@
-"""What kills of its sender cost the recipe is counted right."""
+"""Counting the messages that the Redis recipe loses when its sender is killed."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def bodies(numbers: Sequence[int]) -> list[bytes]:
     return [b"body %d" % n for n in numbers]
 
 
-def test_what_kills_cost_is_counted_from_what_the_stream_holds() -> None:
+def test_crash_losses_are_counted_from_the_stream_contents() -> None:
     heard = told(
-        "handed 1, stored 1, handed 2, halted 2, "  # lost, exactly
-        "handed 2, duplicate 2, handed 3, "  # lost, at random, after its INCR
+        "handed 1, stored 1, handed 2, halted 2, "  # lost to a targeted kill
+        "handed 2, duplicate 2, handed 3, "  # lost to a random kill after its INCR
         "handed 3, duplicate 3, handed 4, handed 4, duplicate 4",  # killed after its XADD: not lost
         [(2, CLAIMED), (3, AT_RANDOM), (4, AT_RANDOM)],
     )
@@ -43,9 +43,11 @@ def test_what_kills_cost_is_counted_from_what_the_stream_holds() -> None:
         ("handed 1", [Entry(1, 1, b"body 1")], {1}, "never answered"),
         ("handed 1, stored 1", [Entry(1, 1, b"body 1"), Entry(2, 1, b"body 1")], {1}, "2 times"),
         ("handed 1, stored 1", [Entry(1, 1, b"another")], {1}, "another body"),
-        ("handed 1, stored 1", [], {1}, "told to be stored"),
+        ("handed 1, stored 1", [], {1}, "reported as stored"),
     ],
 )
-def test_what_no_crash_of_a_sender_explains_is_said(words: str, entries: list[Entry], claimed: set[int], named: str) -> None:
+def test_anomalies_that_a_sender_crash_cannot_explain_are_reported(
+    words: str, entries: list[Entry], claimed: set[int], named: str
+) -> None:
     (wrong,) = unexplained(told(words), entries, claimed, bodies)
     assert named in wrong

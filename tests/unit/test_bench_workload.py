@@ -1,4 +1,4 @@
-"""What the benchmarks send follows from the seed; what is read from a conversation's file is checked line by line."""
+"""Synthetic workloads are determined by the seed, and conversation files are validated line by line."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ CONVERSATION = Path(__file__).parent.parent / "data" / "conversation.jsonl"
 GOOD = {"session": "room", "sender": "Amélie", "sent_at": 1, "text": "hello ☕"}
 
 
-def test_the_same_seed_makes_the_same_messages_and_another_one_others() -> None:
+def test_messages_are_determined_by_the_seed() -> None:
     one, two, other = (list(at_random(1000, 16, 64, seed).items(0, 1000)) for seed in (7, 7, 8))
     assert one == two != other
     assert {session for session, _, _ in one} == {f"session-{k}" for k in range(16)}
 
 
 @pytest.mark.parametrize("body_bytes", [8, 9, 256, 5000])
-def test_bodies_have_the_size_that_was_asked_for_and_no_two_are_equal(body_bytes: int) -> None:
+def test_bodies_are_unique_and_have_the_requested_size(body_bytes: int) -> None:
     bodies = at_random(10_000, 4, body_bytes, seed=1).bodies(range(10_000))
     assert len(set(bodies)) == 10_000
     assert {len(body) for body in bodies} == {body_bytes}
@@ -40,13 +40,13 @@ def test_in_rounds_each_session_gets_its_messages_and_never_two_in_a_row(monkeyp
     assert all(one != other for one, other in pairwise(order))
 
 
-def test_over_partitions_each_one_has_its_turn_for_ever() -> None:
+def test_over_partitions_cycles_through_the_partitions_indefinitely() -> None:
     sessions, _ = over_partitions(4, 10, 32, seed=1).who(0, 100)
     assert len(set(sessions)) == 12
     assert [partition_of(session, 4) for session in sessions] == [0, 1, 2, 3] * 25
 
 
-def test_a_conversation_is_sent_as_it_stands_in_the_file(tmp_path: Path) -> None:
+def test_conversation_workload_matches_the_file(tmp_path: Path) -> None:
     lines = read_conversation(CONVERSATION)
     assert any(not line.text for line in lines), "an empty text is a message, too"
     wanted = [(f"p/{line.session}", line.text.encode(), line.sender) for line in lines]
@@ -72,7 +72,7 @@ def test_a_conversation_is_sent_as_it_stands_in_the_file(tmp_path: Path) -> None
         (json.dumps(GOOD | {"text": "x" * (2 << 20) + "y"}).encode(), "2097153 bytes"),
     ],
 )
-def test_a_bad_line_is_named_by_its_number(bad: bytes, why: str, tmp_path: Path) -> None:
+def test_error_for_an_invalid_line_includes_the_line_number(bad: bytes, why: str, tmp_path: Path) -> None:
     good, file = json.dumps(GOOD).encode(), tmp_path / "talk.jsonl"
     file.write_bytes(b"\n".join([good, b"", bad, good]))
     with pytest.raises(UsageError, match=rf"^talk\.jsonl line 3: .*({why})") as caught:
@@ -90,6 +90,6 @@ def test_files_that_cannot_be_read_are_refused(tmp_path: Path) -> None:
             read_conversation(path)
 
 
-def test_who_says_a_message_is_known_at_once_however_late_it_comes() -> None:
-    """With `take(mode="wrap")` this would go on for hours."""
+def test_sender_lookup_is_fast_for_a_very_large_message_number() -> None:
+    """With `take(mode="wrap")` this would take hours."""
     assert at_random(10, 2, 32, seed=1).senders(np.array([10**15])) == ["bench"]

@@ -1,4 +1,4 @@
-"""The guards of this floor: no Ray, and no waiting in real time."""
+"""The guards of the unit tests: no Ray, and no waiting in real time."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ import uvloop
 from virtual_time import Clock
 
 
-def test_ray_cannot_be_imported_on_this_floor() -> None:
+def test_unit_tests_cannot_use_ray() -> None:
     with pytest.raises((ImportError, AssertionError), match="move the test to tests/integration"):
         importlib.import_module("ray").init()
 
 
-def test_nobody_sleeps() -> None:
+def test_unit_tests_cannot_call_time_sleep() -> None:
     with pytest.raises(AssertionError, match="a unit test never sleeps"):
         time.sleep(0)
 
@@ -34,7 +34,7 @@ def test_every_event_loop_has_the_virtual_clock(module: Any, name: str, clock: C
         assert 3600 <= time.monotonic() - before < 3601
 
 
-def test_the_clock_stands_still_while_a_thread_works_or_a_process_is_waited_for() -> None:
+def test_virtual_clock_does_not_advance_while_waiting_for_a_thread_or_subprocess() -> None:
     async def wait() -> None:
         async with asyncio.timeout(0.01):
             await asyncio.to_thread(subprocess.run, ["sleep", "0.1"])
@@ -42,8 +42,8 @@ def test_the_clock_stands_still_while_a_thread_works_or_a_process_is_waited_for(
     asyncio.run(wait())
 
 
-def test_the_loops_of_all_threads_wait_for_each_other() -> None:
-    """The one with the later timer never sees its time before the other one has had its turn."""
+def test_timers_fire_in_order_across_the_event_loops_of_all_threads() -> None:
+    """A loop's timer does not fire until the earlier timers of the other loop have run."""
     turns: list[float] = []
 
     async def wait(*seconds: float) -> None:
@@ -60,6 +60,6 @@ def test_the_loops_of_all_threads_wait_for_each_other() -> None:
     assert len(turns) == 6
 
 
-def test_a_port_at_which_nobody_of_this_test_listens_refuses() -> None:
+def test_connection_to_a_port_without_a_listener_in_this_test_is_refused() -> None:
     with pytest.raises(ConnectionRefusedError):
         asyncio.run(asyncio.open_connection("127.0.0.1", 1))

@@ -1,4 +1,4 @@
-"""The hello: which version two sides speak, and who is to be upgraded if there is none."""
+"""Version negotiation in the handshake, and the error that names the side to upgrade."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ STORE, CLIENT = "10.0.0.1:7000", "10.0.0.2:50123"
 
 
 def meet(store: tuple[int, int], client: tuple[int, int]) -> tuple[Handshake, Handshake]:
-    """Both sides after the hello; each is given the oldest and the newest version that it speaks."""
+    """Run a handshake and return both sides. `store` and `client` are their (oldest, newest) versions."""
     acceptor, connector = Handshake("token", {}, *store), Handshake("token", None, *client)
     answers: list[list[Any]] = []
     verdicts: list[list[Any]] = []
@@ -29,7 +29,7 @@ def meet(store: tuple[int, int], client: tuple[int, int]) -> tuple[Handshake, Ha
     ("store", "client", "spoken"),
     [((2, 2), (2, 2), 2), ((2, 3), (2, 2), 2), ((2, 2), (2, 3), 2), ((2, 4), (3, 5), 4), ((3, 3), (2, 3), 3)],
 )
-def test_both_sides_speak_the_lower_one_of_their_newest_versions(
+def test_both_sides_use_the_lower_of_their_newest_versions(
     store: tuple[int, int], client: tuple[int, int], spoken: int
 ) -> None:
     assert [side.version for side in meet(store, client)] == [spoken, spoken]
@@ -38,7 +38,7 @@ def test_both_sides_speak_the_lower_one_of_their_newest_versions(
 @pytest.mark.parametrize(
     ("store", "client", "old", "side"), [((3, 4), (2, 2), "10.0.0.2", "client"), ((2, 2), (3, 4), "10.0.0.1", "server")]
 )
-def test_without_a_common_version_the_connecting_side_is_told_which_one_is_to_be_upgraded(
+def test_version_mismatch_error_names_the_side_to_upgrade(
     store: tuple[int, int], client: tuple[int, int], old: str, side: str
 ) -> None:
     with pytest.raises(
@@ -48,7 +48,7 @@ def test_without_a_common_version_the_connecting_side_is_told_which_one_is_to_be
         meet(store, client)
 
 
-def test_a_stranger_learns_nothing_of_versions() -> None:
+def test_wrong_token_is_reported_instead_of_a_version_mismatch() -> None:
     said: list[list[Any]] = []
     with pytest.raises(ProtocolError, match="wrong token"):
         Handshake("token", {}, 3, 4).take([b"TRLG", 2, bytes(NONCE_BYTES), bytes(32)], said.append, CLIENT)
@@ -66,7 +66,7 @@ def test_a_stranger_learns_nothing_of_versions() -> None:
         ("the token is wrong: use the token file that `trilogue up` wrote", NotAuthorized),
     ],
 )
-def test_the_verdicts_of_released_acceptors_are_told_apart(text: str, error: type[Exception]) -> None:
+def test_verdicts_of_released_acceptors_map_to_the_right_error_type(text: str, error: type[Exception]) -> None:
     connector = Handshake("token", None)
     connector.take(Handshake("token", {}).challenge(), lambda _: None, STORE)
     with pytest.raises(NotAuthorized) as raised:

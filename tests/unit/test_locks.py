@@ -1,4 +1,4 @@
-"""What is locked is the directory itself: for one process, whatever is deleted, renamed or forked."""
+"""A directory lock stays exclusive across file deletions, renames and forks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from trilogue.actors.locks import holder_of, lock_directory
 from trilogue.actors.protocol.errors import DirectoryInUse
 
 
-def test_a_directory_stays_locked_whatever_is_deleted_in_it(tmp_path: Path) -> None:
+def test_directory_stays_locked_when_its_files_are_deleted(tmp_path: Path) -> None:
     lock = lock_directory(tmp_path)
     for left in tmp_path.iterdir():
         left.unlink()
@@ -27,7 +27,7 @@ def test_a_directory_stays_locked_whatever_is_deleted_in_it(tmp_path: Path) -> N
     lock_directory(tmp_path).release()
 
 
-def test_a_directory_that_is_made_anew_is_another_one_and_the_renamed_one_stays_locked(tmp_path: Path) -> None:
+def test_renamed_directory_stays_locked_and_a_new_one_at_its_old_path_is_free(tmp_path: Path) -> None:
     there, elsewhere = tmp_path / "there", tmp_path / "elsewhere"
     there.mkdir()
     first = lock_directory(there)
@@ -41,7 +41,7 @@ def test_a_directory_that_is_made_anew_is_another_one_and_the_renamed_one_stays_
     second.release()
 
 
-def test_a_directory_that_is_replaced_while_it_is_being_locked_is_locked_as_it_is_then(
+def test_directory_replaced_during_locking_gets_the_lock_on_its_replacement(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there, flock = tmp_path / "there", fcntl.flock
@@ -60,7 +60,7 @@ def test_a_directory_that_is_replaced_while_it_is_being_locked_is_locked_as_it_i
     lock.release()
 
 
-def test_a_forked_child_does_not_keep_the_lock_and_cannot_end_it(tmp_path: Path) -> None:
+def test_forked_child_neither_holds_nor_releases_the_lock(tmp_path: Path) -> None:
     program = """if True:
         import os, sys
         from trilogue.actors.locks import lock_directory
@@ -101,6 +101,6 @@ def test_on_a_network_file_system_a_file_in_the_directory_is_locked_too(
     lock_directory(tmp_path).release()
 
 
-def test_a_holder_that_is_not_known_is_no_number(tmp_path: Path) -> None:
+def test_unknown_lock_holder_is_described_as_another_process(tmp_path: Path) -> None:
     assert holder_of(tmp_path) == "another process"
     assert holder_of(tmp_path / "nowhere") == "another process"

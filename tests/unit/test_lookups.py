@@ -1,4 +1,4 @@
-"""How a SessionActor asks stores how far sessions are: in parts, again, and not for ever."""
+"""A SessionActor's session lookups: partial responses, ordering, retries and timeouts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ORDER = LookUp(5, [Question("s", [ALICE], []), Question("t", [], []), Question("
 
 
 class Stores:
-    """A log whose stores answer with what is put here; an exception is raised."""
+    """A fake `ReplicatedLog` that returns the given responses in order, and raises those that are exceptions."""
 
     def __init__(self, *answers: Any) -> None:
         self.partition, self.committed = 3, 9
@@ -38,7 +38,7 @@ class Stores:
 
 @pytest.fixture(autouse=True)
 def hurry(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Nobody waits, and nobody ends: the reasons are kept."""
+    """Record the reasons passed to `end_process`, and cancel the task instead of exiting."""
     ended: list[str] = []
 
     def end(reason: str) -> None:
@@ -62,7 +62,7 @@ def look_up(stores: Stores, *orders: LookUp) -> list[LookedUp]:
     return told
 
 
-def test_answer_in_parts_is_told_in_parts_and_the_rest_is_asked_for() -> None:
+def test_partial_response_triggers_a_request_for_the_remaining_sessions() -> None:
     stores = Stores(
         [1, 5, [[7, {ALICE: 3}, False, {}, False], [0, {}, True, {}, True]], []], [1, 9, [[2, {}, True, {}, True]], []]
     )
@@ -73,7 +73,7 @@ def test_answer_in_parts_is_told_in_parts_and_the_rest_is_asked_for() -> None:
     assert stores.asked == [[3, 5, [("s", [ALICE], []), ("t", [], []), ("u", [], [])]], [3, 5, [("u", [], [])]]]
 
 
-def test_sessions_are_asked_for_by_name_and_told_in_the_order_in_which_they_came() -> None:
+def test_sessions_are_queried_in_name_order_and_reported_in_request_order() -> None:
     s, t, u = ORDER.asked
     states = [[seq, {}, True, {}, True] for seq in range(3)]
     told = look_up(
@@ -82,23 +82,23 @@ def test_sessions_are_asked_for_by_name_and_told_in_the_order_in_which_they_came
     assert [(event.asked, [one.last_seq for one in event.told]) for event in told] == [([u, t], [2, 1]), ([s], [0])]
 
 
-def test_many_sessions_are_told_in_several_turns_of_the_loop() -> None:
+def test_large_result_is_reported_over_several_loop_iterations() -> None:
     states = [[seq, {}, True, {}, True] for seq in range(3)]
     assert [event.asked for event in look_up(Stores([1, 5, states, []]))] == [ORDER.asked[:2], ORDER.asked[2:]]
 
 
-def test_look_up_is_tried_again_and_then_told_to_have_failed_G8() -> None:
+def test_lookup_is_retried_and_eventually_reported_as_failed_G8() -> None:
     states = [[0, {}, True, {}, True]] * 3
     assert look_up(Stores(*[Unavailable("no store")] * 5, [1, 5, states, []]))[0].told is not None
     assert look_up(Stores(*[Unavailable("no store")] * 100)) == [LookedUp(ORDER.asked, None, 7)]
 
 
-def test_store_that_has_served_another_writer_ends_this_one_G9(hurry: list[str]) -> None:
+def test_writer_exits_when_a_store_has_commits_of_another_writer_G9(hurry: list[str]) -> None:
     assert look_up(Stores([1, 10, [[0, {}, True, {}, True]], []])) == []
     assert "up to 10: another writer took this partition over" in hurry[0]
 
 
-def test_takeover_waits_for_a_store_and_wants_the_index_of_exactly_the_logs_end_G9(hurry: list[str]) -> None:
+def test_takeover_waits_for_a_store_whose_index_ends_exactly_at_the_end_of_the_log_G9(hurry: list[str]) -> None:
     waits: list[str] = []
 
     def clock(stores: Stores) -> tuple[int, Times]:

@@ -1,4 +1,4 @@
-"""An unsupported platform is refused in one line, and Ray's token is checked in Ray itself."""
+"""An unsupported platform is refused with a one-line error, and Ray's token mode is read from Ray itself."""
 
 import importlib.metadata
 import os
@@ -45,7 +45,7 @@ def test_a_store_on_another_machine_names_the_unsupported_platform(cause, tmp_pa
         Acceptor.open(tmp_path, cluster="c", fresh_acceptor="0" * 32, limits=DEFAULT_LIMITS)
 
 
-def test_a_ray_without_tokens_is_not_started(tmp_path, monkeypatch):
+def test_ray_version_without_token_support_is_not_started(tmp_path, monkeypatch):
     monkeypatch.setattr(importlib.metadata, "version", lambda _: "2.51.1")
     monkeypatch.setattr(ray_head, "_temp_dir_name", None)  # No Ray starts if the check is missing.
     for start in (ray_head.start_private, lambda: ray_head.start_head(tmp_path, print, 1)):
@@ -53,7 +53,7 @@ def test_a_ray_without_tokens_is_not_started(tmp_path, monkeypatch):
             start()
 
 
-def test_the_token_mode_is_that_of_ray_and_not_of_the_environment():
+def test_token_mode_is_read_from_ray_and_not_from_the_environment():
     program = """
 import os, ray
 from trilogue.cluster.ray_auth import enable_token, ray_has_token

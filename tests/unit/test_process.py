@@ -11,7 +11,7 @@ import pytest
 from trilogue.actors import process
 
 
-def test_garbage_collections_wait_while_the_process_is_busy_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_garbage_collection_is_deferred_only_while_the_process_is_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     looks, thresholds = iter([0.0, 4.0, 4.0, 8.0, 8.0, 8.1, 8.1]), list[int]()
     monkeypatch.setattr(time, "process_time", lambda: next(looks))
     monkeypatch.setattr(gc, "set_threshold", thresholds.append)

@@ -1,4 +1,4 @@
-"""What a writer brings to stores that lack frames: from whoever has them, and what stands for a frame that nobody has."""
+"""Backfill: a writer copies missing frames between stores, and creates a placeholder for a frame that all have lost."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from trimmed_store import ANN, FILLER, LOG_ID, SMALL, Store, filled, run, seqs
 FRAMES = 60
 MEMBERS = tuple(Member(f"store-{name}", name, 1) for name in "abc")
 HEADER, PAYLOAD = 20, 100
-"""Where a frame is hit."""
+"""Offsets within a frame at which to corrupt the header and the payload."""
 
 
 class Peer:
-    """A store, as its writer's connection to it."""
+    """A fake connection that serves a writer's requests directly from a store."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -53,7 +53,7 @@ class Peer:
 
 
 class Stores:
-    """Three stores with the same log, each damaged as a test wants it, and the writer that refills them."""
+    """Three stores with the same log, which a test can corrupt, and the writer that backfills them."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -74,7 +74,7 @@ class Stores:
         self._links = links
 
     def hit(self, name: str, index: int, at: int) -> None:
-        """Change a bit of a frame on one store."""
+        """Flip a bit of a frame on one store."""
         place = self._places[index - 1]
         assert place is not None
         with (self.directory / name / f"journal-{place.segment:08d}.trl").open("r+b") as file:
@@ -84,7 +84,7 @@ class Stores:
             file.write(bytes([byte ^ 1]))
 
     def start(self, names: str) -> None:
-        """These stores open, and are connected."""
+        """Open these stores and mark them as connected."""
         for name in names:
             self.peers[name] = Peer(Store(self.directory / name))
         self._links.members = [member for member in MEMBERS if member.store in self.peers]
@@ -98,11 +98,11 @@ class Stores:
         self.start(name)
 
     def refill(self, name: str) -> int:
-        """From which frame on the store has everything then."""
+        """Backfill the store, and return the frame from which its log is complete."""
         return asyncio.run(self.errands.refill(name, 1, [other for other in self.peers if other != name]))
 
     def whole(self, name: str) -> bool:
-        """Whether the store has the very frames that were written."""
+        """Return whether the store has exactly the frames that were written."""
         store = self.peers[name].store
         return store.held.is_whole(0) and [store.frame(index) for index in range(1, FRAMES + 1)] == self.frames
 
@@ -112,7 +112,7 @@ def stores(tmp_path: Path) -> Stores:
     return Stores(tmp_path)
 
 
-def test_g2_stores_that_are_damaged_in_different_places_fill_each_other(stores: Stores) -> None:
+def test_g2_stores_corrupted_at_different_frames_repair_each_other(stores: Stores) -> None:
     for name, damaged in {"a": (5, 6, 7, 41), "b": (1, 7, 8, 42), "c": (5, 9, 10, 55)}.items():
         for index in damaged:
             stores.hit(name, index, HEADER if index % 2 else PAYLOAD)
@@ -122,7 +122,7 @@ def test_g2_stores_that_are_damaged_in_different_places_fill_each_other(stores: 
     assert all(map(stores.whole, "abc"))
 
 
-def test_g2_store_that_is_restarted_while_it_is_refilled_goes_on_where_it_was(stores: Stores) -> None:
+def test_g2_backfill_resumes_where_it_stopped_after_a_store_restart(stores: Stores) -> None:
     for index in (5, 20, 40):
         stores.hit("a", index, HEADER)
         stores.hit("c" if index == 20 else "b", index, HEADER)
@@ -144,7 +144,7 @@ def test_g2_store_that_is_restarted_while_it_is_refilled_goes_on_where_it_was(st
     ("commits", "whole", "step_s", "rest_s"),
     [(1, ["b"], 0.03, 0.03), (1, ["b"], 5, 0.1), (0, ["b"], 0.03, 0), (1, [], 0.03, 0)],
 )
-def test_copying_yields_to_commits_unless_reads_wait_for_it_and_always_finishes(
+def test_backfill_pauses_for_commits_unless_reads_are_blocked_and_always_finishes(
     stores: Stores, monkeypatch: pytest.MonkeyPatch, commits: int, whole: list[str], step_s: float, rest_s: float
 ) -> None:
     for index in (5, 20, 40):
@@ -165,7 +165,7 @@ def test_copying_yields_to_commits_unless_reads_wait_for_it_and_always_finishes(
     assert [later - earlier - step_s for earlier, later in pairwise(fills_s)] == pytest.approx([rest_s] * 2, abs=0.002)
 
 
-def test_small_frames_are_copied_in_few_writes_also_above_large_ones(tmp_path: Path) -> None:
+def test_small_frames_are_copied_in_few_writes_even_when_large_frames_precede_them(tmp_path: Path) -> None:
     limits, source, target = Limits(frame_bytes_target=16 * 1024), Store(tmp_path / "a"), Store(tmp_path / "b")
     for k in range(40):
         source.append(run("s", 4 * k + 1))
@@ -187,9 +187,7 @@ def test_small_frames_are_copied_in_few_writes_also_above_large_ones(tmp_path: P
 
 
 @pytest.mark.parametrize("at", [HEADER, PAYLOAD])
-def test_frame_that_no_store_has_is_told_to_readers_and_its_numbers_are_never_given_out_again_g5_g8(
-    stores: Stores, at: int
-) -> None:
+def test_frame_lost_on_all_stores_is_reported_to_readers_and_its_seqs_are_never_reused_g5_g8(stores: Stores, at: int) -> None:
     """Frame 10 held the messages 17 to 20 of "t"."""
     for name in "abc":
         stores.hit(name, 10, at)
@@ -201,7 +199,7 @@ def test_frame_that_no_store_has_is_told_to_readers_and_its_numbers_are_never_gi
         store = stores.peers[name].store
         headers = [header_of(store.frame(index), SMALL.frame_bytes_max) for index in range(1, FRAMES + 1)]
         assert [header.header_crc for header in headers[9:11]] == [headers[10].prev_crc, headers[11].prev_crc]
-        store.indexes.discard("so that it is made anew from what is left")
+        store.indexes.discard("to rebuild it from the remaining frames")
         store.catch_up()
         assert seqs(store.runs("s", 0)) == [*range(1, 121)]
         assert seqs(store.runs("t", 0)) == [*range(1, 17)]
@@ -212,7 +210,7 @@ def test_frame_that_no_store_has_is_told_to_readers_and_its_numbers_are_never_gi
         assert (last_seq, last_n) == (120, {ANN: 120})
 
 
-def test_partition_waits_and_says_why_while_no_index_knows_what_was_in_a_lost_frame_g5_g8(stores: Stores) -> None:
+def test_partition_waits_and_reports_why_while_no_index_covers_a_lost_frame_g5_g8(stores: Stores) -> None:
     for name in "abc":
         stores.hit(name, 10, HEADER)
         (stores.directory / name / "index.db").rename(stores.directory / name / "moved away")
@@ -229,7 +227,7 @@ def test_partition_waits_and_says_why_while_no_index_knows_what_was_in_a_lost_fr
 
 
 @given(st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1))
-def test_what_stands_for_a_lost_frame_has_the_crc_that_the_next_frame_names(crc: int, prev_crc: int) -> None:
+def test_placeholder_for_a_lost_frame_has_the_crc_that_the_next_frame_expects(crc: int, prev_crc: int) -> None:
     data, _ = encode_frame(
         log_id=LOG_ID, partition=0, epoch=4, index=9, prev_crc=crc, count=0, committed_upto=0, payload=pack_records([])
     )

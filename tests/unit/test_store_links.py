@@ -1,4 +1,4 @@
-"""A writer finds a restarted store again, however long the address book takes to answer."""
+"""A writer reconnects to a restarted store even if the address book is slow to respond."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CONFIG = SessionConfig("session-0", 1, "c", 7, ("store-1",), 1, 1, "the token", 
 
 
 class World:
-    """One store, and an address book whose answers the test gives one by one."""
+    """A fake store, and an address book whose lookups the test completes one at a time."""
 
     def __init__(self) -> None:
         self.address = "127.0.0.1:1"  # where the store listens; empty while it is down
@@ -47,7 +47,7 @@ class Link(SimpleNamespace):
 
 
 @pytest.mark.parametrize("moves", [False, True])
-def test_restarted_store_is_found_at_its_old_address_while_the_book_is_silent_or_else_by_the_book(
+def test_restarted_store_is_found_at_its_old_address_or_through_the_address_book(
     monkeypatch: pytest.MonkeyPatch, moves: bool
 ) -> None:
     async def scenario() -> None:
@@ -64,6 +64,6 @@ def test_restarted_store_is_found_at_its_old_address_while_the_book_is_silent_or
             question.set_result(world.address)
         assert await world.connected.get() == world.address
         assert [member.name for member in links.members] == ["store-1"]
-        assert world.questions.empty() or moves, "there is one question at a time"
+        assert world.questions.empty() or moves, "only one lookup is in flight at a time"
 
     asyncio.run(asyncio.wait_for(scenario(), 20))

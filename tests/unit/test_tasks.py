@@ -1,4 +1,4 @@
-"""Background work: what several wait for is done once, what dies is told, and everything ends together."""
+"""Background tasks and timers: shared work runs once, failures are reported, and all tasks are cancelled together."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def tasks_that_live() -> Tasks:
 
 
 @in_loop
-async def test_work_that_several_want_is_done_once_and_goes_on_without_the_first() -> None:
+async def test_shared_work_runs_once_and_survives_cancellation_of_its_first_waiter() -> None:
     tasks, begun = tasks_that_live(), 0
 
     async def work() -> int:
@@ -33,11 +33,11 @@ async def test_work_that_several_want_is_done_once_and_goes_on_without_the_first
     first.cancel()
     assert await asyncio.gather(*others) == [1, 1]
     assert first.cancelled()
-    assert await tasks.share("work", work) == 2, "it had ended"
+    assert await tasks.share("work", work) == 2, "finished work runs again"
 
 
 @in_loop
-async def test_an_error_of_shared_work_is_everybodys() -> None:
+async def test_error_of_shared_work_reaches_every_waiter() -> None:
     async def fail() -> None:
         raise Unavailable("not now")
 
@@ -47,7 +47,7 @@ async def test_an_error_of_shared_work_is_everybodys() -> None:
 
 
 @in_loop
-async def test_a_task_that_dies_is_told_and_one_that_is_cancelled_is_not() -> None:
+async def test_failed_task_is_reported_and_cancelled_task_is_not() -> None:
     told: list[str] = []
     tasks = Tasks(lambda name, error: told.append(f"{name}: {error}"))
 
@@ -62,7 +62,7 @@ async def test_a_task_that_dies_is_told_and_one_that_is_cancelled_is_not() -> No
 
 
 @in_loop
-async def test_everything_ends_together_and_who_waits_hears_why() -> None:
+async def test_end_cancels_all_tasks_and_raises_its_error_in_waiters() -> None:
     tasks = tasks_that_live()
     sleeper = tasks.spawn(asyncio.sleep(60.0), "sleeper")
     waiting = asyncio.create_task(tasks.share("work", lambda: asyncio.sleep(60.0)))
@@ -75,7 +75,7 @@ async def test_everything_ends_together_and_who_waits_hears_why() -> None:
 
 
 @in_loop
-async def test_a_timer_rings_once_at_the_earliest_time_that_was_asked_for() -> None:
+async def test_timer_fires_once_at_the_earliest_requested_time() -> None:
     clock = asyncio.get_running_loop().time
     begun, rung = clock(), list[float]()
     timer = Timer(lambda: rung.append(round(clock() - begun)))

@@ -1,4 +1,4 @@
-"""Who gets in: TLS, tokens that are exchanged or expire, and strangers."""
+"""Authentication: TLS, token rotation and expiry, and limits on unauthenticated peers."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def dial(server: Server, trust: Trust | str) -> Connection:
 
 @pytest.fixture
 def certs(tmp_path: Path) -> dict[str, str]:
-    """Directories by what they are. `impostor` believes our authority, and has a certificate of another one."""
+    """Return certificate directories by kind. `impostor` trusts our authority but has a certificate from another one."""
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
     made = {
         "system": issue(ours), "client": issue(ours, "ann"), "expired": issue(ours, "old", days=-1), "foreign": issue(theirs),
@@ -62,7 +62,7 @@ async def test_messages_of_any_size_pass_through_tls(certs: dict[str, str], mutu
     assert await asyncio.gather(*(connection.request(Say.PING, body) for body in bodies)) == [[body] for body in bodies]
 
 
-def test_nobody_on_the_way_can_read_or_change_what_is_sent_however_it_is_cut(certs: dict[str, str]) -> None:
+def test_tls_hides_data_and_detects_tampering_with_byte_by_byte_delivery(certs: dict[str, str]) -> None:
     there, back, heard = bytearray(), bytearray(), b""
     acceptor = Tls(certs["system"], back.extend, b"hello", accepts=True)
     connector = Tls(certs["authority"], there.extend, b"hello", accepts=False)
@@ -100,7 +100,7 @@ async def test_each_wrong_certificate_gets_one_clear_refusal(
     assert not server.connections
 
 
-def test_a_start_refuses_certificates_with_which_actors_could_not_talk(certs: dict[str, str]) -> None:
+def test_startup_check_refuses_certificates_that_actors_cannot_use(certs: dict[str, str]) -> None:
     check_actors_files(certs["system"], True)
     for name in ("client", "authority", "empty"):
         with pytest.raises(NotAuthorized):
@@ -108,7 +108,7 @@ def test_a_start_refuses_certificates_with_which_actors_could_not_talk(certs: di
 
 
 @in_loop
-async def test_new_certificates_count_at_once_and_half_of_them_not_at_all(certs: dict[str, str]) -> None:
+async def test_renewed_certificates_apply_immediately_and_a_partial_renewal_is_ignored(certs: dict[str, str]) -> None:
     server = await echo(Trust("t", tls=certs["system"]))
     before = await dial(server, Trust("t", tls=certs["client"]))
     for name, believer in (("tls.key", "client"), ("tls.crt", "foreign")):
@@ -118,7 +118,7 @@ async def test_new_certificates_count_at_once_and_half_of_them_not_at_all(certs:
 
 
 @in_loop
-async def test_a_retired_token_ends_the_connections_of_those_only_who_have_no_new_one(tmp_path: Path) -> None:
+async def test_retiring_a_token_disconnects_only_peers_without_a_new_token(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("old")
     server = await echo(Trust("", str(file)))
@@ -126,7 +126,7 @@ async def test_a_retired_token_ends_the_connections_of_those_only_who_have_no_ne
     file.write_text("new\nold")
     stays += [await dial(server, token) for token in ("new", new_token("new", Rights("ann")))]
     ends = [await dial(server, token) for token in ("old", new_token("old", Rights("eve")), "old")]
-    ends[-1].pause_reading()  # it never answers the challenge
+    ends[-1].pause_reading()  # this peer never responds to the challenge
     await asyncio.sleep(10)
     assert len(server.connections) == 7
     file.write_text("new")
@@ -153,7 +153,7 @@ async def test_a_connection_outlives_its_token_only_with_a_new_one_of_the_same_r
 
 
 @in_loop
-async def test_silent_strangers_take_no_room_from_those_who_have_a_token() -> None:
+async def test_idle_unauthenticated_connections_do_not_block_authenticated_peers() -> None:
     server = await echo("t", Limits(strangers_max=4, connections_max=2))
     strangers = [await asyncio.open_connection(*split_address(server.address)) for _ in range(20)]
     assert await (await dial(server, "t")).request(Say.PING) == []
@@ -163,7 +163,7 @@ async def test_silent_strangers_take_no_room_from_those_who_have_a_token() -> No
 
 
 @in_loop
-async def test_a_machine_that_fails_again_and_again_waits_for_its_handshakes_and_is_not_locked_out(tmp_path: Path) -> None:
+async def test_host_with_repeated_handshake_failures_is_throttled_but_not_locked_out(tmp_path: Path) -> None:
     trust = Trust("t", tls=str(issue(tmp_path)))
     server, clock = await echo(trust), asyncio.get_running_loop().time
 
@@ -179,7 +179,7 @@ async def test_a_machine_that_fails_again_and_again_waits_for_its_handshakes_and
     assert await time_s_of(20) < 0.005
 
 
-def test_a_machine_that_has_missed_a_rotation_brings_no_retired_token_back(tmp_path: Path) -> None:
+def test_machine_that_missed_a_rotation_does_not_restore_a_retired_token(tmp_path: Path) -> None:
     record = ClusterRecord("c", 7, 1, 3, 4, "now", 4, 3, 1)
     keep(str(tmp_path), System(record._replace(changes=3, token_changes=2), "new"))
     keep(str(tmp_path), System(record._replace(changes=9), "old"))

@@ -1,4 +1,4 @@
-"""The wire: every malformed byte ends its own connection and nothing else, and nobody gets in without the token."""
+"""The wire protocol: malformed input closes only its own connection, and every peer must prove the token."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def raw_frame(payload: bytes, magic: int = MAGIC, framing: int = FRAMING, zero: 
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
-    """Run a test's coroutine with a deadline: a test that hangs fails."""
+    """Run a test's coroutine with a deadline, so that a hanging test fails."""
 
     async def bounded() -> None:
         async with asyncio.timeout(DEADLINE_S):
@@ -59,7 +59,7 @@ async def until(condition: Callable[[], Any]) -> None:
 
 
 class Pipe(asyncio.Transport):
-    """A transport whose bytes are kept until `flow` carries them to the other end, in pieces of any size."""
+    """A transport that buffers written bytes until `flow` delivers them to the other end."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -93,7 +93,7 @@ class Pipe(asyncio.Transport):
 
 
 class End:
-    """One end of a connection: what it heard, and why it ended."""
+    """One end of a connection. Records the received messages and the reason for the close."""
 
     def __init__(
         self,
@@ -127,7 +127,7 @@ class End:
 
 
 def flow(one: End, other: End, piece: int = 1 << 30) -> None:
-    """Carry bytes between two ends until both are silent."""
+    """Deliver bytes between two ends, in chunks of `piece`, until neither has anything to send."""
     while one.pipe.written or other.pipe.written:
         for source, target in ((one, other), (other, one)):
             data, source.pipe.written = bytes(source.pipe.written), bytearray()
@@ -135,14 +135,14 @@ def flow(one: End, other: End, piece: int = 1 << 30) -> None:
 
 
 def pair(piece: int = 1 << 30, token: str = TOKEN) -> tuple[End, End]:
-    """(acceptor, connector), after their handshake."""
+    """Return (acceptor, connector) after their handshake."""
     acceptor, connector = End({"name": "store-1"}), End(None, token)
     flow(acceptor, connector, piece)
     return acceptor, connector
 
 
 def in_loop(function: Callable[..., None]) -> Callable[..., None]:
-    """Connections need a running loop for their timers."""
+    """Run `function` in an event loop, which connections need for their timers."""
 
     async def work(*args: Any, **kwargs: Any) -> None:
         function(*args, **kwargs)
@@ -182,7 +182,7 @@ def test_frames_split_at_every_byte_boundary_arrive_whole() -> None:
 
 
 @pytest.mark.parametrize("size", [10, 60_000])
-def test_what_one_connection_has_sent_is_handled_in_bounded_turns_in_its_order_and_nothing_more_is_read_meanwhile(
+def test_buffered_frames_are_handled_in_order_in_bounded_batches_while_reading_is_paused(
     size: int,
 ) -> None:
     async def check() -> None:
@@ -206,7 +206,7 @@ def test_what_one_connection_has_sent_is_handled_in_bounded_turns_in_its_order_a
     run(check())
 
 
-def test_nothing_more_is_read_in_a_turn_that_was_ended_also_if_the_next_frame_is_not_whole() -> None:
+def test_end_turn_pauses_reading_even_if_the_next_frame_is_incomplete() -> None:
     async def check() -> None:
         acceptor, connector = End({"name": "session-0"}, on_message=Connection.end_turn), End(None)
         flow(acceptor, connector)
@@ -220,7 +220,7 @@ def test_nothing_more_is_read_in_a_turn_that_was_ended_also_if_the_next_frame_is
     run(check())
 
 
-def test_a_connection_that_is_held_reads_nothing_when_its_turns_are_over() -> None:
+def test_paused_connection_stays_paused_after_its_buffered_frames_are_handled() -> None:
     async def check() -> None:
         acceptor, _ = pair()
         acceptor.connection.pause_reading()
@@ -235,7 +235,7 @@ def test_a_connection_that_is_held_reads_nothing_when_its_turns_are_over() -> No
 
 
 @pytest.mark.parametrize("piece", [1, 7, 1 << 20])
-def test_wrong_token_is_refused_with_what_to_do_and_the_token_never_travels(piece: int) -> None:
+def test_wrong_token_is_refused_with_advice_and_no_token_is_transmitted(piece: int) -> None:
     @in_loop
     def check() -> None:
         acceptor, connector = End({}), End(None, "another token")
@@ -254,7 +254,7 @@ def test_wrong_token_is_refused_with_what_to_do_and_the_token_never_travels(piec
     check()
 
 
-def test_acceptor_that_does_not_know_the_token_is_found_out() -> None:
+def test_acceptor_that_does_not_know_the_token_is_detected() -> None:
     @in_loop
     def check() -> None:
         connector = End(None)
@@ -266,7 +266,7 @@ def test_acceptor_that_does_not_know_the_token_is_found_out() -> None:
     check()
 
 
-def test_proof_of_another_connection_is_worth_nothing() -> None:
+def test_replayed_proof_from_another_connection_is_rejected() -> None:
     @in_loop
     def check() -> None:
         acceptor, connector = End({}), End(None)
@@ -305,7 +305,7 @@ BAD_FRAMES = {
 
 @pytest.mark.parametrize("name", BAD_FRAMES)
 @pytest.mark.parametrize("authenticated", [True, False])
-def test_malformed_frame_ends_its_connection_with_a_reason_and_touches_no_other(name: str, authenticated: bool) -> None:
+def test_malformed_frame_closes_only_its_own_connection_with_a_reason(name: str, authenticated: bool) -> None:
     @in_loop
     def check() -> None:
         data, reason = BAD_FRAMES[name]
@@ -315,7 +315,7 @@ def test_malformed_frame_ends_its_connection_with_a_reason_and_touches_no_other(
         acceptor.feed(data, piece=5)
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
-        assert peak < 1 << 20, "a length was believed"
+        assert peak < 1 << 20, "memory was allocated for an unverified length"
         assert acceptor.pipe.closing
         assert acceptor.connection.closed
         assert acceptor.reason is not None
@@ -330,7 +330,7 @@ def test_malformed_frame_ends_its_connection_with_a_reason_and_touches_no_other(
     check()
 
 
-def test_reason_of_the_peer_reaches_the_other_end() -> None:
+def test_close_reason_reaches_the_peer() -> None:
     @in_loop
     def check() -> None:
         acceptor, connector = pair()
@@ -354,7 +354,7 @@ def test_reason_of_the_peer_reaches_the_other_end() -> None:
         [Say.REPLY, 1, 0, None],
     ],
 )
-def test_nothing_is_heard_from_a_peer_that_has_not_proved_itself(answer: list[Any]) -> None:
+def test_no_message_is_delivered_from_an_unauthenticated_peer(answer: list[Any]) -> None:
     @in_loop
     def check() -> None:
         acceptor = End({})
@@ -366,7 +366,7 @@ def test_nothing_is_heard_from_a_peer_that_has_not_proved_itself(answer: list[An
     check()
 
 
-def test_length_bound_is_small_before_the_handshake_and_that_of_the_wire_after_it() -> None:
+def test_frame_size_limit_is_small_before_the_handshake_and_wire_bytes_max_after_it() -> None:
     @in_loop
     def check() -> None:
         stranger = End({})
@@ -385,7 +385,7 @@ def test_length_bound_is_small_before_the_handshake_and_that_of_the_wire_after_i
 
 
 @given(st.lists(st.binary(max_size=80), max_size=6))
-def test_random_bytes_are_heard_or_end_the_connection_and_never_escape(pieces: list[bytes]) -> None:
+def test_random_bytes_are_delivered_or_close_the_connection_but_never_raise(pieces: list[bytes]) -> None:
     @in_loop
     def check() -> None:
         acceptor, _ = pair()
@@ -397,7 +397,7 @@ def test_random_bytes_are_heard_or_end_the_connection_and_never_escape(pieces: l
 
 
 @pytest.mark.parametrize("reply", [[Say.REPLY], [Say.REPLY, 1, 0], [Say.REPLY, "1", 0, None], [Say.REPLY, 1, None, None]])
-def test_malformed_reply_ends_the_connection(reply: list[Any]) -> None:
+def test_malformed_reply_closes_the_connection(reply: list[Any]) -> None:
     @in_loop
     def check() -> None:
         acceptor, connector = pair()
@@ -408,7 +408,7 @@ def test_malformed_reply_ends_the_connection(reply: list[Any]) -> None:
     check()
 
 
-def test_nothing_is_written_or_heard_after_the_close() -> None:
+def test_nothing_is_sent_or_delivered_after_close() -> None:
     @in_loop
     def check() -> None:
         acceptor, connector = pair()
@@ -461,9 +461,9 @@ def test_reading_can_be_paused_and_resumed() -> None:
     check()
 
 
-def test_a_refused_request_leaves_nothing_to_the_garbage_collector() -> None:
+def test_refused_request_leaves_no_reference_cycle() -> None:
     class Question(list[str]):
-        """A list to which a weak reference can be made."""
+        """A list that supports weak references."""
 
     async def check() -> None:
         (acceptor, connector), question = pair(), Question(["s"])
@@ -484,7 +484,7 @@ def test_a_refused_request_leaves_nothing_to_the_garbage_collector() -> None:
         gc.enable()
 
 
-def test_requests_of_one_turn_share_a_write_and_so_do_their_responses_but_a_lone_one_leaves_at_once() -> None:
+def test_first_request_is_sent_immediately_and_later_requests_and_responses_are_batched() -> None:
     async def check() -> None:
         acceptor = End({}, on_message=lambda one: one.reply_packed(number := acceptor.heard[-1][1], msgpack.packb([number])))
         connector = End(None)
@@ -502,7 +502,7 @@ def test_requests_of_one_turn_share_a_write_and_so_do_their_responses_but_a_lone
 
 
 @pytest.mark.parametrize("ending", ["send", "close", "many"])
-def test_gathered_requests_are_not_overtaken_or_lost_or_kept_without_a_bound(ending: str) -> None:
+def test_batched_requests_are_flushed_in_order_by_send_close_or_the_size_limit(ending: str) -> None:
     async def check() -> None:
         _, connector = pair()
         body = b"x" * (40 * KIB if ending == "many" else 1)
@@ -521,13 +521,13 @@ def test_gathered_requests_are_not_overtaken_or_lost_or_kept_without_a_bound(end
     run(check())
 
 
-def test_requests_are_answered_whatever_the_order_of_the_replies() -> None:
+def test_responses_are_matched_to_requests_in_any_order() -> None:
     async def check() -> None:
         acceptor, connector = pair()
         first = asyncio.ensure_future(connector.connection.request(Say.HEADS, ["s"]))
         second = asyncio.ensure_future(connector.connection.request(Say.PING))
         await asyncio.sleep(0)
-        await asyncio.sleep(0)  # the second one leaves at the end of the turn
+        await asyncio.sleep(0)  # the second request is sent at the end of the loop iteration
         flow(acceptor, connector)
         assert acceptor.heard == [[Say.HEADS, 1, ["s"]], [Say.PING, 2]]
         acceptor.connection.reply(2, "pong")
@@ -557,7 +557,7 @@ def test_lost_connection_fails_its_requests_G8() -> None:
     run(check())
 
 
-def test_request_without_an_answer_times_out_and_a_late_answer_is_ignored_G8() -> None:
+def test_request_without_a_response_times_out_and_a_late_response_is_ignored_G8() -> None:
     async def check() -> None:
         acceptor, connector = End({}, limits=IMPATIENT), End(None, limits=IMPATIENT)
         flow(acceptor, connector)
@@ -576,7 +576,7 @@ def test_request_without_an_answer_times_out_and_a_late_answer_is_ignored_G8() -
 
 @asynccontextmanager
 async def server(limits: Limits = DEFAULT_LIMITS) -> AsyncIterator[tuple[Server, list[Any], list[str]]]:
-    """A listening server, what it heard, and why its connections ended."""
+    """Yield a listening server, its received messages, and the close reasons of its connections."""
     heard: list[Any] = []
     ended: list[str] = []
     one = Server(
@@ -596,7 +596,7 @@ async def dial(address: str, token: str = TOKEN, limits: Limits = DEFAULT_LIMITS
     )
 
 
-def test_client_and_server_meet_over_a_socket() -> None:
+def test_client_and_server_connect_over_a_socket() -> None:
     async def check() -> None:
         async with server() as (one, heard, ended):
             connection = await dial(one.address)
@@ -614,7 +614,7 @@ def test_client_and_server_meet_over_a_socket() -> None:
     run(check())
 
 
-def test_wrong_token_over_a_socket_is_not_authorized_and_the_server_goes_on() -> None:
+def test_wrong_token_over_a_socket_is_not_authorized_and_the_server_keeps_serving() -> None:
     async def check() -> None:
         async with server() as (one, _, ended):
             with pytest.raises(NotAuthorized, match="token"):
@@ -627,7 +627,7 @@ def test_wrong_token_over_a_socket_is_not_authorized_and_the_server_goes_on() ->
     run(check())
 
 
-def test_nobody_at_the_address_is_unavailable() -> None:
+def test_address_without_a_listener_raises_unavailable() -> None:
     async def check() -> None:
         async with server() as (one, _, _ended):
             address = one.address
@@ -637,7 +637,7 @@ def test_nobody_at_the_address_is_unavailable() -> None:
     run(check())
 
 
-def test_handshake_that_is_never_finished_ends_on_both_sides() -> None:
+def test_unfinished_handshake_times_out_on_both_sides() -> None:
     async def check() -> None:
         async with server(IMPATIENT) as (one, heard, _):
             reader, writer = await asyncio.open_connection(*split_address(one.address))
@@ -653,7 +653,7 @@ def test_handshake_that_is_never_finished_ends_on_both_sides() -> None:
     run(check())
 
 
-def test_connection_beyond_the_bound_is_turned_away_and_told_why() -> None:
+def test_connection_above_the_limit_is_rejected_with_a_reason() -> None:
     async def check() -> None:
         async with server(Limits(connections_max=1)) as (one, _, _ended):
             first = await dial(one.address)
@@ -665,7 +665,7 @@ def test_connection_beyond_the_bound_is_turned_away_and_told_why() -> None:
     run(check())
 
 
-def test_reader_that_stops_reading_holds_its_writer_back() -> None:
+def test_reader_that_stops_reading_applies_back_pressure_to_the_writer() -> None:
     async def check() -> None:
         async with server() as (one, heard, _):
             connection = await dial(one.address)
@@ -688,7 +688,7 @@ def test_reader_that_stops_reading_holds_its_writer_back() -> None:
     run(check())
 
 
-def test_malformed_frame_over_a_socket_ends_that_connection_only() -> None:
+def test_malformed_frame_over_a_socket_closes_only_that_connection() -> None:
     async def check() -> None:
         async with server() as (one, heard, ended):
             good, lost = await dial(one.address), []
@@ -705,11 +705,11 @@ def test_malformed_frame_over_a_socket_ends_that_connection_only() -> None:
 
 
 @pytest.mark.parametrize("address", ["", "host", "host:", ":1", "host:port", "host:65536", "host:-1"])
-def test_what_is_no_address_is_refused_with_its_form(address: str) -> None:
+def test_invalid_address_is_refused_with_the_expected_format(address: str) -> None:
     with pytest.raises(Unavailable, match="HOST:PORT"):
         split_address(address)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:80", "[::1]:65535", "name.example:1"])
-def test_address_splits_and_joins_to_the_same(address: str) -> None:
+def test_split_and_join_address_round_trip(address: str) -> None:
     assert join_address(*split_address(address)) == address

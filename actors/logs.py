@@ -48,9 +48,9 @@ class EventLog(RotatingFileHandler):
             return
         text = record.getMessage()[:LOG_TEXT_MAX]
         if left_out > 0:
-            text += f" ({left_out:,} of this kind were left out)"
+            text += f" ({left_out:,} similar events were suppressed)"
         elif count == LOG_REPEATS_MAX - 1:
-            text += " (no more of this kind for a minute)"
+            text += " (similar events are suppressed for a minute)"
         time = datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         event = {"time": time, "level": record.levelname, **about, "text": text}
         with contextlib.suppress(OSError):

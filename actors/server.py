@@ -165,7 +165,7 @@ class Server:
         assert rights is not None
         assert principal is not None
         if requests > self._limits.heads_sessions_max:
-            raise ProtocolError(f"a message with {requests} items: {self._limits.heads_sessions_max} at most")
+            raise ProtocolError(f"the message has {requests} items, and {self._limits.heads_sessions_max} at most are allowed")
         principal.budget.spend(rights, asyncio.get_running_loop().time(), requests=requests)
         if not (refusal := rights.refusal(message)):
             self._on_message(connection, message)

@@ -115,7 +115,7 @@ class Tls:
             return NotAuthorized(f"the system wants a certificate, and {own} has none: `trilogue certs DIR --client NAME`")
         if "alert" in reason and any(word in reason for word in ("certificate", "unknown ca", "decrypt error")):
             what = f"the other side refuses the certificate {own / CERTIFICATE} ({reason.partition('alert ')[2]})"
-            return NotAuthorized(f"{what}: use a valid one of the system's own authority")
+            return NotAuthorized(f"{what}: use a valid certificate issued by the system's authority")
         return ProtocolError(f"TLS has failed: {reason}")
 
 

@@ -69,7 +69,7 @@ def read_token(path: str | Path) -> str:
     try:
         text, why = read_text(path).strip(), "it is empty"
     except (OSError, ValueError) as error:
-        text, why = "", getattr(error, "strerror", "it is no text")
+        text, why = "", getattr(error, "strerror", "it is not text")
     if not text:
         name = "that was named" if PREFIX in str(path) else path  # do not print a token that was passed as a path
         raise NotAuthorized(f"the token file {name} cannot be read: {why}; use the one that `trilogue up` wrote")
@@ -109,7 +109,7 @@ def rights_in(grant: str) -> Rights | None:
     try:
         return check_rights(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
     except (ValueError, TypeError, RecursionError, UsageError):
-        raise NotAuthorized("the token is damaged, or of a newer trilogue: copy it again, or ask for a new one") from None
+        raise NotAuthorized("the token is damaged, or is from a newer trilogue: copy it again, or ask for a new one") from None
 
 
 def check_rights(rights: Rights) -> Rights:

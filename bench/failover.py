@@ -161,7 +161,7 @@ class Faults:
         until = time.monotonic() + seconds
         while (left := until - time.monotonic()) > 0:
             if worker.ended:
-                raise Unavailable("the load ended before the faults did: ask for fewer")
+                raise Unavailable("the load finished before all faults were injected: reduce --kills")
             for word in worker.words(left):
                 self._acked_upto_ns = word.acked_upto_ns
                 break

@@ -104,7 +104,7 @@ def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]
 def _all_answer(sockets: Sequence[socket.socket]) -> None:
     for connection in sockets:
         if not connection.recv(1):
-            raise ConnectionError("a receiver ended early")
+            raise ConnectionError("a receiver exited early")
 
 
 def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: float) -> list[int]:
@@ -124,7 +124,7 @@ def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: floa
         second.sendall(frame)
         third.sendall(frame)
         if not (first.recv(1) and second.recv(1) and third.recv(1)):
-            raise ConnectionError("a receiver ended early")
+            raise ConnectionError("a receiver exited early")
         after = clock()
         spans.append(after - before)
         before = after

@@ -89,7 +89,7 @@ class Recipe:
         answers = await self._ask([*added, *wait])
         if wait and answers[-1] < self._replicas:
             after = f"after {limits.WAIT_TIMEOUT_MS / 1000:g} s"
-            raise Unavailable(f"WAIT: {answers[-1]} of {self._replicas} replicas have it {after}")
+            raise Unavailable(f"WAIT: {answers[-1]} of {self._replicas} replicas acknowledged the write {after}")
         numbered = iter(seqs)
         return [
             Stored(next(numbered), 1 + self._replicas, duplicate=False) if claimed else Stored(0, 0, duplicate=True)

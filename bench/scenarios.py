@@ -223,7 +223,7 @@ def _new_outbox(path: str) -> Iterator[str | None]:
 def fanout(bench: Bench, *, readers: int, processes: int, messages: int, body_bytes: int, rate: int) -> Outcome:
     """Measure live delivery from one session to many readers."""
     if processes > readers:
-        raise UsageError(f"--processes {processes}: at most as many as readers, {readers}")
+        raise UsageError(f"--processes {processes}: must not exceed --readers ({readers})")
     settings = {
         "readers": readers, "processes": processes, "body_bytes": body_bytes, "offered_messages_per_s": rate or "all",
         "seed": bench.seed,
@@ -536,7 +536,7 @@ def _percents(progress: Progress, seconds: int, groups: Sequence[Sequence[int]])
     _wait(progress, seconds, "measuring the idle system")
     passed_s, used = time.monotonic() - began, [cpu_s_of(pids) for pids in groups]
     if None in (*before, *used):
-        raise Unavailable("an actor was replaced meanwhile: the system was not at rest; measure again")
+        raise Unavailable("an actor was replaced during the measurement, so the system was not idle: measure again")
     return [round(100 * ((now or 0.0) - (then or 0.0)) / passed_s, 2) for then, now in zip(before, used, strict=True)]
 
 
@@ -814,7 +814,7 @@ def _redis_servers(binary: Path, directory: Path, replicas: int) -> Iterator[lis
             deadline = time.monotonic() + limits.REPLICAS_TIMEOUT_S
             while str(client.info("replication")).count("'state': 'online'") < replicas:
                 if time.monotonic() > deadline:
-                    raise Unavailable(f"the replicas did not follow within {limits.REPLICAS_TIMEOUT_S:g} s: try again")
+                    raise Unavailable(f"the Redis replicas were not online within {limits.REPLICAS_TIMEOUT_S:g} s: try again")
                 time.sleep(limits.POLL_S)
         yield servers
 

@@ -256,7 +256,7 @@ def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
         from ray.cluster_utils import Cluster
 
         if ray.is_initialized():
-            raise LaunchError("this process is connected to a Ray already: a simulated cluster needs one that is not")
+            raise LaunchError("this process is already connected to Ray: start the simulated cluster from another process")
         nodes = Cluster()
         ends.callback(nodes.shutdown)
         try:

@@ -124,7 +124,7 @@ class Worker:
                 word = self._pipe.recv()
             except (EOFError, OSError):
                 self.ended = True
-                raise Unavailable(f"a process of the benchmark ended early ({self._how_it_ended()}): see above") from None
+                raise Unavailable(f"a benchmark subprocess exited early ({self._how_it_ended()}): see above") from None
             if isinstance(word, Result):
                 self.ended, self.result = True, word.value
                 if word.error is not None:

@@ -315,10 +315,10 @@ class RegisterClient:
         if self._charters.newest is None:
             founding = {name: acceptors[name] for name in self._founders if name in acceptors}
             if len(founding) < len(self._founders):
-                raise Unavailable("a founder does not respond")
+                raise Unavailable("a store of the initial voter set does not respond")
             charter = following(Charter(0, {}), founding)
             if len(await self.tell(charter, self._founders)) < len(self._founders):
-                raise Unavailable("a founder has not accepted the voter set")
+                raise Unavailable("a store has not accepted the initial voter set")
             self._charters.learn(charter)
         assert self._charters.newest is not None
         return self._charters.newest

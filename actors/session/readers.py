@@ -73,14 +73,14 @@ class Readers:
         low = 0 if subscriptions.has(connection, number) else 1
         if not low <= messages <= limits.credit_messages_max or not low <= size_bytes <= limits.credit_bytes_max:
             most = f"{limits.credit_messages_max} messages and {limits.credit_bytes_max} bytes"
-            raise InvalidRange(f"a credit of {messages} messages and {size_bytes} bytes: {low} to {most}")
+            raise InvalidRange(f"a credit of {messages} messages and {size_bytes} bytes is outside the range {low} to {most}")
         self._run(subscriptions.handle(Subscribed(connection, number, [], messages, size_bytes)))
 
     def follow(self, connection: Connection, request: int, number: int, places: list[tuple[str, int, int]]) -> None:
         """Respond to SUBSCRIBE and subscribe to `places`, each (session, after, last readable seq). Raises `InvalidRange`."""
         limits, subscriptions = self._limits, self._subscriptions
         if subscriptions.count(connection) + len(places) > limits.subscriptions_per_connection_max:
-            raise InvalidRange(f"{limits.subscriptions_per_connection_max} sessions are followed at most on one connection")
+            raise InvalidRange(f"one connection may follow at most {limits.subscriptions_per_connection_max} sessions")
         if (principal := connection.principal) is not None and (rights := connection.rights) is not None:
             most = rights.subscriptions_max
             if sum(map(subscriptions.count, principal.connections)) + len(places) > most:

@@ -6,10 +6,12 @@ Ray restarts a process that exits, whereas after an exception in a method it wou
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import functools
 import gc
 import logging
 import os
+import platform
 import sys
 import time
 import traceback
@@ -27,6 +29,9 @@ NEW_OBJECTS_MAX = 50_000  # allocations between garbage collections
 BUSY_NEW_OBJECTS_MAX = 500_000  # allocations between garbage collections while the process is busy
 BUSY_CORES = 0.1  # CPU use, in cores, above which a process is busy
 BUSY_LOOK_S = 5.0  # interval over which CPU use is averaged
+REUSED_BUFFER_BYTES_MAX = 8 * 1024 * 1024
+FREE_HEAP_BYTES_MAX = 16 * 1024 * 1024  # Free memory at the top of a heap beyond this is returned to the kernel.
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # These parameters are defined in glibc's malloc.h.
 Arguments = TypeVarTuple("Arguments")
 
 
@@ -78,6 +83,15 @@ def settle_process() -> None:
     gc.freeze()
     gc.set_threshold(NEW_OBJECTS_MAX, 20, 100)
     sys.setswitchinterval(THREAD_SWITCH_S)
+    _reuse_freed_memory()
+
+
+def _reuse_freed_memory() -> None:
+    """Make glibc keep freed frame buffers for reuse. By default it unmaps them, and each new frame takes fresh page faults."""
+    if platform.libc_ver()[0] == "glibc":
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(_M_MMAP_THRESHOLD, REUSED_BUFFER_BYTES_MAX)
+        mallopt(_M_TRIM_THRESHOLD, FREE_HEAP_BYTES_MAX)
 
 
 async def put_off_collections() -> None:

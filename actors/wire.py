@@ -29,9 +29,9 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor
 from time import thread_time
 from typing import Any, Final, NamedTuple, Protocol, cast
-from zlib import crc32
 
 import msgpack
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.counts import Counts
 from trilogue.actors.handshake import TLS_ONLY, Handshake

@@ -42,9 +42,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
-from zlib import crc32
 
 import msgpack
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.locks import holder_of
 from trilogue.actors.protocol.backoff import retry_after_s

@@ -40,9 +40,9 @@ from heapq import merge
 from itertools import groupby, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from zlib import crc32
 
 import msgpack
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.clocks import wall_us
 from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, EditEntry, Part, Place, sender_crc, seq_at

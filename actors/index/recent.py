@@ -11,9 +11,9 @@ from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
-from zlib import crc32
 
 import msgpack
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, Part, Place, pack_entry, sender_crc
 from trilogue.actors.protocol.compaction import is_compacted, payload_of_records, records_at

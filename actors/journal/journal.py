@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.journal.compaction import Compaction, IsHeld, LeftOf
 from trilogue.actors.journal.identity import no_space

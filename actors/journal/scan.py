@@ -36,7 +36,8 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.journal.medium import BLOCK_BYTES, ZEROS, Identity, Medium, SegmentReader
 from trilogue.actors.journal.records import (

@@ -24,9 +24,9 @@ from array import array
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from zlib import crc32
 
 import msgpack
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.journal.medium import Identity, Medium, SegmentReader
 from trilogue.actors.journal.records import FLAG_FILL, FramesFound

@@ -16,9 +16,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
-from zlib import crc32
 
 import msgpack
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.frames import HEADER_BYTES, Header, decode_frame, decode_header, encode_frame

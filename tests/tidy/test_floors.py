@@ -17,7 +17,7 @@ MODULES = sorted(path for folder in FOLDERS for path in (ROOT / folder).rglob("*
 PROTOCOL = sorted((ROOT / "actors" / "protocol").glob("*.py"))
 ALLOWED_IN_PROTOCOL = {
     "__future__", "array", "bisect", "collections", "dataclasses", "enum", "hashlib", "itertools", "msgpack", "struct",
-    "fnmatch", "functools", "re", "typing", "unicodedata", "zlib",
+    "fnmatch", "functools", "re", "typing", "unicodedata", "zlib_ng",
 }  # fmt: skip
 
 

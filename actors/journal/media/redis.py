@@ -29,7 +29,8 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.identity import encode_identity, unusable

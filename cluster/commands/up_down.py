@@ -87,7 +87,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
         check_same(settings, known, None if joins else ray_address)
         overshadowed = _other_system(settings.data)
         changed = _change(settings, known, timeout_s, progress)
-        known = _tell_machines(known) if joins else find_run_file(settings.data) or known
+        known = _tell_machines(known) if joins else _with_present_actors(find_run_file(settings.data) or known)
         if known.started_by == "up" and (users := writable_user_run_file()) is not None:
             known.write(users)  # Commands without --data use the system of the last `up`.
         return Outcome(known, True, overshadowed, changed)
@@ -121,6 +121,12 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
         known = replace(known, ray=RayRun(ray_address if ray_address != AUTO else str(ray.get_runtime_context().gcs_address)))
     note(known)
     return known
+
+
+def _with_present_actors(known: RunFile) -> RunFile:
+    """Add the actors that respond now: the Supervisor records a new actor in the run file only after connecting to it."""
+    actors = run(gather(Known.of(known)))["actors"]
+    return replace(known, actors=known.actors | {name: str(one["address"]) for name, one in actors.items()})
 
 
 def _tell_machines(known: RunFile) -> RunFile:

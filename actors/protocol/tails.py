@@ -9,7 +9,8 @@ Pure. A session's *tail* is its messages after some seq, up to its last committe
 3. A tail keeps about as many messages as its deepest read asked for, within `session_bytes_max`.
 4. Beyond `bytes_max` or `sessions_max`, the tail that was read least recently is dropped.
 5. A writer that was replaced without noticing misses its successor's trims and edits. A commit proves that it was not replaced
-   when the run was numbered. So a tail is used only for `LEASE_US` after that time, or after its admission. Times are log time.
+   when the run was numbered. So tails are used only for `LEASE_US` of log time after that, and a new writer accepts no trim,
+   edit or deletion until `LEASE_WAIT_S` after it has opened the partition.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ TAIL_MESSAGES_MIN: Final = 16
 """A tail collects at least so many messages, for readers that poll for what is new."""
 
 LEASE_US: Final = 250_000
-"""Shorter than the silence after which a writer is replaced."""
+LEASE_WAIT_S: Final = 2 * LEASE_US / 1_000_000
+"""Twice the lease, because the log time of the previous writer may run slow."""
 
 TAIL_OVERHEAD_BYTES: Final = 1024
 RUN_OVERHEAD_BYTES: Final = 96
@@ -54,10 +56,9 @@ class Hit(NamedTuple):
 class Tail:
     """One session's cached runs. Run k has the messages after `bounds[k]`, up to `bounds[k + 1]`."""
 
-    __slots__ = ("admitted_us", "bounds", "depth", "runs", "size_bytes")
+    __slots__ = ("bounds", "depth", "runs", "size_bytes")
 
-    def __init__(self, head: int, depth: int, now_us: int) -> None:
-        self.admitted_us = now_us
+    def __init__(self, head: int, depth: int) -> None:
         self.bounds = [head]
         self.runs: list[bytes] = []
         self.depth = depth  # how many messages it keeps
@@ -89,10 +90,7 @@ class Tails:
         As a store's page does, it ends with the run that reaches `size_bytes`.
         """
         tail = self._tails.get(session)
-        if tail is None:
-            return None
-        if now_us - self._confirmed_us > LEASE_US and now_us - tail.admitted_us > LEASE_US:
-            self.drop(session)
+        if tail is None or now_us - self._confirmed_us > LEASE_US:
             return None
         bounds = tail.bounds
         head = bounds[-1]
@@ -118,7 +116,7 @@ class Tails:
             runs[-1] = _cut(runs[-1], after, upto)
         return Hit(runs, upto - after, head)
 
-    def admit(self, session: str, head: int, depth: int, now_us: int) -> Tail | None:
+    def admit(self, session: str, head: int, depth: int) -> Tail | None:
         """Keep the newest `depth` messages of a session whose last committed seq is `head` at this moment.
 
         Returns the tail, for `fill`; None if `depth` is too large.
@@ -127,7 +125,7 @@ class Tails:
             return None
         tail = self._tails.get(session)
         if tail is None:
-            tail = self._tails[session] = Tail(head, self._messages_min, now_us)
+            tail = self._tails[session] = Tail(head, self._messages_min)
             self.size_bytes += TAIL_OVERHEAD_BYTES
         tail.depth = max(tail.depth, depth)
         self._tails.move_to_end(session)

@@ -31,7 +31,7 @@ from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.messages import ERASED, Leaps, Numbered, Run, Unnumbered, pack_records, unpack_record
 from trilogue.actors.protocol.register.charter import charter_from
-from trilogue.actors.protocol.relays import LOOK, REPLACE, Outcome, Relay, Relayed, compared, relay_of
+from trilogue.actors.protocol.relays import DELETE, LOOK, REPLACE, Outcome, Relay, Relayed, compared, relay_of
 from trilogue.actors.protocol.sequencer import Sequencer
 from trilogue.actors.protocol.submissions import (
     Acked,
@@ -52,7 +52,7 @@ from trilogue.actors.protocol.submissions import (
     Retry,
     check_runs,
 )
-from trilogue.actors.protocol.tails import Tails
+from trilogue.actors.protocol.tails import LEASE_WAIT_S, Tails
 from trilogue.actors.protocol.vocabulary import ACKED, FEED, LARGE_BODIES_SINCE, RELAY, SINCE, SUBMIT, WRITE, Code, Say
 from trilogue.actors.protocol.writes import PendingWrite
 from trilogue.actors.replication.replicated_log import ReplicatedLog
@@ -105,6 +105,7 @@ class SessionActor:
         self._loop = asyncio.get_running_loop()
         self._changes, self._supervisor = 0, ""  # `changes` of the last PLAN, and the Supervisor's address
         self._open = False
+        self._lease_ends_s = 0.0  # Until this loop time, the previous writer may still serve reads from its cache.
         self._waiting_text = SPARE
         self._why_not_taken = ""  # why the last order to take a partition has failed
         self._paused = False
@@ -184,6 +185,8 @@ class SessionActor:
         )  # fmt: skip
         self._feeds = Feeds(self._partition, self._limits)
         self._open = True
+        if last_us:
+            self._lease_ends_s = self._loop.time() + LEASE_WAIT_S
         self._time.look(clock_us)
         spawn(self._time.run(), "log time")
         spawn(self._retention.run(), "retention")
@@ -455,6 +458,8 @@ class SessionActor:
             connection.owes(1)
             if relay.action == REPLACE:
                 spawn(self._replace(connection, request, relay), "an edit")
+            elif relay.action == DELETE and (wait_s := self._lease_ends_s - self._loop.time()) > 0:
+                self._loop.call_later(wait_s, guarded(self._relay), connection, request, relay)
             else:
                 self._relay(connection, request, relay)
 
@@ -466,6 +471,7 @@ class SessionActor:
     async def _replace(self, connection: Connection, request: int, relay: Relay) -> None:
         """Read the message first: whose it is, and whether it is still there."""
         outcome = Outcome.UNAVAILABLE
+        await self._outlast_lease()
         with contextlib.suppress(Unavailable, RequestRefused):
             async with connection.turn():
                 [head] = await self._reads.load([relay.session], lambda heads: heads)
@@ -511,10 +517,16 @@ class SessionActor:
 
     async def _note(self, record: Unnumbered) -> None:
         """Log the record; return when it is committed."""
+        await self._outlast_lease()
         committed: asyncio.Future[None] = self._loop.create_future()
         self._handle(Noted(committed, record))
         self._schedule_cut()
         await committed
+
+    async def _outlast_lease(self) -> None:
+        """Wait until the previous writer can no longer serve messages from its cache (rule 5 of ``tails``)."""
+        if (wait_s := self._lease_ends_s - self._loop.time()) > 0:
+            await asyncio.sleep(wait_s)
 
     async def _old(self, before_us: int, size: int) -> int:
         """The last frame that is older than `before_us`, or that has more than `size` bytes of frames behind it."""

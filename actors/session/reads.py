@@ -162,7 +162,7 @@ class Reads:
 
         def admit(heads: list[int]) -> tuple[int, Tail | None]:
             depth = limit if after is None else heads[0] - after
-            return heads[0], self._tails.admit(session, heads[0], depth, self._now_us()) if depth <= limit else None
+            return heads[0], self._tails.admit(session, heads[0], depth) if depth <= limit else None
 
         head, tail = await self.load([session], admit)
         start = max(0, head - limit) if after is None else after

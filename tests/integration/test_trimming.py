@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 
 import pytest
 
 from local_system.bare import NEW, BareSystem, serving
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.tails import LEASE_US
 from trilogue.client import Ack, Client, HistoryTrimmed, InvalidRange
 
 LOOKS_OFTEN = Limits(retention_look_ms=200)
@@ -104,3 +106,22 @@ def test_a_takeover_changes_nothing_of_it_and_what_is_too_old_goes_by_itself_G5_
     system.until("session-1", state="open")
     asyncio.run(after(acks))
     assert system.until("session-1", floor=lambda floor: floor > 0)["floor"] > 0
+
+
+def test_a_new_writer_removes_nothing_until_the_cache_of_its_predecessor_has_expired_G8(tmp_path):
+    async def remove_after_takeover(system, writer, successor, remove):
+        async with asyncio.timeout(PATIENCE_S), system.client("dan") as client:
+            began_s = time.monotonic()
+            ack = await client.send("room", b"secret")
+            await asyncio.to_thread(system.kill, writer)
+            await asyncio.to_thread(system.take, successor, epoch=ack.epoch)
+            await remove(client, ack.seq)
+            return time.monotonic() - began_s
+
+    with serving(tmp_path) as system:
+        erase = remove_after_takeover(system, "session-0", "session-1", lambda client, seq: client.erase("room", seq))
+        assert asyncio.run(erase) > 2 * LEASE_US / 1e6
+        system.start("session-0")
+        system.until("session-0", state="spare")
+        trim = remove_after_takeover(system, "session-1", "session-0", lambda client, seq: client.trim("room", before=seq + 1))
+        assert asyncio.run(trim) > 2 * LEASE_US / 1e6

@@ -94,7 +94,7 @@ class Partition:
     def read(self, session, depth, _):
         """A read that misses: a store reads the page now, and it arrives later."""
         log = self.log[session]
-        tail = self.tails.admit(session, len(log), depth, NOW_US)
+        tail = self.tails.admit(session, len(log), depth)
         page = []
         for seq in range(max(0, len(log) - depth) + 1, len(log) + 1):
             if log[seq - 1] is not None:
@@ -157,16 +157,17 @@ def test_session_that_was_read_once_is_answered_from_memory_from_then_on():
         head = len(partition.log["a"])
         hit = partition.tails.read("a", None, 20, NO_LIMIT, NOW_US)
         assert [message[0] for message in contents(hit)] == [*range(head - 19, head + 1)]
-    assert partition.tails.admit("a", head, TAIL_MESSAGES_MAX + 1, NOW_US) is None
+    assert partition.tails.admit("a", head, TAIL_MESSAGES_MAX + 1) is None
 
 
 @pytest.mark.parametrize("commits", [False, True])
 def test_writer_that_may_have_been_replaced_does_not_answer_from_memory_G8(commits):
     tails = Tails()
-    tails.admit("a", 0, 5, NOW_US)
+    tails.admit("a", 0, 5)
     tails.extend([run_of("a", 1, [b"secret"])])
     assert tails.read("a", None, 5, NO_LIMIT, NOW_US + LEASE_US) is not None
     tails.extend([run_of("b", 1, [b""], at_us=NOW_US + LEASE_US * commits)])
+    tails.admit("a", 1, 5)  # A read does not renew the lease.
     assert (tails.read("a", None, 5, NO_LIMIT, NOW_US + LEASE_US + 1) is not None) == commits
 
 
@@ -174,9 +175,9 @@ def test_memory_stays_within_the_bound_and_the_session_read_last_stays():
     tracemalloc.start()
     try:
         tails = Tails(bytes_max=500_000)
-        tails.admit("favorite", 0, 20, NOW_US)
+        tails.admit("favorite", 0, 20)
         for k in range(600):
-            tails.admit(session := f"{k:0200}", 10**6, 20, NOW_US)
+            tails.admit(session := f"{k:0200}", 10**6, 20)
             tails.extend([run_of(session, 10**6 + seq, [b"x"]) for seq in range(1, 2 + k % 20)])
             assert tails.read("favorite", None, 20, NO_LIMIT, NOW_US) is not None
         assert tracemalloc.get_traced_memory()[0] <= 500_000

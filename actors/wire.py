@@ -1,19 +1,19 @@
-"""Connections between processes: framing, requests and replies, back-pressure.
+"""Connections between processes: framing, requests and responses, and back-pressure.
 
-``protocol.vocabulary`` has the messages, ``handshake`` how a connection begins. Rules:
+``protocol.vocabulary`` defines the messages, and ``handshake`` the start of a connection. Rules:
 
-1. A frame is ``magic u16 · framing u8 · 0 u8 · length u32 · crc u32``, then a msgpack array. A frame above the bound is
-   refused; the bound is `handshake_bytes_max` until the peer has proved that it knows the token.
-2. Messages are handed on only after the peer has proved that it knows the token.
-3. A malformed frame ends its connection with a reason (`GOODBYE`) and touches nothing else.
+1. A frame is ``magic u16 · framing u8 · 0 u8 · length u32 · crc u32``, then a msgpack array. Oversized frames are refused.
+   Until the peer is authenticated, the size limit is `handshake_bytes_max`.
+2. Messages are delivered only after the peer has proved that it knows the token.
+3. A malformed frame closes its connection with a reason (`GOODBYE`) and affects nothing else.
 4. Nothing is ever pickled.
-5. Each request ends: if the connection is lost, with `Unavailable`.
-6. In one turn of the event loop, a connection handles at most `turn_frames_max` frames, or `turn_bytes`. The others wait for
-   the next turn, and the socket is not read meanwhile.
-7. An acceptor *holds* a peer's frames back while the peer reads no answers, has too many requests under way, or has used up its
-   budget. A connector never does, so the two cannot wait for each other.
-8. Responses to the requests of one received chunk share a write. So do the requests of one turn, while callers are concurrent.
-   Any other message is written at once, behind those that were gathered: the order never changes.
+5. Every request completes. If the connection is lost, it raises `Unavailable`.
+6. A connection handles at most `turn_frames_max` frames or `turn_bytes` per event loop iteration. The remaining frames wait for
+   the next iteration, and the socket is not read until then.
+7. An acceptor *holds back* a peer's frames while the peer does not read its responses, has too many requests in flight, or has
+   exhausted its budget. A connector never holds frames back, so the two sides cannot deadlock.
+8. Responses to the requests of one received chunk share a write, as do concurrent requests of one loop iteration. Any other
+   message is written immediately, after the batched ones, so the order never changes.
 """
 
 from __future__ import annotations
@@ -46,24 +46,24 @@ from trilogue.actors.trust import Trust
 logger = logging.getLogger(__name__)
 
 MAGIC: Final = 0x4C54  # b"TL"
-FRAMING: Final = 2  # the version of a frame's first bytes, which does not change with that of the messages
+FRAMING: Final = 2  # version of the frame header, independent of the message protocol version
 WRITE_BUFFER_BYTES_HIGH: Final = 4 * 1024 * 1024
 GATHERED_BYTES_MAX: Final = 64 * KIB
-_MARK: Final = MAGIC | FRAMING << 16  # magic, framing and 0 as one number
+_MARK: Final = MAGIC | FRAMING << 16  # magic, framing and the zero byte as one integer
 _PREFIX_BYTES: Final = 12
 _pack_prefix = struct.Struct("<III").pack
 _unpack_prefix = struct.Struct("<III").unpack_from
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 _pack_array_head: Callable[[int], bytes] = msgpack.Packer(autoreset=True).pack_array_header
 _unpack = msgpack.unpackb
-_ARRAYS = [bytes([0x90 | length]) for length in range(16)]  # msgpack's head of a short array
+_ARRAYS = [bytes([0x90 | length]) for length in range(16)]  # msgpack headers of short arrays, by length
 
 OnMessage = Callable[["Connection", list[Any]], None]
 OnClosed = Callable[["Connection", str], None]
 
 
 class Refused(Exception):
-    """The peer refused a request: nothing was done. `code` says whether it may succeed later."""
+    """The peer refused a request without executing it. `code` indicates whether a retry may succeed."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(code, text)
@@ -75,31 +75,31 @@ class Refused(Exception):
 
 
 def pack(message: list[Any]) -> bytes:
-    """The bytes of one frame, for `Connection.send_packed`: when the same message goes to several peers."""
+    """Serialize a message as a frame for `Connection.send_packed`, so that it is packed only once for several peers."""
     payload = _pack(message)
     packed: bytes = _pack_prefix(_MARK, len(payload), crc32(payload)) + payload
     return packed
 
 
 def pack_item(item: Any) -> bytes:
-    """The bytes of one item of a message, for `pack_items`: when the same item stands in several messages."""
+    """Serialize one message item for `pack_items`, so that it is packed only once for several messages."""
     packed: bytes = _pack(item)
     return packed
 
 
 def pack_items(*items: bytes) -> bytes:
-    """The bytes of one frame, made of at most 15 items from `pack_item`."""
+    """Build a frame from at most 15 items serialized by `pack_item`."""
     payload = b"".join((_ARRAYS[len(items)], *items))
     return _pack_prefix(_MARK, len(payload), crc32(payload)) + payload
 
 
 def array_head(length: int) -> bytes:
-    """The bytes that make an array of the next `length` items from `pack_item`."""
+    """Return the msgpack header of an array of `length` items."""
     return _ARRAYS[length] if length < len(_ARRAYS) else _pack_array_head(length)
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """("host", port) of "host:port"; IPv6 hosts stand in brackets. Raises `Unavailable` when it is no address."""
+    """Split "host:port" into (host, port). IPv6 hosts are in brackets. Raises `Unavailable` if the address is malformed."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or len(port) > 5 or int(port) > 65_535:
         raise Unavailable(f"{address!r} is not an address: write it as HOST:PORT")
@@ -107,7 +107,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def join_address(host: str, port: int) -> str:
-    """The inverse of `split_address`."""
+    """Format a host and a port as "host:port", with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -115,7 +115,7 @@ TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])
 
 
 class Principal(NamedTuple):
-    """What all connections share whose tokens have one name."""
+    """The state shared by all connections whose tokens have the same name."""
 
     budget: Budget
     connections: set[Connection]
@@ -123,7 +123,7 @@ class Principal(NamedTuple):
 
 
 class Door(Protocol):
-    """The `Server`, as the connections see it that it has accepted."""
+    """The interface of `Server` that its accepted connections call."""
 
     counts: Counts
 
@@ -133,9 +133,9 @@ class Door(Protocol):
 
 
 class Connection(asyncio.Protocol):
-    """One framed connection. Made by `connect` and `Server`; everything happens in one event loop."""
+    """One framed connection, created by `connect` or `Server`. It must be used from a single event loop."""
 
-    # With more than 30 attributes and no slots, Python 3.11 looks each one up in a dictionary.
+    # Without slots, Python 3.11 uses dictionary lookups for objects with more than 30 attributes.
     __slots__ = (
         "_aside",
         "_buffer",
@@ -191,19 +191,19 @@ class Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self.peer = "?"
         self.peer_info: dict[str, Any] = {}
-        self.version = 0  # which both sides speak: nothing that a later one has added is sent here. 0 until they have agreed
+        self.version = 0  # the negotiated protocol version, which limits what may be sent; 0 before the handshake
         self.closed = False
         self.writable = True
-        self.heard = 0  # how often something came: while it grows, the peer is alive
+        self.heard = 0  # number of chunks received; an increase shows that the peer is alive
         self.authenticated: asyncio.Future[None] = self._loop.create_future()
-        self.principal: Principal | None = None  # None: the peer has all rights
-        self.answers_max = sys.maxsize  # that may be owed before frames are held back
+        self.principal: Principal | None = None  # None if the peer has all rights
+        self.answers_max = sys.maxsize  # limit on outstanding requests, at which frames are held back
         self._trust, self._door = Trust.of(trust), door
         self._handshake = Handshake(self._trust, info, token=token)
         self._counts = door.counts if door is not None else Counts()
         self._tls: Tls | None = None
-        self._write: Callable[[bytes], object] | None = None  # None before the connection is made, and after its end
-        self._early_bytes = 0  # that have come before the peer's proof
+        self._write: Callable[[bytes], object] | None = None  # None before the connection is made and after it closes
+        self._early_bytes = 0  # bytes received before authentication
         self._owed = 0
         self._on_message = on_message
         self._on_closed = on_closed
@@ -211,16 +211,16 @@ class Connection(asyncio.Protocol):
         self._bytes_max = limits.handshake_bytes_max
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
-        self._gathered = bytearray()  # frames that wait to share a write (rule 8)
-        self._was_concurrent = False  # whether the last request had company; then the first of the next group waits for its own
-        self._has_more = False  # whether more was received behind the frame that is being handled
+        self._gathered = bytearray()  # frames batched for the next write (rule 8)
+        self._was_concurrent = False  # whether the last request overlapped another; if so, the next one is batched too
+        self._has_more = False  # whether more data follows the frame being handled
         self._turn_is_over = False
-        self._is_behind = False  # frames wait in the buffer for the next turn of the loop
-        self._is_held = False  # they wait for longer (rule 7)
+        self._is_behind = False  # buffered frames are waiting for the next loop iteration
+        self._is_held = False  # buffered frames are held back (rule 7)
         self._is_paused = False  # between `pause_reading` and `resume_reading`
-        self._requests: dict[int, tuple[asyncio.Future[Any], Say, float]] = {}  # each with its deadline
+        self._requests: dict[int, tuple[asyncio.Future[Any], Say, float]] = {}  # by request id: future, type, deadline
         self._late = Timer(self._fail_late_requests)
-        self._unread: bytearray | None = None  # what has come while it waits for `greet`, or for `_aside`
+        self._unread: bytearray | None = None  # data received before `greet`, or while `_aside` is working
         self._aside: Executor | None = None
         self._ids = itertools.count(1)
         self._drained: asyncio.Future[None] | None = None
@@ -229,22 +229,22 @@ class Connection(asyncio.Protocol):
 
     @property
     def machine(self) -> str:
-        """The host of the peer's address: peers on one machine have the same. IPv6 has no brackets, as in Ray."""
+        """The peer's host, which identifies its machine. IPv6 hosts have no brackets, as in Ray."""
         return self.peer.rpartition(":")[0].strip("[]")
 
     @property
     def rights(self) -> Rights | None:
-        """The rights of the peer's token; None: all."""
+        """The rights of the peer's token, or None if unrestricted."""
         return self._handshake.rights
 
     # ------------------------------------------------------------------ sending
 
     def send(self, message: list[Any]) -> None:
-        """Pack `message` and hand it to the socket. Never blocks; does nothing once the connection is closed."""
+        """Serialize and send a message. Never blocks, and does nothing if the connection is closed."""
         self.send_packed(pack(message))
 
     def send_packed(self, packed: bytes) -> None:
-        """Hand bytes made by `pack` to the socket."""
+        """Send a frame that `pack` has serialized."""
         if self._gathered:
             self._gather(packed)
             self._flush()
@@ -256,7 +256,7 @@ class Connection(asyncio.Protocol):
             self.spend(len(packed))
 
     def _gather(self, packed: bytes) -> None:
-        """Keep a frame for the next write. The caller must arrange for a `_flush` in this turn or the next."""
+        """Buffer a frame for the next write. The caller must ensure a `_flush` in this loop iteration or the next."""
         if self._write is not None:
             self._gathered += packed
             self._counts.bytes_out += len(packed)
@@ -271,28 +271,31 @@ class Connection(asyncio.Protocol):
             self._write(gathered)
 
     def reply(self, request_id: int, value: Any) -> None:
-        """Answer a request."""
+        """Send the response to a request."""
         (self._gather if self._has_more else self.send_packed)(pack([REPLY, request_id, 0, value]))
 
     def reply_packed(self, request_id: int, *parts: bytes) -> None:
-        """Answer a request with a value that is packed already: `parts` are its bytes, in order."""
-        payload = b"".join((_pack([REPLY, request_id, 0, None])[:-1], *parts))  # None takes one byte
+        """Send a response whose value is already serialized, as the concatenation of `parts`."""
+        payload = b"".join((_pack([REPLY, request_id, 0, None])[:-1], *parts))  # strip the one-byte None
         (self._gather if self._has_more else self.send_packed)(_pack_prefix(_MARK, len(payload), crc32(payload)) + payload)
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
-        """Answer a request with a refusal."""
+        """Respond to a request with a refusal."""
         self.send([Say.REPLY, request_id, int(code), text])
         self._counts.refusals[code.name] += 1
 
     def owes(self, answers: int) -> None:
-        """So many more answers are being worked on, or fewer."""
+        """Add `answers`, which may be negative, to the count of the peer's outstanding requests (rule 7)."""
         self._owed += answers
         if self._is_held and answers < 0 and self._owed == self.answers_max - 1:
             self._loop.call_soon(self._go_on)
 
     async def request(self, say: Say, *items: Any, timeout_ms: int | None = None) -> Any:
-        """Send a request, and wait for the answer. Raises `Refused`, `Forbidden`, or `Unavailable` if no answer came (it may
-        be done)."""
+        """Send a request and return its response.
+
+        Raises `Refused`, `Forbidden`, or `Unavailable` if no response arrived, in which case the request may have been
+        executed.
+        """
         if self.closed:
             raise Unavailable(f"the connection to {self.peer} is closed: {self._reason or 'try again'}")
         if self.version < SINCE.get(say, 0):
@@ -313,11 +316,11 @@ class Connection(asyncio.Protocol):
             return await future
         finally:
             self._requests.pop(request_id, None)
-            del future  # its error refers to this frame: that cycle would keep the items until a garbage collection
+            del future  # break the cycle through the exception's traceback, which would keep `items` alive
 
     def _fail_late_requests(self) -> None:
-        """One timer serves all requests: one for each would take as long as the rest of a request."""
-        now_s = self._loop.time() + 0.001  # uvloop's timers count whole ms
+        """Fail the requests that have timed out. They share one timer, since a timer each would double a request's cost."""
+        now_s = self._loop.time() + 0.001  # uvloop's timers have a resolution of 1 ms
         for future, say, due_s in self._requests.values():
             if due_s > now_s:
                 self._late.at(due_s)
@@ -325,23 +328,23 @@ class Connection(asyncio.Protocol):
                 future.set_exception(Unavailable(f"{self.peer} did not answer {say.name} in time: is it overloaded? try again"))
 
     async def drained(self) -> None:
-        """Wait until the socket takes more (or the connection is closed)."""
+        """Wait until the socket is writable again or the connection is closed."""
         while not self.writable and not self.closed:
             if self._drained is None:
                 self._drained = self._loop.create_future()
             await asyncio.shield(self._drained)
 
     def end_turn(self) -> None:
-        """Handle the peer's other messages in the next turn of the loop: this one has taken long."""
+        """Defer the peer's remaining messages to the next loop iteration. Call it after an expensive message."""
         self._turn_is_over = True
 
     def pause_reading(self) -> None:
-        """Read nothing more from the peer, until `resume_reading`: then its socket fills up, and it waits."""
+        """Stop reading until `resume_reading`. The socket buffers then fill up, which blocks the peer."""
         self._is_paused = True
         self._read_or_not()
 
     def resume_reading(self) -> None:
-        """Go on after `pause_reading`."""
+        """Resume reading after `pause_reading`."""
         self._is_paused = False
         self._read_or_not()
 
@@ -356,9 +359,9 @@ class Connection(asyncio.Protocol):
             transport.pause_reading()
 
     def close(self, reason: str = "") -> None:
-        """End the connection, and tell the peer why. Messages that were sent before still go out."""
+        """Close the connection and send `reason` to the peer. Messages sent earlier are still flushed."""
         if not self.closed and self._transport is not None:
-            if not self._transport.is_closing():  # uvloop closes that of a cancelled `connect` silently
+            if not self._transport.is_closing():  # uvloop silently closes the transport of a cancelled `connect`
                 self.send([Say.GOODBYE, reason]) if reason else self._flush()
             self._transport.close()
         self._end(reason or "closed here")
@@ -376,14 +379,14 @@ class Connection(asyncio.Protocol):
         name = transport.get_extra_info("peername")
         if name:
             self.peer = join_address(name[0], name[1])
-        if self.closed:  # before it was made
+        if self.closed:  # closed before the transport was ready
             transport.close()
             return
         self._unread = bytearray()
         self.greet() if self._door is None else self._door.came(self)
 
     def greet(self, aside: Executor | None = None) -> None:
-        """Begin the handshake. That of TLS is worked on `aside`, if this is given: it would hold the loop up for 5 ms."""
+        """Start the handshake. If `aside` is given, the TLS handshake runs there instead of blocking the loop for 5 ms."""
         self._aside = aside
         transport, unread, self._unread = self._transport, self._unread, None
         assert transport is not None
@@ -453,11 +456,11 @@ class Connection(asyncio.Protocol):
             used = self._take(view)
         if began_s is not None:
             self.spend(used, thread_time() - began_s)
-        if self.closed or used:  # not resized: an error, or a profiler that looks at this frame, may still refer to these bytes
+        if self.closed or used:  # copy instead of resizing, since an exception or a profiler may still hold a view
             self._buffer = bytearray() if self.closed else self._buffer[used:]
 
     def _go_on(self) -> None:
-        """Handle what the last turn of the loop has left."""
+        """Handle the frames left over from the previous loop iteration."""
         self._is_behind = self._is_held = False
         if not self.closed:
             self._take_buffered()
@@ -475,10 +478,10 @@ class Connection(asyncio.Protocol):
         if self._is_held:
             self._loop.call_soon(self._go_on)
 
-    # ------------------------------------------------------------------ taking frames
+    # ------------------------------------------------------------------ receiving frames
 
     def _take(self, view: memoryview) -> int:
-        """Handle the whole frames in `view`, for one turn; return how many bytes they took."""
+        """Handle the complete frames in `view`, within the limits of one loop iteration, and return the bytes consumed."""
         offset, size = 0, len(view)
         self._turn_is_over = False
         frames_left, turn_bytes = self._limits.turn_frames_max, self._limits.turn_bytes
@@ -491,7 +494,7 @@ class Connection(asyncio.Protocol):
                     raise ProtocolError(f"a frame of {length} bytes: {self._bytes_max} at most")
                 start = offset + _PREFIX_BYTES
                 end = start + length
-                # After `end_turn` even a part of a frame ends the turn: uvloop would read on, up to 8 MB.
+                # After `end_turn`, even a partial frame pauses reading. Otherwise uvloop would read up to 8 MB more.
                 if size < end and not self._turn_is_over:
                     break
                 if offset >= turn_bytes or not frames_left or self._turn_is_over:
@@ -511,7 +514,7 @@ class Connection(asyncio.Protocol):
                 except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
                     raise ProtocolError(f"a frame is not msgpack: {type(error).__name__}: {error}") from None
                 if type(message) is not list or not message or (type(message[0]) is not int and message[0] != b"TRLG"):
-                    raise ProtocolError("a frame is not an array that starts with what it says")
+                    raise ProtocolError("a frame is not an array that starts with a message type")
                 if not self.version or type(message[0]) is not int:
                     self._shake_hands(message)
                 elif message[0] == REPLY:
@@ -529,14 +532,15 @@ class Connection(asyncio.Protocol):
         return offset
 
     def _unpack_warily(self, payload: memoryview) -> Any:
-        """msgpack makes room for an array before it has its items, and the keys of a map can be chosen to collide."""
+        """Unpack untrusted data. msgpack preallocates arrays from their declared length, and map keys can be made to
+        collide."""
         whole = msgpack.Unpacker(read_size=len(payload) + 1, max_buffer_size=len(payload) + 1)
         whole.feed(payload)
         whole.skip()
         return _unpack(payload, max_array_len=DEFAULT_LIMITS.heads_sessions_max, max_ext_len=0)
 
     def _holds_back(self) -> bool:
-        """Hold the next frame back, if rule 7 says so."""
+        """Return whether the next frame must be held back (rule 7), and if so, record that it is."""
         loop = self._loop
         if self._door is None:
             return False
@@ -544,7 +548,7 @@ class Connection(asyncio.Protocol):
             if self.principal is None:
                 return False
             if not (wait_s := self.principal.budget.wait_s(loop.time())):
-                self._turn_is_over = True  # it pays for this frame before the next one
+                self._turn_is_over = True  # charge the budget for this frame before handling the next
                 return False
             loop.call_later(wait_s + 0.001, self._go_on)
         self._is_behind = self._is_held = True
@@ -553,8 +557,8 @@ class Connection(asyncio.Protocol):
 
     @contextlib.asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        """Work for the peer in here. A principal has few turns at once, and gets them at its rates: so others never queue
-        behind it at a store. Raises `Unavailable` if it has left meanwhile."""
+        """Hold one of the principal's few concurrency slots, granted at its rate limits, so that it cannot delay other clients
+        at a store. Raises `Unavailable` if the peer disconnects while waiting."""
         if (principal := self.principal) is None:
             yield
             return
@@ -563,13 +567,13 @@ class Connection(asyncio.Protocol):
             async with principal.turns:
                 await asyncio.sleep(0 if self.closed else principal.budget.wait_s(self._loop.time()))
                 if self.closed:
-                    raise Unavailable(f"{self.peer} has left")
+                    raise Unavailable(f"{self.peer} has disconnected")
                 yield
         finally:
             self.owes(-1)
 
     def spend(self, size_bytes: int, work_s: float = 0.0) -> None:
-        """Charge a principal for these bytes, and this time."""
+        """Charge these bytes and this CPU time to the principal's budget, if the peer is a principal."""
         if self.principal is not None and self.rights is not None:
             self.principal.budget.spend(self.rights, self._loop.time(), size_bytes=size_bytes, work_s=work_s)
 
@@ -615,16 +619,16 @@ class Connection(asyncio.Protocol):
             self._turn_is_over = self.principal is not None
 
     def check_token(self, tokens: list[str]) -> None:
-        """Ask the peer for another proof if its token has ended. These are the system's tokens now."""
+        """Challenge the peer again if its token has expired or been retired. `tokens` are the current system tokens."""
         if self._timer.cancelled() and self._handshake.has_ended(tokens):
             self._timer = self._loop.call_later(self._limits.handshake_timeout_ms / 1000, self._handshake_is_late)
             self.send(self._handshake.challenge())
 
     def _fail(self, error: TrilogueError) -> None:
-        # A connector that is refused raises the error: it need not log it, too.
+        # A refused connector raises the error, so it need not log it as well.
         if self._door is not None or isinstance(error, ProtocolError):
             logger.warning("connection with %s ended: %s", self.peer, error)
-        self._fail_authentication(type(error)(*error.args))  # without its traceback, which holds all buffers
+        self._fail_authentication(type(error)(*error.args))  # drop the traceback, which keeps all buffers alive
         self.close(str(error))
 
     def _handshake_is_late(self) -> None:
@@ -634,9 +638,9 @@ class Connection(asyncio.Protocol):
     def _fail_authentication(self, error: Exception) -> None:
         if not self.authenticated.done():
             self.authenticated.set_exception(error)
-            self.authenticated.exception()  # marks it as retrieved: the accepting side does not await it
+            self.authenticated.exception()  # mark it as retrieved, since the acceptor does not await it
 
-    # ------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------ closing
 
     def _wake_writers(self) -> None:
         if self._drained is not None and not self._drained.done():
@@ -646,7 +650,7 @@ class Connection(asyncio.Protocol):
     def _end(self, reason: str) -> None:
         if self.closed:
             return
-        self.closed, self._write, self._tls = True, None, None  # OpenSSL's buffers must not wait for a garbage collection
+        self.closed, self._write, self._tls = True, None, None  # free OpenSSL's buffers without waiting for a collection
         self._reason, self._gathered = reason, bytearray()
         self._timer.cancel()
         self._wake_writers()
@@ -668,9 +672,9 @@ def _wrong_mark(mark: int, peer: str) -> ProtocolError | VersionMismatch:
 
 
 def _notice_dead_machines(raw: socket.socket, silent_ms: int) -> None:
-    """Have the kernel close the connection when the peer's machine does not answer any more.
+    """Make the kernel close the connection when the peer's machine stops responding.
 
-    The kernel there answers also for a busy process. Only Linux can do this; elsewhere it takes minutes.
+    A busy peer process does not trigger this, because its kernel still responds. Outside Linux, detection takes minutes.
     """
     if sys.platform != "linux":
         return
@@ -688,9 +692,9 @@ async def connect(
     on_closed: OnClosed,
     limits: Limits = DEFAULT_LIMITS,
 ) -> Connection:
-    """Connect to `address`, with the handshake. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`.
+    """Connect to `address` and complete the handshake. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`.
 
-    `on_closed` is called once for each connection that this function has returned, and for no other.
+    `on_closed` is called once for each connection that this function returns, and never for a failed attempt.
     """
     trust = Trust.of(trust)
     *newer, oldest = trust.tokens() or [""]

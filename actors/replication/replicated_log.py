@@ -1,14 +1,14 @@
-"""The log of one partition on its stores, as its SessionActor uses it.
+"""One partition's replicated log, as its SessionActor uses it.
 
-It sends and receives what the pure ``protocol.writer`` decides. An *attempt* is one `PartitionWriter`. Rules:
+It performs the I/O for the pure state machine in ``protocol.writer``. An *attempt* is one `PartitionWriter`. Rules:
 
-1. A spare only keeps its connections to the stores, and the register's charter, until it is told to `take` a partition.
-2. If an attempt ends before it has a log, this process is a spare again. If a log ends, the process ends: a writer never
+1. A spare only maintains its store connections and the register's voter set until it is ordered to `take` a partition.
+2. If an attempt fails before it has a log, the process is a spare again. If it fails later, the process exits: a writer never
    resumes.
-3. A writer sends a heartbeat to every store, every `writer_ping_ms`, at rest every `writer_rest_ping_ms`. A store answers only
-   if there is another writer, or if frames went bad there: those are copied to it from other stores.
-4. The attempt gets a `Tick` every `tick_ms`; at rest, with each heartbeat and before any other event. It counts only the time
-   in which this process ran: a writer that was itself stopped or busy does not take its stores for slow (``protocol.silence``).
+3. A writer sends every store a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
+   report another writer or corrupt frames, which are then backfilled from other stores.
+4. The attempt gets a `Tick` every `tick_ms`, or when idle, with each heartbeat and before any other event. Ticks count only the
+   time that this process ran, so a suspended or busy writer does not mistake its stores for slow (``protocol.silence``).
 """
 
 from __future__ import annotations
@@ -58,23 +58,23 @@ logger = logging.getLogger(__name__)
 
 
 class LogOwner(Protocol):
-    """A SessionActor: what a `ReplicatedLog` calls."""
+    """The callbacks from a `ReplicatedLog` to its SessionActor."""
 
     async def log_recovered(self, upto: int) -> None:
-        """The takeover is done, and all frames up to the log's end `upto` are committed: the partition can open."""
+        """Open the partition: the takeover is complete, and the log is committed up to its last frame, `upto`."""
 
     def log_committed(self, upto: int) -> None:
-        """All frames up to `upto` are on all members' disks."""
+        """Handle the commit of all frames up to `upto`, which are now on every replica's disk."""
 
     def log_waits(self, reason: str) -> None:
-        """Nothing can be acked now, for this reason. An empty one: nothing is in the way any more."""
+        """Record why acks are blocked. An empty `reason` means that they are no longer blocked."""
 
     def log_given_up(self, reason: str) -> None:
-        """The partition was not taken over: this process is a spare again."""
+        """Handle a failed takeover, after which this process is a spare again."""
 
 
 class ReplicatedLog:
-    """The log of one partition: `start` it, `take` a partition, then `propose` frames while `next_index` is not 0."""
+    """The log of one partition. Call `start`, then `take`, then `propose` whenever `next_index` is not 0."""
 
     def __init__(self, config: SessionConfig, book: AddressBook, owner: LogOwner, own_address: Callable[[], str]) -> None:
         self._config, self._owner, self._own_address = config, owner, own_address
@@ -86,31 +86,31 @@ class ReplicatedLog:
         self._attempt: PartitionWriter | None = None
         self._requests: StoreRequests | None = None
         self._log: LogWriter | None = None
-        self._logged: object = None  # the partition's record, as it was told to people
-        self._refilling: set[str] = set()  # stores to which frames are copied that went bad there
-        self._resting: asyncio.Future[None] | None = None  # ends the sleep of a log at rest
+        self._logged: object = None  # the partition record that was last logged
+        self._refilling: set[str] = set()  # stores whose corrupt frames are being backfilled
+        self._resting: asyncio.Future[None] | None = None  # completing it wakes an idle log
         self._awake = AwakeTime(_now_ms(), config.limits.writer_ping_ms)
         self._began_ms = self._awake.ms
         self._ordered = time.monotonic()
         self.partition = -1
         self.writer = ""
-        self.epoch = 0  # of this writer; 0 before it has one
-        self.machines = 1  # on how many machines its members are; kept here, since every ack has it
-        self.took_ms: dict[str, float] = {}  # how long after the order each step of the takeover was done
+        self.epoch = 0  # this writer's epoch; 0 until it has one
+        self.machines = 1  # number of machines that host the replicas; cached because every ack includes it
+        self.took_ms: dict[str, float] = {}  # time from the takeover order to the completion of each step
 
     # ------------------------------------------------------------------ called by the SessionActor
 
     def start(self) -> None:
-        """Begin to connect to the stores."""
+        """Start connecting to the stores."""
         self._links.connect_to(self._config.stores)
-        spawn(self._warm_up(), "the register's charter")
+        spawn(self._warm_up(), "voter set discovery")
 
     def learn(self, charter: Charter) -> None:
-        """Use this charter of the register. Finding it would take long while a machine has just gone silent."""
+        """Cache the register's voter set, which would be slow to discover just after a machine has become unresponsive."""
         self._register.learn(charter)
 
     def change(self, config: SessionConfig) -> None:
-        """Use these settings from now on: there may be other stores, or other members may be wanted."""
+        """Apply a new configuration, which may change the stores or the desired replicas."""
         self._config = config
         self._links.connect_to(config.stores)
         if self._attempt is not None:
@@ -124,7 +124,7 @@ class ReplicatedLog:
         return Wish(config.copies, config.min_copies, order, frozenset(config.leaving))
 
     def take(self, partition: int) -> None:
-        """Take the partition over, as a new writer."""
+        """Start taking over the partition as a new writer."""
         assert self._attempt is None
         config = self._config
         self.partition = partition
@@ -147,57 +147,57 @@ class ReplicatedLog:
 
     @property
     def committed(self) -> int:
-        """The last committed frame."""
+        """The index of the last committed frame."""
         return self._log.committed if self._log is not None else 0
 
     @property
     def copies(self) -> int:
-        """On how many stores each committed frame is, at least."""
+        """The minimum number of stores that hold each committed frame."""
         return self._log.copies if self._log is not None else self._config.copies
 
     @property
     def frames_under_way(self) -> int:
-        """How many frames are proposed, and not committed."""
+        """The number of frames that are proposed but not yet committed."""
         return self._log.last_index - self._log.committed if self._log is not None else 0
 
     @property
     def next_index(self) -> int:
-        """The index of the next frame; 0 while none may be proposed."""
+        """The index of the next frame, or 0 if no frame may be proposed now."""
         log = self._log
         return log.last_index + 1 if log is not None and log.has_room else 0
 
     @property
     def is_idle(self) -> bool:
-        """Whether a frame may be proposed now, and all frames are committed."""
+        """Whether this writer has a log and all its frames are committed."""
         log = self._log
         return log is not None and log.last_index == log.committed
 
     @property
     def members(self) -> list[str]:
-        """The names of the members."""
+        """The names of the current replicas."""
         return [member.name for member in self._log.members] if self._log is not None else []
 
     @property
     def spares(self) -> list[str]:
-        """The names of the stores that could take a member's place."""
+        """The names of the stores that could replace a replica."""
         return self._log.spares if self._log is not None else []
 
     @property
     def troubles(self) -> dict[str, str]:
-        """What is wrong with connected stores, by name."""
+        """A description of each store's current problem, by store name."""
         names = {member.key: member.name for member in self._links.members}
         troubles = self._log.troubles if self._log is not None else {}
         return {names.get(key, key): text for key, text in troubles.items()}
 
     @property
     def ranges(self) -> list[tuple[int, list[str]]]:
-        """The ranges of the log, for people: each one's first frame, and its stores."""
+        """The first frame and the store names of each range of the log, for status output."""
         ranges = self._log.record.ranges if self._log is not None else ()
         return [(one.first, [member.name for member in one.members]) for one in ranges]
 
     @property
     def holders(self) -> list[str]:
-        """The addresses of the stores that hold the whole log; first the one that keeps its index up to date."""
+        """The addresses of the stores with the whole log. The first one keeps its index up to date."""
         links = self._links.by_key
         return [links[key].peer for key in (self._log.whole if self._log is not None else ()) if key in links]
 
@@ -208,11 +208,11 @@ class ReplicatedLog:
 
     @property
     def stores_version(self) -> int:
-        """The newest version that all connected stores speak."""
+        """The newest protocol version that all connected stores support."""
         return min((connection.version for connection in self._links.by_key.values()), default=0)
 
     def propose(self, payload: bytes, count: int) -> None:
-        """Make `payload` the next frame and send it to every member."""
+        """Make `payload` the next frame and send it to every replica."""
         log = self._log
         assert log is not None
         if self._resting is not None:
@@ -220,33 +220,33 @@ class ReplicatedLog:
         self._send(log.epoch, log.connected, log.propose(payload, count))
 
     def idle(self) -> None:
-        """Nothing has been waiting for a while: tell the stores what is committed."""
+        """Notify the stores of the commit position. Called when there has been nothing to write for a while."""
         self._feed(Idle())
 
     async def ask(self, say: Say, *items: Any) -> Any:
-        """Ask a store that holds the whole log, and another one, too, if the first is lost, or silent for `hedge_ms`.
+        """Send a read-only request to a store with the whole log, and to another if it fails or takes over `hedge_ms`.
 
-        Only for reads. Raises `Unavailable` when none answers.
+        Raises `Unavailable` if no store responds.
         """
         links = self._links.by_key
         connected = [links[key] for key in (self._log.whole if self._log is not None else ()) if key in links]
         try:
             return await first_answer((partial(one.request, say, *items) for one in connected), self._limits.hedge_ms / 1000)
         except (Unavailable, Refused) as error:
-            error.__traceback__ = None  # its frames refer to it: that cycle would keep the items until a garbage collection
+            error.__traceback__ = None  # break the reference cycle, which would keep `items` alive until a collection
             why = error if connected else self.why_waiting()
             raise Unavailable(f"no store of partition {self.partition} answers: {why}") from None
 
     async def where(self, known: dict[str, Any]) -> dict[str, Any]:
-        """The answer to WHERE: what the SessionActor has `known` itself, and the writers from the stores."""
+        """Build the response to WHERE from the SessionActor's `known` fields and the writers that the stores report."""
         return await where(self._links.by_key.values(), self._limits, known)
 
     async def read_clocks(self) -> Reading:
-        """The median of the stores' clocks. Raises `Unavailable` when none answers."""
+        """Return the median of the stores' clocks. Raises `Unavailable` if no store responds."""
         return await read_clocks(self._links.by_key.values(), self._limits)
 
     def why_waiting(self) -> str:
-        """Why nothing can be acked now; empty when nothing is in the way."""
+        """Return the reason why acks are blocked, or "" if they are not."""
         attempt = self._attempt
         if attempt is None:
             return "it is a spare"
@@ -255,7 +255,7 @@ class ReplicatedLog:
             return self._requests.stuck
         return ", ".join(f"{name} ({self._links.why_missing(name)})" for name in missing) or doing
 
-    # ------------------------------------------------------------------ stores come and go
+    # ------------------------------------------------------------------ store connection events
 
     async def _warm_up(self) -> None:
         while True:
@@ -263,7 +263,7 @@ class ReplicatedLog:
                 await self._register.charter()
                 return
             except (Unavailable, ProtocolError) as error:
-                logger.info("the register's charter is not known yet: %s", error)
+                logger.info("the voter set of the metadata quorum is not known yet: %s", error)
 
     def _up(self, member: Member) -> None:
         self._feed(self._store_up(member))
@@ -283,7 +283,7 @@ class ReplicatedLog:
     # ------------------------------------------------------------------ the attempt
 
     def reached(self, step: str) -> None:
-        """Note when a step of the takeover was done, for people and benchmarks."""
+        """Record when a step of the takeover completed, for status output and benchmarks."""
         self.took_ms.setdefault(step, round((time.monotonic() - self._ordered) * 1000, 1))
 
     def _feed(self, event: Any) -> None:
@@ -294,16 +294,16 @@ class ReplicatedLog:
             self._run(attempt, attempt.handle(event))
 
     def is_current(self, attempt: PartitionWriter) -> bool:
-        """Whether this attempt still goes on."""
+        """Return whether `attempt` is still the active attempt."""
         return attempt is self._attempt
 
     def answered(self, attempt: PartitionWriter, event: Any) -> None:
-        """Handle the answer to a request. Ignore answers to an earlier attempt."""
+        """Pass a response to the active attempt, and ignore responses to earlier attempts."""
         if attempt is self._attempt:
             self._run(attempt, attempt.handle(event))
 
     def waits(self, reason: str) -> None:
-        """A request has to wait, for this reason."""
+        """Report to the SessionActor why a request is blocked."""
         self._owner.log_waits(reason)
 
     def _run(self, attempt: PartitionWriter, effects: list[Any]) -> None:
@@ -363,7 +363,8 @@ class ReplicatedLog:
             last_index = log.last_index
             if rests or now >= due:
                 self._send_heartbeats(log)
-                due = now + (limits.writer_ping_ms - limits.tick_ms / 2) / 1000  # half a tick early: at the nearest tick
+                # half a tick early, to round to the nearest tick
+                due = now + (limits.writer_ping_ms - limits.tick_ms / 2) / 1000
             if not rests or not await self._rest(until_beat_s(limits.writer_rest_ping_ms / 1000)):
                 await asyncio.sleep(limits.tick_ms / 1000)
 
@@ -372,7 +373,7 @@ class ReplicatedLog:
         self.answered(attempt, Tick(self._awake.ms - self._began_ms))
 
     async def _rest(self, seconds: float) -> bool:
-        """Sleep for `seconds`, or until a frame or an event comes. Returns whether none came."""
+        """Sleep for `seconds` or until a frame or an event arrives. Return True if the sleep was not interrupted."""
         resting = self._resting = asyncio.get_running_loop().create_future()
         self._awake.rest(int(seconds * 1000))
         await asyncio.wait([resting], timeout=seconds)
@@ -391,8 +392,8 @@ class ReplicatedLog:
             connection.send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
 
     def _kept_ready(self, log: LogWriter) -> list[str]:
-        """Which stores keep their index up to date for the next writer, which asks the first of them (`ask`). They are on two
-        machines, since one machine may be lost together with this writer."""
+        """Return the stores that keep their index up to date for the next writer, whose `ask` queries the first one. They are
+        on two machines, because one machine may be lost together with this writer."""
         links, first_on = self._links.by_key, dict[str, str]()
         for key in log.whole:
             if key in links:
@@ -400,7 +401,7 @@ class ReplicatedLog:
         return [*first_on.values()][:2]
 
     async def _refill(self, store: str) -> None:
-        """Copy to a store the frames that went bad there."""
+        """Backfill a store's corrupt frames from the other stores."""
         requests, log = self._requests, self._log
         if requests is not None and log is not None:
             with contextlib.suppress(Unavailable, Refused, KeyError):
@@ -411,7 +412,7 @@ class ReplicatedLog:
     # ------------------------------------------------------------------ frames
 
     def _send(self, epoch: int, stores: tuple[str, ...], frame: bytes) -> None:
-        """Send one frame: several in one message could be too large for the wire."""
+        """Send one frame per message, because several frames could exceed the wire's size limit."""
         packed = pack([APPEND, self.partition, epoch, self.writer, [frame]])
         links = self._links.by_key
         for store in stores:
@@ -438,9 +439,9 @@ class ReplicatedLog:
             case [Say.BAD_FRAMES, int()]:
                 if store not in self._refilling:
                     self._refilling.add(store)
-                    spawn(self._refill(store), "filling in of bad frames")
+                    spawn(self._refill(store), "backfill of corrupt frames")
             case _:
-                raise ProtocolError(f"{store} said something of unknown shape")
+                raise ProtocolError(f"{store} sent a message of unknown shape")
 
 
 def _now_ms() -> int:

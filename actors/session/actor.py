@@ -1,15 +1,15 @@
-"""A SessionActor: the writer of one partition, or a spare.
+"""The SessionActor, which is either the writer of one partition or a spare.
 
-It connects the parts: ``protocol.sequencer`` gives seqs, ``replication.replicated_log`` sends frames to the stores, ``reads``
-answers requests, ``readers`` serves subscriptions, ``protocol.feeds`` the workers of handlers. Rules:
+It connects its components: ``protocol.sequencer`` assigns seqs, ``replication.replicated_log`` replicates frames, ``reads``
+serves read requests, ``readers`` serves subscriptions, and ``protocol.feeds`` serves handler workers. Rules:
 
-1. Records go into a frame at once if no frame is in flight. Otherwise they accumulate until the next commit, or until they fill
-   a frame. So the size of frames follows the load, and no timer is involved.
-2. Clients submit after `OPEN`. `WAITING` says why it is not open yet, and whether it answers reads meanwhile.
-3. If more than `waiting_bytes_max` waits (for a frame, or for cold sessions to be looked up), nothing is read from clients
-   until half of it is gone.
-4. Reads that ``protocol.tails`` cannot answer go to a store, up to the last frame that this writer knows to be committed.
-5. It starts as a spare, and takes one partition when it is told to (`TAKE`). When it loses that, its process ends.
+1. If no frame is in flight, records are sent in a frame immediately. Otherwise they accumulate until the next commit or until
+   they fill a frame. Frame size therefore adapts to the load without a timer.
+2. Clients submit only after `OPEN`. `WAITING` reports why the partition is not open, and whether it still serves reads.
+3. If more than `waiting_bytes_max` is queued (for a frame or for session lookups), reading from clients is paused until the
+   queue has fallen to half of that.
+4. Reads that miss the cache (``protocol.tails``) go to a store, up to the last frame that this writer knows to be committed.
+5. The actor starts as a spare and takes one partition when ordered to (`TAKE`). If it loses the partition, its process exits.
 """
 
 from __future__ import annotations
@@ -69,19 +69,19 @@ from trilogue.actors.wire import Refused as RequestRefused
 logger = logging.getLogger(__name__)
 
 SPARE = "it is a spare: it owns no partition"
-_RELAYS_SINCE = SINCE[Say.RELAY]  # older stores cannot read their records
+_RELAYS_SINCE = SINCE[Say.RELAY]  # older stores cannot read mutation records
 _PAGES = int(Say.NEWEST), int(Say.HISTORY)
 _FEED_TYPES = [[int, int, above, str, str, int, int] for above in (int, type(None))]
 
 
 class SessionActor:
-    """The writer of one partition, or a spare. Made inside a running event loop; `ready` waits until it listens."""
+    """The writer of one partition, or a spare. Create it inside a running event loop, then await `ready`."""
 
     def __init__(self, config: SessionConfig, book: AddressBook) -> None:
         self._config = config
         self._limits = config.limits
         self._sequencer = Sequencer(0, config.partitions, config.limits)  # replaced when a partition is taken
-        self._feeds = Feeds(0, config.limits)  # the same
+        self._feeds = Feeds(0, config.limits)  # also replaced when a partition is taken
         self._feed_timer = Timer(guarded(lambda: self._feed(self._feeds.tick(self._now_ms()))))
         self._info = {"role": "session", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()}
         self._server = Server(
@@ -107,7 +107,7 @@ class SessionActor:
         self._open = False
         self._lease_ends_s = 0.0  # Until this loop time, the previous writer may still serve reads from its cache.
         self._waiting_text = SPARE
-        self._why_not_taken = ""  # why the last order to take a partition has failed
+        self._why_not_taken = ""  # why the last takeover failed
         self._paused = False
         self._cut = guarded(self._cut_now)
         self._cut_is_due = False
@@ -124,12 +124,12 @@ class SessionActor:
     # ------------------------------------------------------------------ called by Ray and by commands
 
     async def ready(self) -> str:
-        """The address, as soon as it listens. `status` says whether the partition is open."""
+        """Wait until the actor is listening, and return its address. `status` reports whether its partition is open."""
         await asyncio.shield(self._listening)
         return self._server.address
 
     async def status(self) -> dict[str, Any]:
-        """Its state, for people and for `trilogue status`."""
+        """Return the actor's state for `trilogue status`."""
         return {
             "role": "session",
             "name": self._config.name,
@@ -176,7 +176,7 @@ class SessionActor:
     # ------------------------------------------------------------------ called by the log (`LogOwner`)
 
     async def log_recovered(self, upto: int) -> None:
-        """Open the partition. Stores are asked about a session when that is first used."""
+        """Open the partition. Each session's state is loaded from a store on first use."""
         last_us, leaps = await self._lookups.time_at_end(upto, self.log_waits)
         clock_us = await self._time.begin(last_us, leaps)
         self._sequencer = Sequencer(
@@ -196,18 +196,18 @@ class SessionActor:
         self._schedule_idle()
 
     def log_given_up(self, reason: str) -> None:
-        """The partition was not taken over: this is a spare again."""
+        """Record the failed takeover and become a spare again."""
         self._why_not_taken = reason
         self.log_waits(SPARE)
 
     def log_waits(self, reason: str) -> None:
-        """Tell all clients why nothing can be acked now, or that it goes on."""
+        """Notify all clients why acks are blocked, or that they have resumed if `reason` is empty."""
         if reason == self._waiting_text or (not self._open and not reason):
             return
         if self._open and reason:
             logger.warning("acks wait for %s", reason)
         elif self._open:
-            logger.info("takes messages")
+            logger.info("is accepting messages")
         self._waiting_text = reason
         for connection in self._server.connections:
             self._greet(connection)
@@ -216,11 +216,11 @@ class SessionActor:
             self._schedule_idle()
 
     def log_committed(self, upto: int) -> None:
-        """Frames are committed: send acks, serve readers, and cut the next frames."""
+        """Handle a commit: send acks, deliver to readers, and cut the next frames."""
         sequencer = self._sequencer
         effects = sequencer.committed(upto)
         if self._feeds.groups:
-            effects.sort(key=lambda effect: not isinstance(effect, Readable))  # a commit's readers before its worker
+            effects.sort(key=lambda effect: not isinstance(effect, Readable))  # notify a commit's readers before its worker
             runs = effects[0].runs if effects and isinstance(effects[0], Readable) else ()
             self._feed(self._feeds.committed(upto, runs, self._now_ms()))
         self._run_effects(effects)
@@ -237,7 +237,7 @@ class SessionActor:
             self._loop.call_soon(self._cut)
 
     def _cut_soon(self) -> None:
-        """Make a frame at once if none is on its way, and otherwise at the end of this turn."""
+        """Cut a frame now if none is in flight, and otherwise at the end of this loop iteration."""
         if self._log.is_idle:
             self._cut_now()
         else:
@@ -306,13 +306,14 @@ class SessionActor:
                 self._run_effects(effects)
             if sequencer.parked_bytes > parked_bytes:  # new senders cost ten times as much as known ones
                 connection.end_turn()
-            if self._log.is_idle:  # no frame is on its way: send one at once
+            if self._log.is_idle:  # no frame is in flight, so send one now
                 self._cut_now()
-            elif not self._cut_is_due:  # `_schedule_cut` without the call: that takes 0.1 µs, in cold caches 0.3
+            elif not self._cut_is_due:  # `_schedule_cut` inlined; the call would cost 0.1 µs, or 0.3 µs with cold caches
                 self._cut_is_due = True
                 self._loop.call_soon(self._cut)
             return
-        if say in _PAGES and self._open and len(message) > 1 and type(message[1]) is int:  # before the slow `match` below
+        # fast path, ahead of the slow `match` below
+        if say in _PAGES and self._open and len(message) > 1 and type(message[1]) is int:
             self._reads.on_request(connection, say, message[1], message[2:])
             return
         if say == WRITE and self._open and [*map(type, message)] == [int, int, list]:
@@ -346,7 +347,7 @@ class SessionActor:
                 raise ProtocolError("a message of unknown shape to a SessionActor")
 
     def _allowed(self, connection: Connection, items: list[Any]) -> list[Any]:
-        """Those runs, or numbers to give up, that the peer has the rights for. The others are refused."""
+        """Return the runs or GIVE_UP items that the peer's rights allow, and send refusals for the rest."""
         if (rights := connection.rights) is None:
             return items
         judged = [(item, rights.run_refusal(item)) for item in items]
@@ -382,7 +383,7 @@ class SessionActor:
     def _give_up(self, connection: Connection, numbers: list[Any]) -> None:
         for item in numbers:
             match item:
-                case [str(), str(), n] if type(n) is int and n > 0:  # `int(n)` would let True into the log
+                case [str(), str(), n] if type(n) is int and n > 0:  # the pattern `int(n)` would let True into the log
                     pass
                 case _:
                     raise ProtocolError("a number to give up has an unknown shape")
@@ -427,7 +428,7 @@ class SessionActor:
         return int(self._loop.time() * 1000)
 
     def _take(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Begin to take a partition over, as the Supervisor has ordered. The stores and the register decide whether it may."""
+        """Start the takeover that the Supervisor has ordered. The stores and the register decide whether it succeeds."""
         match arguments:
             case [int(partition), int()] if 0 <= partition < self._config.partitions:
                 pass
@@ -441,7 +442,7 @@ class SessionActor:
             self.log_waits(self._log.why_waiting())
         connection.reply(request, None)
 
-    # ------------------------------------------------------------------ relays
+    # ------------------------------------------------------------------ mutations
 
     def _on_relay(self, connection: Connection, request: int, relay: Relay) -> None:
         try:
@@ -453,7 +454,7 @@ class SessionActor:
         if not self._sequencer.owns(relay.session):
             connection.refuse(request, Code.NOT_HERE, f"session {relay.session!r} is not in this partition: look it up again")
         elif self._log.stores_version < _RELAYS_SINCE:
-            connection.refuse(request, Code.UNAVAILABLE, "the stores are away, or one is too old: upgrade all machines first")
+            connection.refuse(request, Code.UNAVAILABLE, "the stores are down, or one is too old: upgrade all machines first")
         else:
             connection.owes(1)
             if relay.action == REPLACE:
@@ -469,7 +470,7 @@ class SessionActor:
         self._counts.lookups += 1
 
     async def _replace(self, connection: Connection, request: int, relay: Relay) -> None:
-        """Read the message first: whose it is, and whether it is still there."""
+        """Edit or erase a message, after reading it to check its sender and that it still exists."""
         outcome = Outcome.UNAVAILABLE
         await self._outlast_lease()
         with contextlib.suppress(Unavailable, RequestRefused):
@@ -511,12 +512,12 @@ class SessionActor:
         )
 
     def _log_leaps(self, record: Leaps) -> None:
-        """Log the record, without waiting for it. All that is submitted from now on comes after it."""
+        """Append a clock-jump record without waiting for its commit. All later submissions are ordered after it."""
         self._handle(Noted(self._loop.create_future(), record))
         self._schedule_cut()
 
     async def _note(self, record: Unnumbered) -> None:
-        """Log the record; return when it is committed."""
+        """Append the record to the log and wait until it is committed."""
         await self._outlast_lease()
         committed: asyncio.Future[None] = self._loop.create_future()
         self._handle(Noted(committed, record))
@@ -529,7 +530,7 @@ class SessionActor:
             await asyncio.sleep(wait_s)
 
     async def _old(self, before_us: int, size: int) -> int:
-        """The last frame that is older than `before_us`, or that has more than `size` bytes of frames behind it."""
+        """Return the last frame that is older than `before_us` or is followed by more than `size` bytes of frames."""
         upto: int = await self._log.ask(Say.OLD, self._partition, self._log.committed, before_us, size)
         return upto
 
@@ -538,7 +539,8 @@ class SessionActor:
         return page
 
     def _holders(self, partition: int, asker: Connection) -> list[Any] | None:
-        # A store serves a principal only what it knows to be committed, and never learns that of a last, empty frame.
+        # A store serves a principal only frames that it knows are committed, and it never learns this of a trailing empty
+        # frame.
         upto = self._log.committed if asker.principal is None else min(self._log.committed, self._sequencer.last_cut)
         return [upto, self._log.holders] if partition == self._partition else None
 
@@ -548,7 +550,7 @@ class SessionActor:
         self._run_effects(self._sequencer.handle(event))
 
     def _looked_up(self, event: LookedUp) -> None:
-        """Handle what has waited for these sessions, and send it at once if possible."""
+        """Process the submissions that waited for this lookup, and send them immediately if possible."""
         self._handle(event)
         self._cut_soon()
 
@@ -580,7 +582,7 @@ class SessionActor:
                 spawn(self._recall(effect.retry), "recall")
 
     def _answer(self, effect: Acked | Refused) -> None:
-        """Send refusals, or the answer to a WRITE."""
+        """Send refusals, or the response to a WRITE."""
         source, log = effect.source, self._log
         if isinstance(effect, Refused):
             self._counts.refusals.update(Code(one.code).name for one in effect.refusals)
@@ -590,28 +592,26 @@ class SessionActor:
             source.asker.reply(source.request, [log.epoch, log.copies, log.machines, source.outcomes])
 
     def _count(self, runs: list[Run]) -> None:
-        """Count committed runs. All their messages count with the wait of the first one."""
+        """Update the counters for committed runs. All their messages are assigned the first run's latency."""
         messages = sum([len(run[7]) for run in runs])
         self._counts.messages_in += messages
         self._counts.waited(max(0, self._time.now_us() - runs[0][5]) / 1e6, messages)
 
     async def _recall(self, retry: Retry) -> None:
-        """Ask a store for the log's records of a retry's numbers."""
+        """Fetch the original records of a retry from a store, and pass them to the sequencer."""
         self._counts.retries += len(retry.bodies)
         asker = retry.source.asker if isinstance(retry.source, PendingWrite) else retry.source
         assert isinstance(asker, Connection)
         while retry.bodies:
             records = await self._originals(asker, retry.session, retry.sender_id, retry.first_n, retry.last_n)
             runs, count = [one for one in records or () if isinstance(one, Run)], len(retry.bodies)
-            if (
-                sum(sum(map(len, run.bodies)) for run in runs) >= self._limits.history_bytes_max
-            ):  # these are only the first ones
+            if sum(sum(map(len, run.bodies)) for run in runs) >= self._limits.history_bytes_max:  # the response was truncated
                 count = runs[-1].first_n + len(runs[-1].bodies) - retry.first_n
             self._handle(Recalled(retry._replace(bodies=retry.bodies[:count]), records))
             retry = retry._replace(first_n=retry.first_n + count, bodies=retry.bodies[count:])
 
     async def _originals(self, asker: Connection, session: str, sender_id: str, *numbers: int) -> list[Numbered] | None:
-        """The log's records from the first of these numbers to the second; None if no store answers."""
+        """Return a sender's records between the two `numbers` (first, last), or None if no store responds."""
         try:
             async with asker.turn():
                 raw = await self._log.ask(Say.RECALL, self._partition, self._log.committed, session, sender_id, *numbers)

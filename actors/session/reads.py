@@ -1,16 +1,15 @@
-"""Answers clients' requests about sessions: HISTORY, NEWEST, HEADS, SUBSCRIBE, TRIM and HOLDERS.
+"""Serves clients' requests about sessions: HISTORY, NEWEST, HEADS, SUBSCRIBE, TRIM and HOLDERS.
 
-The sequencer says up to which seq a session may be read (`Wanted`). Rules:
+The sequencer supplies each session's last readable seq (`Wanted`). Rules:
 
-1. Only committed messages are shown; they come from the cache (``protocol.tails``), at once, or from a store. A client that
-   reads very much asks the stores itself (`HOLDERS`), and so holds up no writer.
-2. A subscription begins in the same turn of the event loop in which its sessions' last seqs are known, right after its answer:
-   so no run is missed between them. It takes credit as soon as it was asked for: a client may give more before it has the
-   answer.
-3. At most `loads_at_once_max` requests wait for cold sessions at any time, each for at most `subscribe_sessions_max`. The next
-   ones wait for these, unless their sessions are in memory.
-4. If the first message of a page was trimmed, the answer says where the session begins now. Of the newest messages, those that
-   are there are returned. A trim is answered when it is committed.
+1. Only committed messages are returned, either immediately from the cache (``protocol.tails``) or from a store. A bulk reader
+   queries the stores directly (`HOLDERS`), so that it does not delay the writer.
+2. A subscription starts right after its response, in the loop iteration in which its sessions' last seqs become known, so no
+   run is missed. It accepts credit as soon as it is requested, because a client may send credit before the response arrives.
+3. At most `loads_at_once_max` requests wait for cold sessions at a time, each for at most `subscribe_sessions_max` sessions.
+   Further requests queue behind them, unless their sessions are in memory.
+4. If a page's first message was trimmed, the response gives the session's first available seq. NEWEST returns the messages that
+   remain. A trim gets its response once it is committed.
 """
 
 from __future__ import annotations
@@ -36,11 +35,11 @@ T = TypeVar("T")
 _NEWEST, _HISTORY = int(Say.NEWEST), int(Say.HISTORY)
 
 Note = Callable[[Unnumbered], Awaitable[None]]
-"""Log a record; return when it is committed."""
+"""Appends a record to the log and returns once it is committed."""
 
 
 class Reads:
-    """Answers all requests of one SessionActor that read, or trim. `want` asks the sequencer, which calls the waiter."""
+    """Serves one SessionActor's read and trim requests. `want` requests sessions' last seqs from the sequencer."""
 
     def __init__(
         self,
@@ -65,7 +64,7 @@ class Reads:
         self._beginning: set[tuple[Connection, int, int]] = set()  # subscriptions whose sessions are being looked up
 
     def on_request(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> None:
-        """Answer a request. Raises `ProtocolError` for one of unknown shape."""
+        """Serve a request. Raises `ProtocolError` if it is malformed."""
         if self._answer_from_cache(connection, say, request, arguments):
             return
         try:
@@ -104,13 +103,13 @@ class Reads:
             connection.refuse(request, Code.NOT_HERE, str(error))
 
     def forget(self, connection: Connection, number: int | None = None) -> None:
-        """End one subscription of the connection, or all of them, also if they have not begun yet."""
+        """Remove one of the connection's subscriptions, or all if `number` is None, including those that have not started."""
         self._beginning = {one for one in self._beginning if one[0] is not connection or number not in (None, one[1])}
         self._readers.forget(connection, number)
 
     async def load(self, sessions: list[str], then: Callable[[list[int]], T]) -> T:
-        """Call `then` with the last readable seq of each session, and return its result. `then` runs in the same turn of the
-        event loop in which these seqs are known. Raises `Unavailable` when no store answers."""
+        """Call `then` with each session's last readable seq, in the loop iteration in which the seqs become known, and return
+        its result. Raises `Unavailable` if no store responds."""
         self._counts.lookups += len(sessions)
         if self._hot_heads(sessions) is not None:
             return await self._load(sessions, then)
@@ -134,10 +133,10 @@ class Reads:
         self._want(Wanted(loaded, sessions))
         return done
 
-    # ------------------------------------------------------------------ answers
+    # ------------------------------------------------------------------ responses
 
     def _answer_from_cache(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> bool:
-        """Answer a valid HISTORY or NEWEST whose messages are cached. Only sessions that have passed the checks have a tail."""
+        """Serve a valid HISTORY or NEWEST from the cache, or return False. Only validated session names are ever cached."""
         limits, types = self._limits, [*map(type, arguments)]
         size = limits.history_bytes_max
         if say == _NEWEST and types == [str, int]:
@@ -158,7 +157,7 @@ class Reads:
         return True
 
     async def _history(self, session: str, after: int | None, limit: int, size: int = 0) -> list[Any]:
-        """The answer to HISTORY: a page after the seq `after`; or to NEWEST, if that is None."""
+        """Return the response to HISTORY, a page after seq `after`, or to NEWEST if `after` is None."""
 
         def admit(heads: list[int]) -> tuple[int, Tail | None]:
             depth = limit if after is None else heads[0] - after
@@ -179,7 +178,7 @@ class Reads:
         return [page, head]
 
     async def _trim(self, session: str, before: int) -> int:
-        """Trim the messages below `before`; return the first seq that is there then."""
+        """Trim the messages below seq `before`, and return the first remaining seq."""
         [head] = await self.load([session], lambda heads: heads)
         if not 0 < before <= head + 1:
             raise InvalidRange(f"before={before}: session {session!r} has {head} messages, so 1 to {head + 1}")
@@ -232,7 +231,7 @@ class Reads:
 
     def _check_read(self, session: Any, after: Any, limit: Any) -> None:
         self._check_session(session)
-        if isinstance(after, list | dict) or isinstance(limit, list | dict):  # it may be too deep to be shown
+        if isinstance(after, list | dict) or isinstance(limit, list | dict):  # it may be nested too deeply for `repr`
             raise ProtocolError("a read has an unknown shape")
         if type(after) is not int or after < 0:
             raise InvalidRange(f"after={after!r:.40}: a seq is 0 or more")
@@ -240,7 +239,7 @@ class Reads:
             raise InvalidRange(f"a page of {limit!r:.40} messages: 1 to {self._limits.history_messages_max}")
 
     def _places(self, sessions: list[Any]) -> dict[str, int | None]:
-        """Check the sessions of a SUBSCRIBE: after which seq to begin in each; None: from now on."""
+        """Validate the sessions of a SUBSCRIBE. Return the seq to start after for each, or None for new messages only."""
         if not 0 < len(sessions) <= self._limits.subscribe_sessions_max:
             raise InvalidRange(f"{len(sessions)} sessions at once: 1 to {self._limits.subscribe_sessions_max}")
         places: dict[str, int | None] = {}

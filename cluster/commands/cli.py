@@ -110,7 +110,11 @@ def up(
     data: Data = None,
     listen: Annotated[
         str | None,
-        _option("HOST:PORT", "The actors' host and first port (0: any). Default: 127.0.0.1:0. 0.0.0.0 allows remote clients."),
+        _option(
+            "HOST:PORT",
+            "The actors' host (0.0.0.0 allows remote clients) and first port (0: any). Default: 127.0.0.1:0; on a cluster, "
+            "each machine's own address.",
+        ),
     ] = None,
     ray_address: Annotated[
         str | None, _option("ADDR", "Join this Ray cluster (HOST:PORT of its head, or auto) instead of starting one.")

@@ -139,17 +139,16 @@ def _tell_machines(known: RunFile) -> RunFile:
 
 
 def _change(settings: Settings, known: RunFile, timeout_s: float, progress: Progress) -> dict[str, tuple[Any, Any]]:
-    """Let the Supervisor change the running system, if anything is to change, and wait until all partitions are open:
-    {setting: (before, now)}."""
+    """Have the Supervisor apply any new settings, and wait until all partitions are open. Return {setting: (before, now)}."""
     asked = changes(settings)
     where = Known.of(known)
     changed = run(ask_supervisor(where, Say.CHANGE, asked)) if asked else {}
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]
     _, copies = changed.get("copies", (0, 0))
-    progress("changing the system" if changed else "waiting until every partition takes messages")
+    progress("changing the system" if changed else "waiting until every partition accepts messages")
     if not wait_for(lambda: has_become(run(gather(where)), new, copies), int(1000 * timeout_s)):
-        is_so = "it is changed, but a new store or a partition" if changed else "it runs, but a partition"
+        is_so = "the settings are applied, but a new store or a partition" if changed else "the system is up, but a partition"
         raise LaunchError(f"{is_so} is not open yet: see `{to_paste('status', '--data', known.data)}`")
     return {name: (was, now) for name, (was, now) in changed.items() if name in asked}
 

@@ -1,1 +1,1 @@
-"""The rules, as pure code: events in, effects out. No Ray, asyncio, clock, randomness or files."""
+"""The protocol as pure code: events in, effects out. It uses no Ray, asyncio, clocks, randomness or files."""

@@ -1,17 +1,16 @@
-"""How long to wait before trying again: longer after each failure.
+"""Retry delays, which grow after each failure. The values are set in ``limits``.
 
-The waits are set in ``limits``. A message without an answer is submitted again after 1, 3, 5, 5 … s. A round of the
-register begins again after a random time, so that processes which hindered each other do not do so again. For everything else
-the waits begin with 10 and 20 ms: a spare has a dead writer's partition after some 50 ms, so nobody notices a failover. Later
-one attempt a second is enough.
+An unanswered message is resubmitted after 1, 3, 5, 5 … s. A failed round of the register restarts after a random delay, so that
+competing proposers do not collide again. All other delays start at 10 and 20 ms, because a spare takes over a dead writer's
+partition in about 50 ms and a failover should go unnoticed. They grow to one attempt per second.
 
-**The bound on connection attempts.** All connections of a client begin at one `Pace`, whatever they are for. In any t seconds
-in which nobody answers it, a client begins at most
+**The bound on connection attempts.** All connections of a client share one `Pace`. In any t seconds without a response, a
+client makes at most
 
-    attempts_max(t) = 15 + 2 · (t - 0.73)        (from t = 0.73 s on; fewer before; 20 in the mean for t = 5 s)
+    attempts_max(t) = 15 + 2 · (t - 0.73)        (for t ≥ 0.73 s, fewer before that; 20 on average for t = 5 s)
 
-connections: 15 waits of up to half a second, each shortened by the most jitter, then two attempts a second. After an answer of
-the system the waits are short again. So a network that is down for D seconds costs `attempts_max(D)` attempts.
+attempts: 15 delays of up to half a second, each shortened by the maximum jitter, then two attempts per second. Any response
+from the system resets the delays. A network outage of D seconds therefore costs at most `attempts_max(D)` attempts.
 """
 
 from __future__ import annotations
@@ -27,26 +26,23 @@ from trilogue.actors.protocol.limits import (
 
 
 def retry_after_s(tries: int, jitter: float = 0.0) -> float:
-    """Seconds from a message's submission number `tries` (0 is the first one) to the next one.
+    """Return the delay in seconds after a message's submission number `tries` (0 is the first).
 
-    `jitter` in [0, 1) makes them longer by up to a fifth, so that clients which were refused together do not return together.
+    `jitter` in [0, 1) lengthens the delay by up to 20 %, so that clients that were refused together do not retry together.
     """
     return _step_s(RETRY_MS, tries) * (1.0 + RETRY_JITTER * jitter)
 
 
 def reconnect_after_s(attempt: int, jitter: float) -> float:
-    """Seconds before attempt number `attempt`: none before number 0.
+    """Return the delay in seconds before connection attempt number `attempt`. Attempt 0 has no delay.
 
-    `jitter` in [0, 1) makes them shorter by up to a half, so that the clients of a restarted process do not return together.
+    `jitter` in [0, 1) shortens the delay by up to 50 %, so that the clients of a restarted process do not reconnect together.
     """
     return _step_s(RECONNECT_MS, attempt) * (1.0 - RECONNECT_JITTER * jitter)
 
 
 def register_after_s(fruitless: int, jitter: float, limits: Limits) -> float:
-    """Seconds to wait after round number `fruitless` (0 is the first one) of the register has failed.
-
-    `jitter` in [0, 1) makes them shorter by up to four fifths.
-    """
+    """Return the delay in seconds after failed register round number `fruitless` (from 0). `jitter` cuts it by up to 80 %."""
     longest_ms = min(limits.register_backoff_longest_ms, limits.register_backoff_ms << min(fruitless + 1, 16))
     return longest_ms / 1000 * (1.0 - REGISTER_JITTER * jitter)
 
@@ -56,7 +52,7 @@ def _step_s(steps_ms: tuple[int, ...], failures: int) -> float:
 
 
 def attempts_max(unanswered_s: float) -> int:
-    """How many connections one client may begin in `unanswered_s` seconds in which nobody answers."""
+    """Return the maximum number of connection attempts that one client makes in `unanswered_s` seconds without a response."""
     attempts, at = 1, 0.0
     while True:
         at += reconnect_after_s(attempts, 1.0)
@@ -66,8 +62,7 @@ def attempts_max(unanswered_s: float) -> int:
 
 
 class Pace:
-    """Says when a client may begin its next connection: `reconnect_after_s(k)` after it began the last one, the k-th without an
-    answer."""
+    """Rate-limits a client's connection attempts: the delay after the k-th unanswered attempt is `reconnect_after_s(k)`."""
 
     __slots__ = ("_began_at", "_jitter", "_unanswered")
 
@@ -77,14 +72,14 @@ class Pace:
         self._jitter = 0.0
 
     def wait_s(self, now: float) -> float:
-        """Seconds until the next connection may begin; 0 or less: now."""
+        """Return the seconds until the next attempt is allowed; zero or less means immediately."""
         return self._began_at + reconnect_after_s(self._unanswered, self._jitter) - now
 
     def began(self, now: float, jitter: float) -> None:
-        """A connection begins. `jitter` is for the wait after it."""
+        """Record the start of an attempt. `jitter` applies to the delay that follows it."""
         self._began_at, self._jitter = now, jitter
         self._unanswered += 1
 
     def answered(self) -> None:
-        """A process of the system has answered: the network works."""
+        """Reset the delay, because a response from the system shows that the network works."""
         self._unanswered = 0

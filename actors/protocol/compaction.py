@@ -1,15 +1,15 @@
 """*Compacted* frames: frames without the bodies of trimmed and erased messages.
 
-1. A compacted frame holds the header of the whole frame, byte for byte: so the chain of frames, and what stores compare, stay
-   the same. It has CRCs of its own for what is left.
-2. Records that are not gone stay byte for byte, in their order. Of a run that is gone, its numbers stay (`Gone`): order, dedupe
-   and the answers to retries are derived from the log as before. Only its bodies cannot be read any more.
-3. Only committed frames are compacted, and only where that saves bytes or erases. A frame can be compacted again.
-4. A store keeps compacted frames, and gives them to other stores that lack these frames. A writer never sends one with APPEND.
-5. A frame that no store has any more is replaced by a compacted one without any bodies, made from an index (`lost_frame`).
+1. A compacted frame contains the original frame's header byte for byte, so the CRC chain that stores compare does not change.
+   It has its own CRCs for the remaining content.
+2. Live records are kept byte for byte and in order. A trimmed run keeps its numbers (`Gone`), so ordering, deduplication and
+   responses to retries are still derived from the log. Only its bodies become unreadable.
+3. Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
+4. Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
+5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from an index (`lost_frame`).
 
-It has the layout of a frame with the flag `FLAG_COMPACTED`, and says where it lies, as a journal's own records do
-(``journal.records``). Its payload is the whole frame's header of 64 bytes, then the records.
+A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Like the journal's own records (``journal.records``),
+it states its own location. Its payload is the original 64-byte header followed by the records.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ _ANY_BYTES: Final = 1 << 33
 
 
 def is_compacted(frame: bytes | memoryview) -> bool:
-    """Whether this intact frame is compacted."""
+    """Return whether an intact frame is compacted."""
     return frame[_FLAGS_AT] == FLAG_COMPACTED
 
 
 def records_at(frame: bytes | memoryview) -> int:
-    """At which byte of a frame, whole or compacted, its records begin. The header of the whole frame ends there."""
+    """Return the byte offset of a frame's records, compacted or not. The original header ends at this offset."""
     return 2 * HEADER_BYTES if frame[_FLAGS_AT] == FLAG_COMPACTED else HEADER_BYTES
 
 
 def header_of(frame: bytes | memoryview, frame_bytes_max: int) -> Header:
-    """The header of a frame, whole or compacted, checked as `decode_frame` does. Raises `ProtocolError`."""
+    """Return a frame's original header, after the checks of `decode_frame`. Raises `ProtocolError`."""
     outer = decode_frame(frame, frame_bytes_max)
     if outer.flags != FLAG_COMPACTED:
         return outer
@@ -50,7 +50,7 @@ def header_of(frame: bytes | memoryview, frame_bytes_max: int) -> Header:
 
 
 def inner_of(outer: Header, payload: memoryview) -> Header:
-    """The whole frame's header, in a compacted frame's payload. Raises `ProtocolError` if it is of another log or partition."""
+    """Return the original header from a compacted frame's payload. Raises `ProtocolError` if it does not match `outer`."""
     inner = decode_header(payload[:HEADER_BYTES], 0, _ANY_BYTES)
     if inner.flags or (inner.log_id, inner.partition, inner.epoch) != (outer.log_id, outer.partition, outer.epoch):
         raise ProtocolError("a compacted frame holds another frame's header")
@@ -58,14 +58,14 @@ def inner_of(outer: Header, payload: memoryview) -> Header:
 
 
 def payload_of_records(frame: bytes | memoryview) -> memoryview:
-    """The packed records of an intact frame, whole or compacted, not copied."""
+    """Return a zero-copy view of the packed records of an intact frame, compacted or not."""
     at = records_at(frame)
     size = int.from_bytes(frame[44:48], "little") - (at - HEADER_BYTES)
     return memoryview(frame)[at : at + size]
 
 
 def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
-    """The records of an intact frame as arrays, each with its place in the frame: (record, offset, size)."""
+    """Yield (record as an array, byte offset in the frame, size in bytes) for each record of an intact frame."""
     payload = payload_of_records(frame)
     unpacker = msgpack.Unpacker(raw=False, max_buffer_size=max(len(payload), 1), read_size=max(len(payload), 1))
     unpacker.feed(payload)
@@ -81,7 +81,7 @@ def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
 
 
 def last_stored(frame: bytes | memoryview) -> int | None:
-    """When the last record of an intact frame was stored, in µs; None if it has no record."""
+    """Return the `stored_at_us` of an intact frame's last record, or None if the frame has no records."""
     stored_at_us: int | None = None
     for item, _, _ in items_of(frame):
         stored_at_us = unpack_record(item).stored_at_us
@@ -89,7 +89,7 @@ def last_stored(frame: bytes | memoryview) -> int | None:
 
 
 def holds_messages(frame: bytes | memoryview) -> bool:
-    """Whether an intact frame has bodies, which could be removed."""
+    """Return whether an intact frame contains message bodies that compaction could remove."""
     return any(item[0] in (RUN, KEYED, EDIT) for item, _, _ in items_of(frame))
 
 
@@ -99,10 +99,10 @@ def compact_frame(
     keys_from_us: int,
     erased: Callable[[list[Any]], Collection[int]] = lambda _: (),
 ) -> bytes:
-    """The frame without the bodies that are gone, to be written with `placed`; the frame itself if there is nothing to gain.
+    """Return the frame without trimmed and erased bodies, or the same frame if nothing is gained. Write it with `placed`.
 
-    `is_gone` is asked for each run, as an array. `erased` is asked for each run and edit: the seqs whose bodies must not stay
-    in it. Idempotency keys stored since `keys_from_us` are kept.
+    `is_gone` is called with each run, as an array. `erased` is called with each run and edit, and returns the seqs whose bodies
+    must be removed from it. Idempotency keys stored since `keys_from_us` are kept.
     """
     parts: list[bytes | memoryview] = []
     view, saved, erases = memoryview(frame), 0, False
@@ -130,7 +130,7 @@ def compact_frame(
 
 
 def placed(frame: bytes, segment: int, offset: int) -> bytes:
-    """The bytes of a compacted frame for this place in a journal."""
+    """Re-encode a compacted frame for the given location in a journal."""
     at = records_at(frame)
     return _encode(
         bytes(frame[HEADER_BYTES:at]), bytes(frame[HEADER_BYTES:at]) + bytes(payload_of_records(frame)), segment, offset
@@ -147,10 +147,10 @@ def _encode(header: bytes, payload: bytes, segment: int, offset: int) -> bytes:
 
 
 def lost_frame(above: Header, crc: int, prev_crc: int, records: list[list[Any]]) -> bytes:
-    """Make a frame that takes the place of a lost one, right below the frame `above`, which names the lost frame's `crc`.
+    """Build a substitute for the lost frame that precedes the frame `above`. `crc` is the lost frame's header CRC.
 
-    The old header is lost, but one with the same CRC can be made: CRC-32 is linear, so the last field (the CRC of a payload
-    that is gone) can be chosen to fit.
+    The original header is lost, but a header with the same CRC can be constructed: CRC-32 is linear, so the last field (the CRC
+    of the lost payload) can be chosen to produce it.
     """
     header, _ = encode_frame(
         log_id=above.log_id, partition=above.partition, epoch=above.epoch, index=above.index - 1, prev_crc=prev_crc,
@@ -158,7 +158,7 @@ def lost_frame(above: Header, crc: int, prev_crc: int, records: list[list[Any]])
     )  # fmt: skip
     fields = header[: HEADER_BYTES - 8]
     wanted = crc ^ 0xFFFFFFFF
-    for _ in range(4):  # back over four bytes of zeros
+    for _ in range(4):  # Run the CRC backwards over four zero bytes.
         entry = _BY_TOP_BYTE[wanted >> 24]
         wanted = (wanted ^ _CRC_TABLE[entry]) << 8 & 0xFFFFFFFF | entry
     payload_crc = wanted ^ crc32(fields) ^ 0xFFFFFFFF
@@ -177,9 +177,9 @@ _BY_TOP_BYTE: Final = {entry >> 24: byte for byte, entry in enumerate(_CRC_TABLE
 
 
 def find_record(frame: bytes, session: str, sender_crc: int, first_n: int, crc_of_id: Callable[[str], int]) -> bytes | None:
-    """The bytes of the record of this session and sender that begins with number `first_n`; None if the frame has none.
+    """Return the packed record of this session and sender that starts at number `first_n`, or None if the frame has none.
 
-    With `NO_SENDER`, it is the edit of the revision `first_n`.
+    If `sender_crc` is `NO_SENDER`, return the edit with revision `first_n` instead.
     """
     for item, offset, size in items_of(frame):
         is_near = len(item) > 4 and item[1] == session and item[3] == first_n

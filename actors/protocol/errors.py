@@ -1,47 +1,47 @@
-"""All errors that users see.
+"""All errors that trilogue raises to users.
 
-Each message says what to do next. Each error can be pickled (it gives positional arguments to ``super().__init__``), since Ray
-carries it between processes.
+Each message explains what to do next. Each error can be pickled (it passes positional arguments to ``super().__init__``),
+because Ray carries errors between processes.
 
 ::
 
     TrilogueError
-    ├── UsageError                a mistake in the call: nothing was stored, the same call fails again
+    ├── UsageError                the call is invalid: nothing was stored, and repeating it fails again
     │   ├── InvalidSession        not a non-empty UTF-8 string of at most 255 bytes
-    │   ├── InvalidSender         empty, too long, or with control characters
-    │   ├── InvalidKey            an idempotency key that is no non-empty UTF-8 string of at most 255 bytes
-    │   ├── InvalidRange          `after`, `limit`, `last` or `credit` out of bounds
+    │   ├── InvalidSender         empty, too long, or contains control characters
+    │   ├── InvalidKey            the idempotency key is not a non-empty UTF-8 string of at most 255 bytes
+    │   ├── InvalidRange          `after`, `limit`, `last` or `credit` is out of range
     │   ├── NumberTooHigh         `write` would leave a gap; `expected` is the next number
-    │   ├── MessageTooLarge       the body is above `body_bytes_max`
-    │   └── InvalidSettings       partitions, copies, stores or an address that make no sense
-    ├── ConflictingKey            this idempotency key was used in this session before, for another body
-    ├── ConflictingRetry          this number was used before, for another body: by another `write`, or a copied outbox
-    ├── OutboxInUse               another process holds this outbox file
-    ├── OutboxUnusable            not an outbox, from a newer version, or its disk failed
-    │   └── OutboxDiskFull        its disk is full: refused messages are not stored; with room there it takes messages again
+    │   ├── MessageTooLarge       the body exceeds `body_bytes_max`
+    │   └── InvalidSettings       invalid partitions, copies, stores or address
+    ├── ConflictingKey            the idempotency key was already used in this session with a different body
+    ├── ConflictingRetry          the number was already used with a different body, by another `write` or a copied outbox
+    ├── OutboxInUse               another process holds the outbox file
+    ├── OutboxUnusable            the file is not an outbox, is from a newer version, or its disk failed
+    │   └── OutboxDiskFull        the disk is full: refused messages are not stored; sending resumes once space is freed
     ├── ClientClosed              the client was closed
-    │   └── Unsent                … while messages of an outbox in memory were not acked: `count` of them
-    ├── GivenUp                   the message was given up: by its deadline, or by `cancel`; see `may_be_stored`
-    ├── NotAuthorized             a token or a certificate is wrong or missing
-    │   ├── VersionMismatch       not the token: one side is too old for the other, and must be upgraded
-    │   └── Forbidden             the token has not the right to do this: nothing was done
-    ├── ProtocolError             the peer does not speak this protocol, or its frame is malformed
-    ├── Overloaded                a bound is reached: wait (`drain`), then try again
-    ├── Unavailable               the system cannot do it now; it may later. For `send`: the message may have been stored
-    ├── ProofOfLoss               the system forgot what it had acked: stop, and run `trilogue verify`
-    ├── HistoryTrimmed            what was asked for is gone; `first_available` says where the session goes on
-    ├── SessionClosed             the session was closed, and takes no more messages
-    ├── SessionParked             a handler has failed on this session, or it was paused
-    ├── TerminalError             raised by a handler or a step: this event must not be retried
-    ├── DataError                 something is wrong with the data directory
+    │   └── Unsent                … while `count` messages in an in-memory outbox were not acked
+    ├── GivenUp                   the message passed its deadline or was cancelled; see `may_be_stored`
+    ├── NotAuthorized             a token or certificate is wrong or missing
+    │   ├── VersionMismatch       one side is too old for the other and must be upgraded; the token is not the cause
+    │   └── Forbidden             the token lacks the right for this operation: nothing was done
+    ├── ProtocolError             the peer does not speak this protocol, or sent a malformed frame
+    ├── Overloaded                a limit was reached: wait (`drain`), then retry
+    ├── Unavailable               a temporary failure; after `send`, the message may have been stored
+    ├── ProofOfLoss               the system lost acked data: stop, and run `trilogue verify`
+    ├── HistoryTrimmed            the requested messages no longer exist; `first_available` is the next readable seq
+    ├── SessionClosed             the session was closed and accepts no more messages
+    ├── SessionParked             a handler has failed on this session, or the session was paused
+    ├── TerminalError             raised by a handler or a step: the event must not be retried
+    ├── DataError                 the data directory cannot be used
     │   ├── DirectoryInUse        another process holds it
     │   ├── WrongCluster          it belongs to another cluster
     │   ├── NewerFormat           it was written by a newer version
-    │   ├── DirectoryUnusable     it cannot be written, or lies on tmpfs
-    │   ├── ServerUnusable        a store's Redis server does not answer, or cannot promise what a store must
-    │   └── Corrupt               bytes that were known to be committed are damaged
-    └── LaunchError               the system could not be started as asked
-        └── SettingsDiffer        it runs, or its data was created, with other settings
+    │   ├── DirectoryUnusable     it is not writable, or is on tmpfs
+    │   ├── ServerUnusable        a store's Redis server does not respond, or cannot give the required guarantees
+    │   └── Corrupt               committed data is damaged
+    └── LaunchError               the system could not be started as requested
+        └── SettingsDiffer        it is running with different settings, or its data was created with them
 """
 
 from __future__ import annotations
@@ -53,24 +53,24 @@ from trilogue.actors.protocol.deprecation import warn_deprecated
 
 
 def counted(count: int, noun: str) -> str:
-    """ "1 message", "2,000 messages": for sentences in errors and elsewhere."""
+    """Format a count with its noun, such as "1 message" or "2,000 messages"."""
     return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 class TrilogueError(Exception):
-    """The base of all errors that trilogue raises. `str(error)` is one line that says what to do next."""
+    """The base class of all errors that trilogue raises. `str(error)` is a single line that explains what to do next."""
 
 
 class UsageError(TrilogueError):
-    """A mistake in the call: nothing was stored, and the same call would fail again."""
+    """The call is invalid. Nothing was stored, and repeating the call fails again."""
 
 
 class InvalidSession(UsageError, ValueError):
-    """The session's id is not a non-empty UTF-8 string of at most 255 bytes."""
+    """The session id is not a non-empty UTF-8 string of at most 255 bytes."""
 
 
 class InvalidSender(UsageError, ValueError):
-    """The sender's name is empty, too long, or holds control characters."""
+    """The sender name is empty, too long, or contains control characters."""
 
 
 class InvalidKey(UsageError, ValueError):
@@ -78,11 +78,11 @@ class InvalidKey(UsageError, ValueError):
 
 
 class InvalidRange(UsageError, ValueError):
-    """An `after`, `limit`, `last` or credit is out of its bounds."""
+    """`after`, `limit`, `last` or `credit` is out of range."""
 
 
 class NumberTooHigh(UsageError, ValueError):
-    """The number of a `write` would leave a gap. Nothing was stored; `expected` is the number that is next."""
+    """The number passed to `write` would leave a gap. Nothing was stored; `expected` is the next valid number."""
 
     def __init__(self, text: str, expected: int) -> None:
         super().__init__(text, expected)
@@ -93,25 +93,25 @@ class NumberTooHigh(UsageError, ValueError):
 
 
 class MessageTooLarge(UsageError, ValueError):
-    """The body is above `body_bytes_max`."""
+    """The message body exceeds `Limits.body_bytes_max`."""
 
 
 class InvalidSettings(UsageError, ValueError):
-    """Partitions, copies, stores or an address that make no sense: nothing was started or changed."""
+    """The partitions, copies, stores or address are invalid. Nothing was started or changed."""
 
 
 class ConflictingRetry(TrilogueError):
-    """The message's number was used before, for another body. This message was **not** stored.
+    """The message's number was already used for a different body. This message was **not** stored.
 
-    After `write`: another writer was faster. After `send`: the outbox was copied or restored, and later messages go on under a
-    new sender_id.
+    After `write`, another writer used the number first. After `send`, the outbox was copied or restored, and later messages
+    continue under a new sender_id.
     """
 
 
 class ConflictingKey(TrilogueError):
-    """This idempotency key was used in this session during the last 24 hours, for a message with another body.
+    """The idempotency key was used in this session within the last 24 hours for a message with a different body.
 
-    This message was **not** stored. The sender's later ones are.
+    This message was **not** stored. Later messages from the same sender are not affected.
     """
 
 
@@ -120,19 +120,19 @@ class OutboxInUse(TrilogueError):
 
 
 class OutboxUnusable(TrilogueError):
-    """The file is no outbox, is from a newer version, or its disk failed."""
+    """The file is not an outbox, was written by a newer version, or its disk failed."""
 
 
 class OutboxDiskFull(OutboxUnusable):
-    """The disk of the outbox's file is full, or a quota is used up: nothing was stored. With room there, the client goes on."""
+    """The outbox file's disk is full or over quota. Nothing was stored. The client resumes once space is freed."""
 
 
 class ClientClosed(TrilogueError):
-    """The client was closed before this was done. A message that it left in an outbox's file is sent by the next client."""
+    """The client was closed before the operation finished. Messages left in an outbox file are sent by the next client."""
 
 
 class Unsent(ClientClosed):
-    """The client was closed while `count` messages of an outbox in memory were not acked: each stored once or not at all."""
+    """The client was closed with `count` unacked messages in an in-memory outbox. Each is stored once or not at all."""
 
     def __init__(self, count: int) -> None:
         super().__init__(count)
@@ -142,15 +142,15 @@ class Unsent(ClientClosed):
         were = "was" if self.count == 1 else "were"
         return (
             f"{counted(self.count, 'message')} {were} not acked when the client closed, and its outbox was in memory: "
-            "each is stored once or not at all; give Client(outbox=FILE) to keep them"
+            "each is stored once or not at all; pass Client(outbox=FILE) to keep them"
         )
 
 
 class GivenUp(TrilogueError):
-    """This message was given up: its deadline passed, or it was cancelled. No process sends it again.
+    """The message was abandoned because its deadline passed or it was cancelled. No process sends it again.
 
-    If `may_be_stored` is false, it is not stored, and never will be. If it is true, the message was on its way and no answer
-    came: read the session to find out whether it is there, once.
+    If `may_be_stored` is false, the message is not stored and never will be. If it is true, the message was in flight and no
+    response arrived, so it is stored at most once: read the session to find out.
     """
 
     def __init__(self, text: str, may_be_stored: bool) -> None:
@@ -166,38 +166,37 @@ class NotAuthorized(TrilogueError):
 
 
 class VersionMismatch(NotAuthorized):
-    """Two processes have no protocol version in common. The message names the side to upgrade; another token does not help."""
+    """Two processes share no protocol version. The message names the side to upgrade; a different token does not help."""
 
 
 class Forbidden(NotAuthorized):
-    """The token has not the right to do this. Nothing was done."""
+    """The token lacks the right for this operation. Nothing was done."""
 
 
 class ProtocolError(TrilogueError):
-    """The peer does not speak this protocol, or sent a malformed frame. Only that connection ends."""
+    """The peer does not speak this protocol, or sent a malformed frame. Only that connection is closed."""
 
 
 class Overloaded(TrilogueError):
-    """A bound is reached. Nothing was stored: wait (`drain`), then hand it over again."""
+    """A limit was reached and nothing was stored. Wait (`drain`), then submit the message again."""
 
 
 class Unavailable(TrilogueError):
-    """The system cannot do it now. Raised for a message that was handed over, it *may* have been stored."""
+    """The system is temporarily unable to serve the request. A message that was already submitted *may* have been stored."""
 
 
 class ProofOfLoss(TrilogueError):
-    """The system no longer has what it had acked. Stop sending and run `trilogue verify`."""
+    """The system has lost data that it had acked. Stop sending and run `trilogue verify`."""
 
 
 class HistoryTrimmed(TrilogueError):
-    """Messages that were asked for are gone: trimmed by hand, removed by the retention that `up` was given, or lost on every
-    store (`trilogue verify` says so then).
+    """The requested messages no longer exist.
 
-    The messages from `first_gone` on are gone. `first_available` is the next seq that can be read, or that the next message
-    will get. `gone` is a mapping {session: first_available}: `sync` can name several sessions at once.
+    They were trimmed explicitly, expired under the retention passed to `up`, or lost on every store (which `trilogue verify`
+    reports). `first_gone` is the first missing seq. `first_available` is the next readable seq, or the seq that the next
+    message will get. `gone` maps each affected session to its `first_available`, because `sync` can cover several sessions.
 
-    The constructor takes `(session, first_gone, first_available, gone=None)`. The form without `first_gone` is deprecated, and
-    means that the messages from 1 on are gone.
+    The constructor takes `(session, first_gone, first_available, gone=None)`. Omitting `first_gone` is deprecated and means 1.
     """
 
     session: str
@@ -235,15 +234,15 @@ class SessionClosed(TrilogueError):
 
 
 class SessionParked(TrilogueError):
-    """A handler has failed on this session again and again, or it was paused: `trilogue handlers status` says what to do."""
+    """A handler has failed repeatedly on this session, or the session was paused. See `trilogue handlers status`."""
 
 
 class TerminalError(TrilogueError):
-    """Raise this in a handler or a step when a retry cannot help. The event is parked, or dead-lettered, at once."""
+    """Raise this in a handler or a step when a retry cannot help. The event is parked or dead-lettered immediately."""
 
 
 class DataError(TrilogueError):
-    """The data directory cannot be used as it is."""
+    """The data directory cannot be used in its current state."""
 
 
 class DirectoryInUse(DataError):
@@ -259,20 +258,20 @@ class NewerFormat(DataError):
 
 
 class DirectoryUnusable(DataError):
-    """The directory cannot be written, or lies where `fdatasync` means nothing (tmpfs)."""
+    """The directory is not writable, or is on a file system where `fdatasync` has no effect (tmpfs)."""
 
 
 class ServerUnusable(DataError):
-    """A store's Redis server does not answer, or cannot promise what a store must. Nothing was changed there."""
+    """A store's Redis server does not respond, or cannot give the guarantees that a store needs. Its data was not changed."""
 
 
 class Corrupt(DataError):
-    """Bytes that were known to be committed are damaged. The store serves nothing; nothing was changed on disk."""
+    """Committed data is damaged. The store serves no requests, and nothing was changed on disk."""
 
 
 class LaunchError(TrilogueError):
-    """The system could not be started as asked."""
+    """The system could not be started as requested."""
 
 
 class SettingsDiffer(LaunchError):
-    """The system runs, or its data was created, with other settings."""
+    """The system is running with different settings, or its data was created with different settings."""

@@ -1,16 +1,15 @@
-"""A partition's *feed*: all its newly committed runs, for one worker of each group of handlers.
+"""A partition's *feed*: its newly committed runs, delivered to one worker of each handler group.
 
-Pure. Whose turn it is decides only who does the work. Two workers at once do it twice, and harm nothing. Rules:
+Pure. Ownership only decides which worker does the work: two simultaneous owners duplicate work but cause no harm. Rules:
 
-1. Partition p goes to the worker with the place p modulo the number of places; if that one is gone, to the next one, at once.
-   Workers with the same place share its partitions.
-2. A worker that has not asked again `feed_silent_ms` after an answer is passed over. Whoever has lost the turn hears that
-   before it gets the turn back: what it has in memory is old.
-3. A request is answered when there are runs above the frame that it names, or when the turn changes; after `feed_wait_ms` in
-   any case.
-4. The newest `feed_bytes_max` are in memory, as long as any worker is here. For older frames, and those from before it came, a
-   worker is sent to the stores.
-5. Of the reserved sessions, only alarms are in the feed.
+1. Partition p is owned by the worker in slot (`place`) p modulo the number of slots. If that worker is gone, the next one takes
+   over immediately. Workers in the same slot share its partitions.
+2. A worker that sends no new request within `feed_silent_ms` of a response is skipped. A worker that has lost ownership is
+   notified before it regains ownership, because its in-memory state is stale.
+3. A request gets a response when there are runs after its frame, when ownership changes, or after `feed_wait_ms`.
+4. The newest `feed_bytes_max` stay in memory while any worker is connected. A worker reads older frames, and frames from before
+   it connected, from the stores.
+5. Of the reserved sessions, only alarms appear in the feed.
 """
 
 from __future__ import annotations
@@ -32,15 +31,15 @@ Record = TypeVar("Record", bound=Sequence[Any])
 
 
 class Turn(IntEnum):
-    """Tells a worker to leave a partition alone, to handle it, or to end."""
+    """Instructs a worker to leave a partition alone, to handle it, or to exit."""
 
     OFF = 0
     ON = 1
-    END = 2  # an operator has stopped its group
+    END = 2  # An operator has stopped the worker's group.
 
 
 class Seat(NamedTuple):
-    """A worker's group, name and place. The group has `places` places."""
+    """A worker's group, its name, and its slot (`place`) among the group's `places` slots."""
 
     group: str
     worker: str
@@ -49,7 +48,7 @@ class Seat(NamedTuple):
 
 
 class Fed(NamedTuple):
-    """The answer to a FEED: all runs up to the frame `upto`, as packed lists. `pages` None: read them from a store."""
+    """The response to FEED: the runs up to frame `upto` as packed lists. If `pages` is None, read them from a store."""
 
     source: Any
     request: int
@@ -62,32 +61,32 @@ class Fed(NamedTuple):
 class _Follower:
     source: Hashable
     seat: Seat
-    came_at: int  # the last committed frame at that time
-    since_ms: int = 0  # when it has asked, or was answered
+    came_at: int  # the last committed frame when the worker connected
+    since_ms: int = 0  # the time of its last request or response
     request: int | None = None
     above: int | None = None
-    is_on: bool = False  # as far as it knows
+    is_on: bool = False  # whether the worker believes that it owns the partition
     has_lost: bool = False
     ends: bool = False
 
 
 def in_feed(runs: Iterable[Record]) -> list[Record]:
-    """Those of the runs that workers get (rule 5)."""
+    """Return the runs that belong in the feed (rule 5)."""
     return [run for run in runs if not run[1].startswith(RESERVED) or run[1].startswith(ALARMS)]
 
 
 class Feeds:
-    """The workers that follow one partition. Each event returns the answers that are due."""
+    """The workers that follow one partition. Each method returns the responses that are now due."""
 
     def __init__(self, partition: int, limits: Limits) -> None:
         self.groups: dict[str, dict[Hashable, _Follower]] = {}
         self._partition, self._limits = partition, limits
-        self._pages: deque[tuple[int, bytes]] = deque()  # each with its last frame
+        self._pages: deque[tuple[int, bytes]] = deque()  # (last frame, packed runs)
         self._bytes = 0
-        self._dropped = self._committed = 0  # the last frame that is not in memory any more, and the last one of all
+        self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
 
     def ask(self, source: Hashable, request: int, seat: Seat, above: int | None, committed: int, now_ms: int) -> list[Fed]:
-        """A worker wants the runs above this frame. With None it wants none, and only waits for its turn."""
+        """Handle a worker's request for the runs after frame `above`. With None, the worker only waits for ownership."""
         self._committed = committed
         followers = self.groups.setdefault(seat.group, {})
         one = followers.get(source) or followers.setdefault(source, _Follower(source, seat, committed))
@@ -95,7 +94,7 @@ class Feeds:
         return self._answers(followers, now_ms)
 
     def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[Fed]:
-        """These runs are committed, in frames up to `upto`. Call it only while there are `groups`."""
+        """Add newly committed runs from the frames up to `upto`. Call this only while `groups` is not empty."""
         self._committed = upto
         if not (news := in_feed(runs)):
             return []
@@ -108,7 +107,7 @@ class Feeds:
         return self.tick(now_ms)
 
     def lost(self, source: Hashable, now_ms: int) -> list[Fed]:
-        """A connection has ended."""
+        """Remove the workers of a closed connection."""
         for followers in self.groups.values():
             followers.pop(source, None)
         self.groups = {group: followers for group, followers in self.groups.items() if followers}
@@ -118,18 +117,18 @@ class Feeds:
         return self.tick(now_ms)
 
     def dismiss(self, group: str, only: Hashable | None, now_ms: int) -> list[Fed]:
-        """Tell the group's present workers to end, or only this one."""
+        """Instruct the group's current workers to exit, or just the worker `only` if it is given."""
         for one in self.groups.get(group, {}).values():
             one.ends |= only in (None, one.source)
         return self.tick(now_ms)
 
     def tick(self, now_ms: int) -> list[Fed]:
-        """Time has passed."""
+        """Return the responses that are due at `now_ms`."""
         return [fed for followers in self.groups.values() for fed in self._answers(followers, now_ms)]
 
     @property
     def workers(self) -> dict[str, dict[str, bool]]:
-        """{group: {worker: whether it has the turn}}, for people."""
+        """{group: {worker: whether it owns the partition}}, for status output."""
         return {
             group: {one.seat.worker: one.is_on and not one.has_lost for one in followers.values()}
             for group, followers in self.groups.items()
@@ -152,7 +151,7 @@ class Feeds:
         return answers
 
     def _first(self, followers: list[_Follower], now_ms: int) -> _Follower:
-        """The worker whose turn it is (rules 1 and 2)."""
+        """Return the worker that should own the partition (rules 1 and 2)."""
         silent_ms, partition = now_ms - self._limits.feed_silent_ms, self._partition
         ranks = [
             (one.ends or (one.request is None and one.since_ms <= silent_ms), (one.seat.place - partition) % one.seat.places)
@@ -165,7 +164,7 @@ class Feeds:
         return equal[partition % len(equal)]
 
     def _above(self, one: _Follower) -> tuple[int, list[bytes] | None]:
-        """As many pages as fit an answer, and their last frame."""
+        """Return (last frame, pages) for as many of the worker's pending pages as fit in one response."""
         above, begin = one.above, max(one.came_at, self._dropped)
         if above is None:
             return self._committed, []

@@ -1,10 +1,10 @@
-"""The layout of a frame: 64 bytes of header, a payload, padding to 8 bytes.
+"""The layout of a frame: a 64-byte header, a payload, and padding to a multiple of 8 bytes.
 
-1. The header's CRC covers all of the header before it. No length is used before this CRC was checked.
-2. `prev_crc` is the `header_crc` of the partition's frame before (0 before the first): frames form a chain.
-3. `log_id`, partition and index show it if a frame lies in the wrong place.
-4. A frame's bytes never change once it was sent.
-5. Padding is zeros, and is checked, too: so every byte of a frame is checked.
+1. The header CRC covers all preceding header fields. No length is used before this CRC has been checked.
+2. `prev_crc` is the `header_crc` of the partition's previous frame (0 for the first frame), so frames form a chain.
+3. `log_id`, partition and index reveal a misplaced frame.
+4. A frame's bytes never change once it has been sent.
+5. Padding consists of zeros and is verified, so every byte of a frame is checked.
 
 A store's own journal records (fences, incarnations) use the same layout with a flag set; see ``journal``.
 """
@@ -33,7 +33,7 @@ assert _HEADER.size == HEADER_BYTES
 
 
 class Header(NamedTuple):
-    """A frame's header, field by field, in the order in which it lies on disk."""
+    """A frame's header fields, in on-disk order."""
 
     magic: int
     version: int
@@ -42,7 +42,7 @@ class Header(NamedTuple):
     log_id: int
     partition: int
     epoch: int
-    index: int  # type: ignore[assignment]  # a tuple's own method, which nobody needs here
+    index: int  # type: ignore[assignment]  # shadows `tuple.index`, which is not needed
     prev_crc: int
     count: int  # type: ignore[assignment]
     payload_bytes: int
@@ -52,12 +52,12 @@ class Header(NamedTuple):
 
     @property
     def frame_bytes(self) -> int:
-        """How many bytes the whole frame takes, padding included."""
+        """The size of the whole frame in bytes, including padding."""
         return HEADER_BYTES + padded(self.payload_bytes)
 
 
 def padded(size: int) -> int:
-    """`size` rounded up to the alignment of frames."""
+    """Round `size` up to the frame alignment."""
     return (size + ALIGNMENT - 1) // ALIGNMENT * ALIGNMENT
 
 
@@ -73,7 +73,7 @@ def encode_frame(
     payload: bytes,
     flags: int = 0,
 ) -> tuple[bytes, int]:
-    """The frame's bytes, and its `header_crc`: the next frame's `prev_crc`."""
+    """Return the encoded frame and its `header_crc`, which becomes the next frame's `prev_crc`."""
     head = _HEADER.pack(
         MAGIC, VERSION, CODEC_MSGPACK, flags, log_id, partition, epoch, index,
         prev_crc, count, len(payload), committed_upto, crc32(payload), 0,
@@ -83,8 +83,8 @@ def encode_frame(
 
 
 def decode_header(data: bytes | memoryview, offset: int, frame_bytes_max: int) -> Header:
-    """The header at `offset`. Raises `ProtocolError` on a short read, a wrong magic, version or CRC, or a length
-    beyond the bound. Does not check the payload."""
+    """Decode the header at `offset` without checking the payload. Raises `ProtocolError` for truncated data, a wrong magic,
+    version or CRC, or a length above `frame_bytes_max`."""
     if len(data) - offset < HEADER_BYTES:
         raise ProtocolError(f"a frame's header is cut: {len(data) - offset} of {HEADER_BYTES} bytes")
     header: Header = _new(Header, _unpack(data, offset))
@@ -102,7 +102,7 @@ def decode_header(data: bytes | memoryview, offset: int, frame_bytes_max: int) -
 
 
 def check_payload(header: Header, data: bytes | memoryview, offset: int) -> None:
-    """Raise `ProtocolError` unless the whole frame of `header` lies at `offset`, with its payload and padding intact."""
+    """Raise `ProtocolError` unless the frame of `header` at `offset` is complete, with intact payload and padding."""
     start = offset + HEADER_BYTES
     end = start + header.payload_bytes
     padded_end = offset + header.frame_bytes
@@ -115,10 +115,10 @@ def check_payload(header: Header, data: bytes | memoryview, offset: int) -> None
 
 
 def decode_frame(data: bytes | memoryview, frame_bytes_max: int) -> Header:
-    """The header of `data`, which is exactly one intact frame; raises `ProtocolError` otherwise."""
+    """Return the header of `data`. Raises `ProtocolError` unless `data` is exactly one intact frame."""
     size = len(data)
     if HEADER_BYTES <= size <= frame_bytes_max and size % ALIGNMENT == 0:
-        # The hot path of a store: all checks without a call (1.2 µs instead of 2.1). If one fails, those below say which.
+        # A store's hot path inlines all checks (1.2 µs instead of 2.1). On failure, the slow path below names the cause.
         fields = _unpack(data)
         magic, version, codec, _, _, _, _, _, _, _, payload_bytes, _, payload_crc, header_crc = fields
         end = HEADER_BYTES + payload_bytes
@@ -140,5 +140,5 @@ def decode_frame(data: bytes | memoryview, frame_bytes_max: int) -> Header:
 
 
 def payload_of(frame: bytes | memoryview, header: Header) -> memoryview:
-    """The payload inside an intact frame's bytes, not copied."""
+    """Return a zero-copy view of an intact frame's payload."""
     return memoryview(frame)[HEADER_BYTES : HEADER_BYTES + header.payload_bytes]

@@ -1,6 +1,6 @@
-"""Checks the names of sessions, senders and keys, and finds a session's partition.
+"""Validates session names, sender names and keys, and maps sessions to partitions.
 
-`slot_of` never changes: test vectors fix it. A *sender_id* is a sender's name with the id of its outbox.
+`slot_of` must never change; test vectors pin it. A *sender_id* combines a sender's name with the id of its outbox.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ KEY_BYTES_MAX = 255
 OUTBOX_ID_HEX_DIGITS = 32
 PARTITIONS_MAX = 1024
 RESERVED = "$trilogue/"
-"""Sessions whose names begin with this belong to handlers: anybody may read them, and only workers write them."""
+"""The prefix of sessions that belong to handlers. Any client may read them, but only workers write them."""
 POSITIONS = "~read/"
-"""This and a member's name is the session that says how far the member has read."""
+"""The prefix of the session that stores a gateway user's read positions. The user's name follows it."""
 HIDDEN = RESERVED, POSITIONS
-"""The pattern `*` of a token or a handler matches no session that begins so."""
+"""Prefixes of sessions that the pattern `*` of a token or a handler does not match."""
 RELAYED = "e90c00000000"
-"""The outbox id of a sender begins with this if its numbers have epochs (``relays``)."""
+"""The outbox id prefix of senders whose numbers have epochs (``relays``)."""
 EPOCH_NUMBERS = 1 << 32
 
 
@@ -33,7 +33,7 @@ def check_session(session: object) -> str:
 
 
 def check_writable(session: object) -> str:
-    """As `check_session`, for a session that a program is about to change."""
+    """Like `check_session`, but also reject reserved sessions, which programs must not modify."""
     name = check_session(session)
     if name.startswith(RESERVED):
         raise InvalidSession(f"session {name!r} begins with {RESERVED}, which is reserved for handlers: choose another name")
@@ -44,12 +44,12 @@ def check_sender(sender: object) -> str:
     """Return `sender` if it is a valid name; raise `InvalidSender` otherwise."""
     name = _checked(sender, "a sender's name", SENDER_BYTES_MAX, InvalidSender)
     if not name.isprintable() and any(unicodedata.category(c) == "Cc" for c in name):
-        raise InvalidSender(f"sender {name!r} holds a control character: leave it out")
+        raise InvalidSender(f"sender {name!r} contains a control character: remove it")
     return name
 
 
 def check_key(key: object) -> str:
-    """Return `key` if it can be an idempotency key; raise `InvalidKey` otherwise."""
+    """Return `key` if it is a valid idempotency key; raise `InvalidKey` otherwise."""
     return _checked(key, "an idempotency key", KEY_BYTES_MAX, InvalidKey)
 
 
@@ -70,38 +70,38 @@ def _checked(text: object, what: str, bytes_max: int, refusal: type[UsageError])
 
 
 def slot_of(session: str) -> int:
-    """The session's slot: blake2b of its UTF-8, 8 bytes, little-endian, modulo 4096."""
+    """Return the session's slot: the 8-byte blake2b digest of its UTF-8 name, read as little-endian, modulo 4096."""
     return int.from_bytes(hashlib.blake2b(session.encode(), digest_size=8).digest(), "little") % SLOTS
 
 
 def partition_of(session: str, partitions: int) -> int:
-    """The session's partition. Each partition has an equal, contiguous range of slots."""
+    """Return the session's partition. Each partition has an equal, contiguous range of slots."""
     return slot_of(session) * partitions // SLOTS
 
 
 def sender_id_of(sender: str, outbox_id: str) -> str:
-    """The sender's name with the outbox's random 128-bit id (32 hex digits). Each sender_id has numbers (n) of its own."""
+    """Join a sender's name and its outbox's random 128-bit id (32 hex digits). Each sender_id has its own numbers (n)."""
     return f"{sender}/{outbox_id}"
 
 
 def sender_of(sender_id: str) -> str:
-    """The name inside a `sender_id`."""
+    """Return the sender's name from a `sender_id`."""
     return sender_id[: -OUTBOX_ID_HEX_DIGITS - 1]
 
 
 def producer_id_of(sender: str, producer: str, life: int) -> str:
-    """The sender_id of one of a sender's producers, in this life of a session (``relays``). It never changes."""
+    """Return the sender_id of a sender's producer in one `life` of a session (``relays``). This mapping must never change."""
     size = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
     return sender_id_of(sender, RELAYED + hashlib.blake2b(f"{life} {producer}".encode(), digest_size=size).hexdigest())
 
 
 def has_epochs(sender_id: str) -> bool:
-    """Whether this sender sends relays."""
+    """Return whether this sender's numbers have epochs, which is true of senders of mutations (``relays``)."""
     return sender_id.startswith(RELAYED, -OUTBOX_ID_HEX_DIGITS)
 
 
 def follows(sender_id: str, last_n: int, n: int) -> bool:
-    """Whether `n` may be this sender's next number."""
+    """Return whether `n` is a valid next number for this sender after `last_n`."""
     return n == last_n + 1 or (n > last_n and n % EPOCH_NUMBERS == 1 and has_epochs(sender_id))
 
 

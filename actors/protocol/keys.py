@@ -1,14 +1,12 @@
-"""Idempotency keys: when a message counts as a repetition of an earlier one.
+"""Idempotency keys: decides when a message is a duplicate of an earlier one. Rules:
 
-Rules:
-
-1. A key counts within its session, for `key_honoured_ms` of *log time* (``log_clock``): from the `stored_at_us` of its message
-   to that of the repetition. Both times stand in the log, so every writer and `verify` decide alike.
-2. A repeated key with the same body is answered with the original's seq, whatever its number and sender are. Its number is
-   logged as an alias of that seq, so that the next one can follow.
-3. A repeated key with another body is refused for good: dropping the message would lose it in silence, and storing it would
-   break the promise of the key. Bodies are compared by a digest of 128 bits.
-4. A repetition does not prolong a key's time.
+1. A key is valid within its session for `key_honoured_ms` of *log time* (``log_clock``), measured between the `stored_at_us` of
+   the original and of the duplicate. Both times are in the log, so every writer and `verify` reach the same decision.
+2. A repeated key with the same body is acked with the original's seq, regardless of its number and sender. Its number is logged
+   as an alias of that seq, so that the sender's next number can follow.
+3. A repeated key with a different body is refused permanently: dropping the message would lose it silently, and storing it
+   would break the key's guarantee. Bodies are compared by a 128-bit digest.
+4. A duplicate does not extend a key's lifetime.
 """
 
 from __future__ import annotations
@@ -21,30 +19,30 @@ DIGEST_BYTES = 16
 
 
 class KnownKey(NamedTuple):
-    """The message that has a key. `record` is the number of its record (`SessionState.last_record`); 0: a store named it."""
+    """The message that used a key. `record` numbers its record (`SessionState.last_record`), or is 0 if a store reported it."""
 
-    seq: int  # of its message; 0: there is none
+    seq: int  # 0 if no message has used the key
     stored_at_us: int
     digest: bytes
     record: int = 0
 
 
 NO_MESSAGE = KnownKey(0, 0, b"")
-"""A store has said that no message has this key."""
+"""Marks a key that, according to a store, no message has used."""
 
 
 def digest_of(body: bytes | str) -> bytes:
-    """The digest by which two bodies are compared. A text is what is left of an erased body (``messages``)."""
+    """Return the digest used to compare bodies. A `str` is the hex digest that remains of an erased body (``messages``)."""
     return bytes.fromhex(body) if isinstance(body, str) else blake2b(body, digest_size=DIGEST_BYTES).digest()
 
 
 def is_honoured(known: KnownKey | None, over_us: int) -> bool:
-    """Whether the key still counts: its message was stored after `over_us`."""
+    """Return whether the key is still valid, that is, its message was stored after `over_us`."""
     return known is not None and known.seq > 0 and known.stored_at_us > over_us
 
 
 def new_upto(keys: Sequence[str | None], at: int, known: Mapping[str, KnownKey], over_us: int) -> int:
-    """The first index, from `at` on, whose key repeats a key that still counts, or an earlier one of these; or the end."""
+    """Return the first index from `at` whose key is still valid in `known` or repeats a key since `at`, else `len(keys)`."""
     seen: set[str] = set()
     for k in range(at, len(keys)):
         key = keys[k]

@@ -1,7 +1,7 @@
-"""All bounds and waits. Units are in the names.
+"""All limits, timeouts and intervals. Each name includes its unit.
 
-Everything that can grow has a bound. ``FITS`` says how the bounds must fit each other: it is checked for each `Limits`, also
-for the small ones of tests.
+Everything that can grow has a limit. ``FITS`` lists the constraints between limits. They are checked for every `Limits`
+instance, including the small ones in tests.
 """
 
 from __future__ import annotations
@@ -17,91 +17,91 @@ from trilogue.actors.protocol.invariants import require
 KIB = 1024
 MIB = 1024 * KIB
 
-# How long to wait before trying again (``backoff``), by the number of failures.
-RETRY_MS = (1_000, 3_000, 5_000)  # a message that no answer came for
+# Retry delays (``backoff``), indexed by the number of failures.
+RETRY_MS = (1_000, 3_000, 5_000)  # for a message that got no response
 RETRY_JITTER = 0.2
 REGISTER_JITTER = 0.8  # after a failed round of the register, so that two proposers do not collide again
-RECONNECT_MS = (0, 10, 10, 20, 20, 20, 20, 40, 40, 80, 80, 160, 160, 300, 500, 1_000)  # anything else
+RECONNECT_MS = (0, 10, 10, 20, 20, 20, 20, 40, 40, 80, 80, 160, 160, 300, 500, 1_000)  # for all other retries
 RECONNECT_JITTER = 0.5
 for _ladder in (RETRY_MS, RECONNECT_MS):
-    require(all(step <= longer for step, longer in pairwise(_ladder)), "a wait is not shorter than the one before")
-require(RECONNECT_MS[-1] <= RETRY_MS[0], "a connection is made again before messages are sent again")
+    require(all(step <= longer for step, longer in pairwise(_ladder)), "retry delays do not decrease")
+require(RECONNECT_MS[-1] <= RETRY_MS[0], "a client reconnects before it resends messages")
 
-# The same in every process.
-RAY_ANSWER_S = 30.0  # so long a client waits for what Ray knows of the system
-RAY_HEDGE_S = 1.0  # after so long without an answer it asks the other Supervisor, too
-ABANDONED_OPENING_S = 1.0  # so long a SyncClient waits for the end of an opening that failed or was interrupted
+# Constants that are the same in every process.
+RAY_ANSWER_S = 30.0  # a client's timeout for looking up the system through Ray
+RAY_HEDGE_S = 1.0  # the delay after which that lookup also queries the other Supervisor
+ABANDONED_OPENING_S = 1.0  # how long a SyncClient waits for a failed or interrupted open to finish
 OUTBOX_LOCK_TRIES = 4
-OUTBOX_LOCK_AGAIN_S = 0.05  # two that open a file at the same moment refuse each other
-OUTBOX_DISK_TRIES = 4  # after so many failed commits to a full disk, the waiting messages are refused
-OUTBOX_DELETABLE_MAX = 16_384  # messages with an outcome that are still in the file
-CONFLICTS_KEPT_MAX = 1_000  # that a client remembers
-HEADS_KEPT_MAX = 131_072  # sessions of which a client knows the last seq
-ANSWERS_KEPT_MAX = 4_096  # of each partition, whose times a client remembers for its retries
-ADDRESSES_MAX = 4_096  # that a client remembers
-WHERE_AT_ONCE = 3  # actors that a client asks at first where the partitions are
-WINDOW_MESSAGES = 8_192  # that wait for the reader of a subscription, or are on their way to it
+OUTBOX_LOCK_AGAIN_S = 0.05  # retry delay, because two processes that open a file simultaneously block each other
+OUTBOX_DISK_TRIES = 4  # failed commits to a full disk before the waiting messages are refused
+OUTBOX_DELETABLE_MAX = 16_384  # finished messages that may remain in the outbox file
+CONFLICTS_KEPT_MAX = 1_000  # conflicts that a client remembers
+HEADS_KEPT_MAX = 131_072  # sessions whose last seq a client caches
+ANSWERS_KEPT_MAX = 4_096  # response times that a client remembers per partition, to schedule retries
+ADDRESSES_MAX = 4_096  # addresses that a client remembers
+WHERE_AT_ONCE = 3  # actors that a client initially queries for the partitions' locations
+WINDOW_MESSAGES = 8_192  # messages per subscription that are buffered for its reader or in flight
 WINDOW_BYTES = 4 * MIB
-SHARE_MESSAGES_MIN = 64  # of the window, for each partition
+SHARE_MESSAGES_MIN = 64  # each partition's minimum share of the window
 SHARE_BYTES_MIN = 64 * KIB
-TOKENS_MAX = 2  # that are valid at once
-GRANT_BYTES_MAX = 3 * KIB  # the rights in a token
-LOG_FILE_BYTES = 1 * MIB  # an actor keeps two such files of events
-LOG_REPEATS_MAX = 20  # events of one kind in a minute
-LOG_TEXT_MAX = 600  # characters of an event
-LOG_EVENTS_MAX = 2_000  # in an answer
-LAGGING_PLACES_MAX = 10_000  # sessions of subscriptions that are looked at for the readers' lag
+TOKENS_MAX = 2  # system tokens that are valid at the same time
+GRANT_BYTES_MAX = 3 * KIB  # the encoded size of a token's rights
+LOG_FILE_BYTES = 1 * MIB  # the size of each of an actor's two event log files
+LOG_REPEATS_MAX = 20  # logged events of one kind per minute
+LOG_TEXT_MAX = 600  # characters per logged event
+LOG_EVENTS_MAX = 2_000  # events per response
+LAGGING_PLACES_MAX = 10_000  # subscribed sessions that are examined to measure reader lag
 CONTENT_TYPE_BYTES_MAX = 127
 SMALL_BODY_BYTES_MAX = 1 * MIB  # the body limit while a writer or one of its stores is older than wire version 6
-TIME_END_US = 253_402_300_800_000_000  # the year 10000, which readers could not show
-EARLY_MESSAGES = 1_024  # that came before those which they follow
+TIME_END_US = 253_402_300_800_000_000  # the year 10000, which readers could not display
+EARLY_MESSAGES = 1_024  # messages that a subscription buffers because they arrived before their predecessors
 
 
 class _Default(int):
-    """The default of a deprecated field. Its type shows that no caller has passed it, also after `dataclasses.replace`."""
+    """Marks the default of a deprecated field, to show that no caller passed it, even after `dataclasses.replace`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The bounds of one process. The defaults serve production; tests shrink them.
+    """The limits and timeouts of one process. The defaults are meant for production; tests use smaller values.
 
-    Pass fields by name. Their positional order is fixed, so new fields go at the end. Raises `InvariantBroken` unless the
-    bounds fit each other.
+    Pass fields by name. Their positional order is fixed, so new fields are added at the end. Raises `InvariantBroken` if the
+    limits are inconsistent with each other.
     """
 
-    # messages
+    # Messages
     body_bytes_max: int = 2 * MIB
     run_messages_max: int = 4096
 
-    # the wire
+    # The wire protocol
     wire_bytes_max: int = 8 * MIB
     handshake_bytes_max: int = 4 * KIB
     handshake_timeout_ms: int = 5_000
     connections_max: int = 4096
     request_timeout_ms: int = 10_000
-    dead_peer_ms: int = 10_000  # after so long without a sign of the peer's machine, the kernel closes the connection
+    dead_peer_ms: int = 10_000  # Time without a packet from the peer's machine before the kernel closes the connection.
 
-    # keeping others out
-    strangers_max: int = 512  # connections that have not proved a token yet
-    stranger_bytes_max: int = 64 * KIB  # that one of them may send, with its certificates
-    failure_ms: int = 50  # so long a failed handshake counts against its machine, after those before it
-    suspect_ms: int = 3_000  # a machine whose failures count for longer is suspect
-    suspects_max: int = 64  # that a stranger waits behind, if its machine also has peers with a token
-    suspect_gap_ms: int = 5  # between two handshakes of suspect machines
-    tokens_look_ms: int = 1_000  # so often an actor looks whether the tokens of its peers have ended
-    answers_max: int = 512  # that a SessionActor works on for one connection; further requests are not read meanwhile
-    principal_answers_max: int = 8  # the same for a token with rights, in any actor
-    principal_turns_max: int = 2  # reads of one principal that are under way at a store
-    principal_burst_ms: int = 1_000  # a principal may use at once what its rates allow in this time
-    principal_time_percent: int = 25  # of an actor's time, for reading and judging one principal's messages
+    # Access control and rate limits
+    strangers_max: int = 512  # Maximum number of unauthenticated connections.
+    stranger_bytes_max: int = 64 * KIB  # Maximum bytes from an unauthenticated peer, including its certificates.
+    failure_ms: int = 50  # Penalty time that each failed handshake adds to the peer's machine.
+    suspect_ms: int = 3_000  # Accumulated penalty time above which a machine's TLS handshakes are throttled.
+    suspects_max: int = 64  # Queue limit for throttled handshakes from a machine that also has authenticated peers.
+    suspect_gap_ms: int = 5  # Interval between throttled handshakes.
+    tokens_look_ms: int = 1_000  # Interval at which an actor checks its peers' tokens for expiry.
+    answers_max: int = 512  # Concurrent requests per connection in a SessionActor. At this limit it stops reading requests.
+    principal_answers_max: int = 8  # Concurrent requests per connection, in any actor, for a token with restricted rights.
+    principal_turns_max: int = 2  # Concurrent reads of one principal at a store.
+    principal_burst_ms: int = 1_000  # Burst allowance of a principal, expressed as time at its full rates.
+    principal_time_percent: int = 25  # Share of an actor's time for reading and authorizing one principal's messages.
 
-    # watching
-    watch_ms: int = 1_000  # so often `top`, `logs --follow` and the plain endpoint ask the actors, at most
-    metrics_ms: int = 5_000  # so often an actor hands its metrics to Ray
-    handlers_metrics_ms: int = 60_000  # so often those of handlers are found out
+    # Monitoring
+    watch_ms: int = 1_000  # Minimum polling interval of `top`, `logs --follow` and the plain metrics endpoint.
+    metrics_ms: int = 5_000  # Interval at which an actor exports its metrics to Ray.
+    handlers_metrics_ms: int = 60_000  # Interval at which handler metrics are collected.
 
-    # the client's submissions
-    submit_bytes_max: int = 1 * MIB  # with one more body it is 3 MiB, the most that peers of wire version 5 accept
+    # Client submissions
+    submit_bytes_max: int = 1 * MIB  # Size of a submission. One more body makes it 3 MiB, the most that wire version 5 accepts.
     in_flight_messages_max: int = 16_384
     in_flight_bytes_max: int = 16 * MIB
     keyed_run_messages_max: int = 128
@@ -109,73 +109,73 @@ class Limits:
     outbox_bytes_max: int = 64 * MIB
     outbox_commit_bytes_max: int = 4 * MIB
     lanes_max: int = 131_072
-    writes_at_once_max: int = 8  # WRITE requests to one partition
-    outbox_tidy_ms: int = 1_000  # so long after their outcome, messages leave an outbox's file, if nothing else is committed
-    settle_ms: int = 1_000  # so long `GivenUp` waits for the answer whether the message was stored
+    writes_at_once_max: int = 8  # Concurrent WRITE requests to one partition.
+    outbox_tidy_ms: int = 1_000  # Delay before finished messages are deleted from an otherwise idle outbox file.
+    settle_ms: int = 1_000  # Time to wait to learn whether an abandoned message was stored, before raising `GivenUp`.
 
-    # the client's connections
-    ping_ms: int = 2_000  # a connection on which an answer is due is pinged after so much silence,
-    ping_idle_ms: int = 10_000  # any other one after so much,
-    pong_ms: int = 4_000  # and is dead if no answer comes for so long
-    look_ms: int = 300  # so often others are asked where the partition is, while an answer is due and none comes
-    old_route_ms: int = 100  # a lost connection is made again at the same address if no newer writer has appeared for so long
-    link_tick_ms: int = 1_000  # so often a link looks whether to submit again, at least,
-    link_tick_min_ms: int = 20  # and at most
-    link_proven_ms: int = 5_000  # a connection that lasted so long was useful
-    offline_ms: int = 2_000  # a client that has reached nobody for so long is offline
-    where_gap_ms: int = 10  # between two look-ups of one client, however many partitions it has lost
-    where_next_ms: int = 20  # so long the first actor that is asked may be silent before another one is asked, too
+    # Client connections
+    ping_ms: int = 2_000  # Time without traffic before a connection with an outstanding response is pinged.
+    ping_idle_ms: int = 10_000  # Time without traffic before an idle connection is pinged.
+    pong_ms: int = 4_000  # Time without a response to a ping before the connection is considered dead.
+    look_ms: int = 300  # Interval at which other actors are queried for a partition's location while a response is overdue.
+    old_route_ms: int = 100  # Time to wait for a newer writer before reconnecting to a lost connection's address.
+    link_tick_ms: int = 1_000  # Maximum interval at which a connection checks for messages to resubmit.
+    link_tick_min_ms: int = 20  # Minimum interval at which a connection checks for messages to resubmit.
+    link_proven_ms: int = 5_000  # Lifetime after which a connection counts as having been healthy.
+    offline_ms: int = 2_000  # Time without reaching any actor before a client considers itself offline.
+    where_gap_ms: int = 10  # Minimum interval between a client's location lookups, across all partitions.
+    where_next_ms: int = 20  # Time to wait for the first actor in a location lookup before also querying another.
     where_timeout_ms: int = 2_000
-    questions_kept_ms: int = 5_000  # a connection for questions stays open for so long after the last one
+    questions_kept_ms: int = 5_000  # Idle time before a connection used for queries is closed.
 
-    # idempotency keys
-    key_honoured_ms: int = 24 * 3600 * 1000  # of log time
+    # Idempotency keys
+    key_honoured_ms: int = 24 * 3600 * 1000  # Lifetime of an idempotency key, in log time.
     session_keys_hot_max: int = 1_024
     keys_hot_max: int = 131_072
 
-    # clocks
-    clock_stands_ms: int = 600_000  # so long a jump of a store's wall clock must last before it counts
-    clock_tolerance_ms: int = 1_000  # clocks that differ by no more are the same
-    clock_look_ms: int = 10_000  # so often a writer asks its stores what time it is
-    clock_unset_before_ms: int = 1_735_689_600_000  # a clock that says less than 2025 was never set
-    clock_leaps_max: int = 8  # that a log remembers
+    # Clocks
+    clock_stands_ms: int = 600_000  # Time that a jump of a store's wall clock must persist before it is accepted.
+    clock_tolerance_ms: int = 1_000  # Largest difference at which two clocks are considered equal.
+    clock_look_ms: int = 10_000  # Interval at which a writer polls its stores' clocks.
+    clock_unset_before_ms: int = 1_735_689_600_000  # Unix time (the start of 2025) before which a clock is considered unset.
+    clock_leaps_max: int = 8  # Maximum number of clock jumps that a log remembers.
 
-    # the log of a partition
+    # A partition's log
     frame_bytes_target: int = 1 * MIB
     frame_bytes_max: int = 6 * MIB
     frames_in_flight_max: int = 8
     waiting_bytes_max: int = 64 * MIB
     idle_commit_ms: int = 200
 
-    # the sessions that a SessionActor has in memory
+    # A SessionActor's session cache
     sessions_hot_max: int = 65_536
-    senders_hot_max: int = 262_144  # of all these sessions together
+    senders_hot_max: int = 262_144  # Maximum number of cached senders across all sessions.
     session_senders_hot_max: int = 4_096
-    loads_at_once_max: int = 8  # requests that wait for cold sessions
-    states_names_max: int = 8_192  # of sessions and senders whose states are asked for at any time
-    states_wait_ms: int = 1_000  # if no store answers for so long, requests for cold sessions are refused for now
+    loads_at_once_max: int = 8  # Concurrent requests that wait for uncached sessions to load.
+    states_names_max: int = 8_192  # Maximum number of session and sender names in outstanding state lookups.
+    states_wait_ms: int = 1_000  # Timeout for a state lookup, after which its requests are refused temporarily.
 
-    # a partition's writer and its stores
+    # A partition's writer and its stores
     tick_ms: int = 50
     writer_ping_ms: int = 200
-    writer_rest_ping_ms: int = 500  # instead of `writer_ping_ms` while the log is at rest
+    writer_rest_ping_ms: int = 500  # Heartbeat interval that replaces `writer_ping_ms` while the log is idle.
     writer_silent_ms: int = 700
     fence_wait_ms: int = 100
     member_grace_ms: int = 3_000
     member_lag_ms: int = 1_000
-    spread_after_ms: int = 10_000  # so long a store must be connected before a copy moves to it only because of its machine
+    spread_after_ms: int = 10_000  # Time a store must be connected before a copy moves to it merely to use another machine.
     join_frames_max: int = 1_024
     copy_bytes_per_s: int = 64 * MIB
-    hedge_ms: int = 500  # so long a store that is asked may be silent before another one is asked, too
-    where_gather_ms: int = 50  # so long the answers of all stores are waited for when they are asked where partitions are
-    store_find_ms: int = 100  # so often a SessionActor tries to reach a lost store at its old address
-    store_ask_ray_ms: int = 3_200  # so often it asks Ray for a new address meanwhile
-    store_again_ms: int = 100  # a store that refused something is asked again after so long
-    takeover_tick_ms: int = 10  # instead of `tick_ms` during a takeover
+    hedge_ms: int = 500  # Time to wait for a store's response before also querying another store.
+    where_gather_ms: int = 50  # Time to wait for all stores to report the partitions' locations.
+    store_find_ms: int = 100  # Interval at which a SessionActor tries to reconnect to a lost store's last address.
+    store_ask_ray_ms: int = 3_200  # Interval at which a SessionActor queries Ray for a lost store's new address.
+    store_again_ms: int = 100  # Delay before retrying a request that a store refused.
+    takeover_tick_ms: int = 10  # Tick interval that replaces `tick_ms` during a takeover.
     refill_again_ms: int = 1_000
-    fill_frames_max: int = 16  # that are copied from one store to another at a time
+    fill_frames_max: int = 16  # Maximum number of frames per backfill batch.
 
-    # a store
+    # Stores
     journal_file_bytes: int = 64 * MIB
     scrub_bytes_per_s: int = 4 * MIB
     scrub_round_ms: int = 60_000
@@ -184,155 +184,155 @@ class Limits:
     redis_segment_bytes: int = 8 * MIB
     index_recent_bytes_max: int = 48 * MIB
     index_resting_bytes_max: int = 1 * MIB
-    index_merge_segments_max: int = 8  # segments of its catalogue
-    index_filters_max: int = 64  # in memory; each takes less than 1/200 of the entries that it was made of
+    index_merge_segments_max: int = 8  # Number of on-disk index segments of one level that are merged into one.
+    index_filters_max: int = 64  # Bloom filters kept in memory. Each is under 1/200 of the size of the entries it covers.
     senders_answered_max: int = 64
 
-    # retention
-    retention_look_ms: int = 10_000  # so often a writer looks for messages that are too old, or too many
-    erase_every_ms: int = 600_000  # so often, at most, a store writes segments again only because of erased messages
+    # Retention
+    retention_look_ms: int = 10_000  # Interval at which a writer checks for messages beyond the age or size limit.
+    erase_every_ms: int = 600_000  # Minimum interval between segment rewrites whose only purpose is to erase messages.
 
-    # read positions
-    positions_sessions_max: int = 65_536  # of one member
-    positions_kept_max: int = 500_000  # of all members, in a client's memory
-    positions_messages_max: int = 256  # after so many, a client writes all of a member's positions again, and trims
-    positions_message_sessions_max: int = 512  # JSON may take six bytes for each byte of a name
+    # Read positions
+    positions_sessions_max: int = 65_536  # Maximum number of sessions with a read position per user.
+    positions_kept_max: int = 500_000  # Maximum number of read positions that a client caches across all users.
+    positions_messages_max: int = 256  # Updates after which a client rewrites all of a user's positions and trims older ones.
+    positions_message_sessions_max: int = 512  # Sessions per positions message. JSON may need six bytes per byte of a name.
 
-    # a gateway
+    # Gateways
     http_connections_max: int = 20_000
-    http_head_bytes_max: int = 32 * KIB  # of a request's first line and headers
-    http_head_ms: int = 10_000  # so long they may take
-    http_body_ms: int = 30_000  # the same for its body
-    http_idle_ms: int = 75_000  # between two requests: longer than load balancers wait
-    http_answer_ms: int = 10_000  # so long the system is asked, before the answer is 503
-    http_bodies_bytes_max: int = 64 * MIB  # of all requests that have no answer yet
-    http_requests_per_s: int = 500  # of a member, unless its token says otherwise
-    http_request_sessions_max: int = 100  # so many positions or counts are paid for as one request
-    http_burst_ms: int = 5_000  # a member may use at once what its rates allow in this time
-    http_open_max: int = 256  # live reads of a member, and as many other requests, unless its token says otherwise
-    http_tokens_kept_max: int = 16_384  # whose signature was checked
-    http_refused_bytes_per_s: int = 16 * MIB  # so fast the rest of a refused body is read
-    sse_ms: int = 3_600_000  # after so long a stream ends, and its reader comes again
+    http_head_bytes_max: int = 32 * KIB  # Maximum size of a request line and its headers.
+    http_head_ms: int = 10_000  # Timeout for receiving a request line and its headers.
+    http_body_ms: int = 30_000  # Timeout for receiving a request body.
+    http_idle_ms: int = 75_000  # Keep-alive timeout between requests. It exceeds the idle timeouts of load balancers.
+    http_answer_ms: int = 10_000  # Time to wait for the system before responding with 503.
+    http_bodies_bytes_max: int = 64 * MIB  # Maximum total size of the bodies of all pending requests.
+    http_requests_per_s: int = 500  # Request rate limit per user, unless the user's token sets another.
+    http_request_sessions_max: int = 100  # Number of positions or counts that are charged as one request.
+    http_burst_ms: int = 5_000  # Burst allowance of a user, expressed as time at the user's full rates.
+    http_open_max: int = 256  # Open live reads per user, and separately other open requests, unless the token sets a limit.
+    http_tokens_kept_max: int = 16_384  # Number of verified tokens that a gateway caches.
+    http_refused_bytes_per_s: int = 16 * MIB  # Rate at which the rest of a refused request body is read and discarded.
+    sse_ms: int = 3_600_000  # Lifetime of an SSE stream, after which its reader reconnects.
     long_poll_ms: int = 20_000
-    sse_comment_ms: int = 15_000  # so often a stream says that it lives
-    live_bytes_max: int = 64 * KIB  # of a followed session's newest messages; the last delivery may overfill it
+    sse_comment_ms: int = 15_000  # Interval between keep-alive comments on an SSE stream.
+    live_bytes_max: int = 64 * KIB  # Buffer for a followed session's newest messages. The last delivery may exceed it.
 
-    # the register
+    # The metadata quorum (the register)
     register_round_ms: int = 1_000
     register_wait_ms: int = 10_000
     register_data_bytes_max: int = 64 * KIB
 
-    # the Supervisor
+    # The Supervisor
     supervisor_ping_ms: int = 300
     supervisor_silent_ms: int = 700
-    supervisor_grace_ms: int = 1_000  # one that has just started waits so long for actors that it has not heard yet
-    supervisor_take_ms: int = 5_000  # a spare that has not taken its partition by then has failed
-    supervisor_again_ms: int = 200  # so long a spare is not ordered again to take a partition that it has failed to take
-    supervisor_find_ms: int = 50  # so often a Supervisor tries to reach a lost actor at its old address
-    supervisor_ask_ray_ms: int = 3_200  # so often it asks Ray for a new address meanwhile
-    supervisor_look_ms: int = 300  # so soon it asks again for an actor that Ray did not know
-    supervisor_create_ms: int = 2_000  # so often it creates an actor that cannot be found, unless that exists
-    register_look_ms: int = 2_500  # so often the stores that keep the register are looked at
-    register_gone_ms: int = 10_000  # one that has been silent for so long is replaced
-    register_move_ms: int = 3_000  # so long one look works on moving the register to other stores
+    supervisor_grace_ms: int = 1_000  # Time a newly started Supervisor waits for actors that have not responded yet.
+    supervisor_take_ms: int = 5_000  # Timeout for a spare to take over a partition.
+    supervisor_again_ms: int = 200  # Delay before a spare is ordered to retry a failed takeover.
+    supervisor_find_ms: int = 50  # Interval at which a Supervisor tries to reconnect to a lost actor's last address.
+    supervisor_ask_ray_ms: int = 3_200  # Interval at which a Supervisor queries Ray for a lost actor's new address.
+    supervisor_look_ms: int = 300  # Delay before a Supervisor queries Ray again for an actor that Ray did not know.
+    supervisor_create_ms: int = 2_000  # Interval at which a Supervisor tries to create an actor that it cannot find.
+    register_look_ms: int = 2_500  # Interval at which the voters of the metadata quorum are checked.
+    register_gone_ms: int = 10_000  # Time without a response before a voter is replaced.
+    register_move_ms: int = 3_000  # Time budget per check for moving the metadata quorum to other stores.
 
-    # silence: a peer that answered late during the last periods may be silent for longer
+    # Failure detection: a peer that was recently late gets a longer heartbeat timeout
     silence_remembered_ms: int = 10_000
     silence_longest_ms: int = 5_000
 
-    # one turn of an event loop: all other connections wait for its end, and so do signs of life
-    turn_frames_max: int = 128  # of one connection
-    turn_bytes: int = 256 * KIB  # of one connection; the last frame may overfill it
-    turn_runs_max: int = 4_096  # in one submission
-    turn_states_max: int = 512  # sessions that were looked up
+    # Work per event loop iteration, during which heartbeats and all other connections wait
+    turn_frames_max: int = 128  # Maximum frames handled from one connection per loop iteration.
+    turn_bytes: int = 256 * KIB  # Bytes handled from one connection per loop iteration. The last frame may exceed it.
+    turn_runs_max: int = 4_096  # Maximum number of runs in one submission.
+    turn_states_max: int = 512  # Maximum number of looked-up sessions processed per loop iteration.
 
-    # reading
+    # Reading
     history_messages_max: int = 10_000
     history_bytes_max: int = 4 * MIB
     heads_sessions_max: int = 10_000
-    records_pages_at_once_max: int = 8  # of one store
-    records_sessions_max: int = 4_096  # in a page of records, or in one of sessions
+    records_pages_at_once_max: int = 8  # Concurrent requests for pages of records to one store.
+    records_sessions_max: int = 4_096  # Maximum number of sessions in a page of records or in a page of the session list.
     page_messages_max: int = 2_048
     page_bytes_max: int = 512 * KIB
-    page_again_ms: int = 200  # a page for a subscription that no store gave is asked for again after so long
+    page_again_ms: int = 200  # Delay before retrying a subscription's page that no store returned.
     credit_messages_max: int = 65_536
     credit_bytes_max: int = 4 * MIB
     subscribe_sessions_max: int = 2_000
     subscriptions_per_connection_max: int = 65_536
 
-    # the feed of a partition
-    feed_bytes_max: int = 32 * MIB  # of the newest runs, in a SessionActor's memory
-    feed_wait_ms: int = 5_000  # a worker's request is answered after so long, also without news
-    feed_silent_ms: int = 3_000  # a worker that does not ask again for so long is passed over
-    feed_tick_ms: int = 500  # so often a SessionActor looks for both, and a worker that wants no news says that it lives
+    # A partition's feed
+    feed_bytes_max: int = 32 * MIB  # Size of the newest runs that a SessionActor keeps in memory for workers.
+    feed_wait_ms: int = 5_000  # Time after which a worker's feed request gets a response even without new runs.
+    feed_silent_ms: int = 3_000  # Time without a new feed request before a worker loses its partition.
+    feed_tick_ms: int = 500  # Interval of a SessionActor's feed timeout checks, and of a paused worker's heartbeats.
 
-    # a worker of handlers, for each of its partitions
-    call_ms: int = 20  # after so long, a call takes no further message: what it has done is committed
-    call_tries_max: int = 3  # after so many failures of one message its session is parked
-    calls_at_once_max: int = 1_024  # of async handlers
-    commit_bytes_max: int = 960 * KIB  # of a session's state, timers, steps and sends together
+    # A handler worker, per partition
+    call_ms: int = 20  # Time after which a handler call takes no further messages and commits its work.
+    call_tries_max: int = 3  # Failures of one message after which its session is parked.
+    calls_at_once_max: int = 1_024  # Maximum number of concurrent calls of async handlers.
+    commit_bytes_max: int = 960 * KIB  # Maximum combined size of a session's state, timers, steps and sends.
     commit_sends_max: int = 4_096
-    commit_targets_max: int = 64  # sessions for which a commit remembers the next number
-    commits_kept_max: int = 64  # after so many, the older ones are trimmed
+    commit_targets_max: int = 64  # Maximum number of target sessions for which a commit remembers the next number.
+    commits_kept_max: int = 64  # Number of a session's commits after which older ones are trimmed.
     trims_at_once_max: int = 256
-    parked_text_max: int = 4_000  # characters of a traceback
-    busy_sessions_max: int = 16_384  # while more have something to do, no news are taken
-    busy_bytes_max: int = 128 * MIB  # of their waiting messages; the others are read again when it is their turn
-    idle_sessions_max: int = 16_384  # whose newest commit stays in memory
+    parked_text_max: int = 4_000  # Maximum number of characters in a parked session's traceback.
+    busy_sessions_max: int = 16_384  # Number of sessions with pending work above which the feed is paused.
+    busy_bytes_max: int = 128 * MIB  # Memory for pending messages. The excess is read again when it is needed.
+    idle_sessions_max: int = 16_384  # Maximum number of idle sessions whose latest commit stays in memory.
     idle_bytes_max: int = 32 * MIB
     checkpoint_ms: int = 1_000
-    checkpoint_sessions_max: int = 2_048  # that it names as busy
-    checkpoint_overdue_ms: int = 3_000  # so long after the last one, no news are taken until the next one can be written
-    operator_ms: int = 300  # so long a busy session rests, so that an operator's commit can come first
-    worker_turn_ms: int = 5  # after so long a worker lets its event loop do other things
-    worker_end_ms: int = 10_000  # so long a worker that is stopped waits for its calls and commits
-    step_threads_max: int = 256  # for steps that are plain functions
-    status_sessions_max: int = 10_000  # `handlers status` reads no further when it has met so many sessions,
-    status_ms: int = 3_000  # or after so long
+    checkpoint_sessions_max: int = 2_048  # Maximum number of sessions that a checkpoint lists as busy.
+    checkpoint_overdue_ms: int = 3_000  # Checkpoint age at which the feed is paused until a new checkpoint can be written.
+    operator_ms: int = 300  # Time a busy session pauses so that an operator's commit can be written first.
+    worker_turn_ms: int = 5  # Time after which a worker yields to its event loop.
+    worker_end_ms: int = 10_000  # Time a stopping worker waits for its calls and commits.
+    step_threads_max: int = 256  # Maximum number of threads for synchronous steps.
+    status_sessions_max: int = 10_000  # Number of sessions after which `handlers status` stops reading.
+    status_ms: int = 3_000  # Time after which `handlers status` stops reading.
 
-    # histories for other programs: a part is a block of a dataset, or a row group of a Parquet file
+    # Datasets and exports: a part is a block of a dataset, or a row group of a Parquet file
     part_rows_max: int = 128 * KIB
-    part_bytes: int = 16 * MIB  # of bodies; the last message may overfill it
+    part_bytes: int = 16 * MIB  # Target size of the bodies in a part. The last message may exceed it.
     export_file_rows_max: int = 2 * MIB
-    export_file_bytes: int = 256 * MIB  # of bodies
-    export_file_ranges_max: int = 128 * KIB  # they stand in the metadata of a file, of which readers accept 100 MB
+    export_file_bytes: int = 256 * MIB  # Target size of the bodies in an export file.
+    export_file_ranges_max: int = 128 * KIB  # Maximum seq ranges in a file's metadata, which readers limit to 100 MB.
 
-    # starting, asking and ending a system: how long to wait for what is named
-    wait_look_ms: int = 50  # so often a command looks whether what it waits for has happened
-    ask_timeout_ms: int = 1_500  # an actor that a command asks
-    ray_answer_ms: int = 5_000  # an actor that is asked through Ray
-    machine_answer_ms: int = 30_000  # a task that looks into a machine's directories
-    machines_look_ms: int = 2_000  # so often a Supervisor looks which machines are there, and what is still on drained ones
-    machine_joined_ms: int = 120_000  # a machine that has been there for so long gets stores
-    machine_gone_ms: int = 900_000  # one that has been away for so long is replaced
-    ray_notice_ms: int = 120_000  # until Ray has noticed that a machine is lost, and has restarted elsewhere what was there
-    ray_restart_ms: int = 10_000  # an actor that Ray is restarting, or ending
-    ray_connect_ms: int = 3_000  # the port of a Ray that is joined
-    ray_welcome_ms: int = 15_000  # its answer whether it accepts this process
-    start_lock_wait_ms: int = 30_000  # another start on the same data
-    come_back_ms: int = 15_000  # a system of which no actor answers, while its Ray lives
+    # Timeouts for starting, querying and stopping a system
+    wait_look_ms: int = 50  # Polling interval of a command that waits for a condition.
+    ask_timeout_ms: int = 1_500  # Timeout for a command's request to an actor.
+    ray_answer_ms: int = 5_000  # Timeout for a call to an actor through Ray.
+    machine_answer_ms: int = 30_000  # Timeout for a task that inspects a machine's directories.
+    machines_look_ms: int = 2_000  # Interval at which a Supervisor checks which machines exist and what drained ones hold.
+    machine_joined_ms: int = 120_000  # Time a new machine must be present before it gets stores.
+    machine_gone_ms: int = 900_000  # Time a machine must be absent before it is replaced.
+    ray_notice_ms: int = 120_000  # Time for Ray to detect a lost machine and restart its actors elsewhere.
+    ray_restart_ms: int = 10_000  # Timeout for Ray to restart or stop an actor.
+    ray_connect_ms: int = 3_000  # Timeout for connecting to the port of an existing Ray cluster.
+    ray_welcome_ms: int = 15_000  # Timeout for an existing Ray cluster to accept or reject this process.
+    start_lock_wait_ms: int = 30_000  # Time to wait for another start on the same data directory.
+    come_back_ms: int = 15_000  # Time to wait for a system whose actors do not respond while its Ray cluster is running.
     raylet_end_ms: int = 6_000
-    process_end_ms: int = 500  # any other process of a Ray that is ended, before it is killed
+    process_end_ms: int = 500  # Grace period before a Ray process other than the raylet is killed on shutdown.
     process_kill_ms: int = 10_000
-    command_close_ms: int = 200  # the end of a command's client, after the time-out of its message
-    second_signal_ms: int = 10_000  # after the first one, a signal ends a command at once
+    command_close_ms: int = 200  # Timeout for closing a command's client after its message has timed out.
+    second_signal_ms: int = 10_000  # Time after the first signal from which another signal stops a command immediately.
 
-    # a gateway, continued
-    http_bytes_per_s: int = field(default=8 * MIB, kw_only=True)  # of a member, unless its token sets another rate
-    http_queued_max: int = field(default=1_024, kw_only=True)  # requests of a member that wait for its limits
-    http_queue_ms: int = field(default=240_000, kw_only=True)  # the longest such wait; Node's fetch gives up after 300 s
-    http_member_bodies_percent: int = field(default=25, kw_only=True)  # one member's share of `http_bodies_bytes_max`
-    http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # delay of a producer that repeats the same gap
-    http_keys_poll_ms: int = field(default=1_000, kw_only=True)  # interval at which key files are checked for changes
-    gateway_report_ms: int = field(default=5_000, kw_only=True)  # interval of a gateway's reports to the Supervisors
-    gateway_listed_ms: int = field(default=600_000, kw_only=True)  # how long a gateway stays listed after its last report
+    # Gateways, continued
+    http_bytes_per_s: int = field(default=8 * MIB, kw_only=True)  # Byte rate limit per user, unless the token sets one.
+    http_queued_max: int = field(default=1_024, kw_only=True)  # Maximum rate-limited requests queued per user.
+    http_queue_ms: int = field(default=240_000, kw_only=True)  # Maximum queue time. Node's fetch times out at 300 s.
+    http_member_bodies_percent: int = field(default=25, kw_only=True)  # One user's share of `http_bodies_bytes_max`.
+    http_repeated_gap_ms: int = field(default=1_000, kw_only=True)  # Delay for a producer that repeats the same gap.
+    http_keys_poll_ms: int = field(default=1_000, kw_only=True)  # Interval at which key files are checked for changes.
+    gateway_report_ms: int = field(default=5_000, kw_only=True)  # Interval of a gateway's reports to the Supervisors.
+    gateway_listed_ms: int = field(default=600_000, kw_only=True)  # Time a gateway stays listed after its last report.
     gateways_listed_max: int = field(default=1_024, kw_only=True)
 
-    # the client's submissions, continued
-    send_linger_ms: int = field(default=25, kw_only=True)  # the longest that a busy client delays a message of `send`
-    post_linger_ms: int = field(default=100, kw_only=True)  # the same while only messages of `post` are waiting
+    # Client submissions, continued
+    send_linger_ms: int = field(default=25, kw_only=True)  # Maximum time a busy client delays a message from `send`.
+    post_linger_ms: int = field(default=100, kw_only=True)  # Maximum delay while only messages from `post` are waiting.
 
-    # deprecated
+    # Deprecated
     redis_page_bytes: int = field(default=_Default(2 * MIB), kw_only=True)
     register_backoff_ms: int = field(default=_Default(10), kw_only=True)
     register_backoff_longest_ms: int = field(default=_Default(300), kw_only=True)
@@ -347,7 +347,7 @@ class Limits:
         self._check()
 
     def check(self) -> None:
-        """Deprecated: the constructor checks. Raises `InvariantBroken` unless the bounds fit each other."""
+        """Deprecated, because the constructor checks the limits. Raises `InvariantBroken` if they are inconsistent."""
         warn_deprecated("Limits.check()", "the constructor checks the bounds, so remove the call")
         self._check()
 
@@ -357,7 +357,7 @@ class Limits:
 
     @property
     def answer_s(self) -> float:
-        """How long a client's question is repeated before it fails with `Unavailable`."""
+        """The time in seconds for which a client retries a query before it raises `Unavailable`."""
         return 3 * self.request_timeout_ms / 1000
 
 
@@ -387,131 +387,125 @@ _DEPENDENT_DEFAULTS: Final[dict[str, Callable[[Limits, int], int]]] = {
     "ask_timeout_ms": lambda x, default: max(default, x.supervisor_silent_ms + 1),
     "register_move_ms": lambda x, default: max(default, x.register_round_ms + 1),
 }
-"""Fields whose default moves to the nearest value that fits the other bounds. A program that was written before such a field
+"""Fields whose default is adjusted to the nearest value consistent with the other limits. A program written before such a field
 existed cannot set it, and its limits must stay valid."""
 
 FITS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     ("every limit is positive", lambda x: all(getattr(x, name) > 0 for name in x.__slots__)),
-    # what fits what
+    # Sizes
     ("one body fits the outbox", lambda x: x.body_bytes_max < x.outbox_bytes_max),
     (
-        "a submission that one last body overfills fits a wire frame",
+        "a full submission plus one more body fits a wire frame",
         lambda x: x.submit_bytes_max + x.body_bytes_max + 64 * KIB <= x.wire_bytes_max,
     ),
     (
-        "a frame that one last run overfills stays within its bound",
+        "a full frame plus one more run stays within the frame limit",
         lambda x: x.frame_bytes_target + x.submit_bytes_max + x.body_bytes_max + 64 * KIB <= x.frame_bytes_max,
     ),
     ("a frame fits an append on the wire", lambda x: x.frame_bytes_max + 64 * KIB <= x.wire_bytes_max),
     ("a frame fits an empty journal file", lambda x: x.frame_bytes_max + 64 * KIB <= x.journal_file_bytes),
     ("a frame fits an empty segment on Redis", lambda x: x.frame_bytes_max + 64 * KIB <= x.redis_segment_bytes),
     (
-        "a page of history that one last run overfills fits a wire frame",
+        "a page of history plus one more run fits a wire frame",
         lambda x: x.history_bytes_max + x.submit_bytes_max + x.body_bytes_max + 64 * KIB <= x.wire_bytes_max,
     ),
     ("a page of sessions fits a wire frame", lambda x: x.records_sessions_max * 288 + 64 * KIB <= x.wire_bytes_max),
-    ("an entry of a store's index has 24 bits for a place inside a frame", lambda x: x.frame_bytes_max < 16 * MIB),
-    ("names that are asked for fit a wire frame", lambda x: x.states_names_max * 264 + 64 * KIB <= x.wire_bytes_max),
+    ("an offset within a frame fits the 24 bits of an index entry", lambda x: x.frame_bytes_max < 16 * MIB),
+    ("the names in a state lookup fit a wire frame", lambda x: x.states_names_max * 264 + 64 * KIB <= x.wire_bytes_max),
     (
-        "a page of states that one last session overfills fits a wire frame",
+        "a page of states plus one more session fits a wire frame",
         lambda x: x.history_bytes_max + x.states_names_max * 320 + 64 * KIB <= x.wire_bytes_max,
     ),
-    ("a handshake is a frame", lambda x: x.handshake_bytes_max <= x.wire_bytes_max),
+    ("a handshake fits a wire frame", lambda x: x.handshake_bytes_max <= x.wire_bytes_max),
     ("a value of the register fits a wire frame", lambda x: x.register_data_bytes_max + 4 * KIB <= x.wire_bytes_max),
-    # clocks and keys
-    ("clocks that count as the same do not let a key expire", lambda x: x.clock_tolerance_ms < x.key_honoured_ms),
-    ("two leaps can be joined", lambda x: x.clock_leaps_max >= 2),
-    ("the keys of a run fit what its bounds leave", lambda x: x.keyed_run_messages_max * 256 <= 32 * KIB),
-    ("a run's keys stay until it is numbered", lambda x: 2 * x.keyed_run_messages_max <= x.session_keys_hot_max),
-    ("a session's keys are some of all", lambda x: x.session_keys_hot_max <= x.keys_hot_max),
-    # a store
-    ("a merge makes fewer segments of them", lambda x: x.index_merge_segments_max >= 2),
-    ("what stays in memory is recent", lambda x: x.index_resting_bytes_max <= x.index_recent_bytes_max),
-    # reading
-    ("a subscription's page is a page", lambda x: x.page_messages_max <= x.history_messages_max),
-    ("a subscription's page is a page", lambda x: x.page_bytes_max <= x.history_bytes_max),
-    (
-        "what goes out live at once is no larger than a page: it fits the wire",
-        lambda x: x.credit_bytes_max <= x.history_bytes_max,
-    ),
-    # sessions in memory
+    # Clocks and keys
+    ("the clock tolerance is below a key's lifetime", lambda x: x.clock_tolerance_ms < x.key_honoured_ms),
+    ("at least two clock jumps are kept, so that they can be merged", lambda x: x.clock_leaps_max >= 2),
+    ("the keys of a run fit in 32 KiB", lambda x: x.keyed_run_messages_max * 256 <= 32 * KIB),
+    ("the key cache holds two runs", lambda x: 2 * x.keyed_run_messages_max <= x.session_keys_hot_max),
+    ("a session's keys fit the key cache", lambda x: x.session_keys_hot_max <= x.keys_hot_max),
+    # Stores
+    ("an index merge combines at least two segments", lambda x: x.index_merge_segments_max >= 2),
+    ("an idle index fits the index memory", lambda x: x.index_resting_bytes_max <= x.index_recent_bytes_max),
+    # Reading
+    ("a subscription's page fits a history page", lambda x: x.page_messages_max <= x.history_messages_max),
+    ("a subscription's page fits a history page", lambda x: x.page_bytes_max <= x.history_bytes_max),
+    ("a live delivery fits a history page, and therefore a wire frame", lambda x: x.credit_bytes_max <= x.history_bytes_max),
+    # The session cache
     ("one session leaves room for the senders of others", lambda x: 2 * x.session_senders_hot_max <= x.senders_hot_max),
     (
         "the sessions that readers wait for fit into memory",
         lambda x: x.loads_at_once_max * x.subscribe_sessions_max <= x.sessions_hot_max,
     ),
-    ("a session can be asked for with a sender", lambda x: x.states_names_max >= 2),
-    # the client
-    ("others are asked where a partition is before its connection is in doubt", lambda x: x.look_ms < x.ping_ms),
-    ("a silence is noticed when it has lasted long enough", lambda x: x.link_tick_min_ms < x.look_ms),
-    ("a connection is made again before its writer counts as silent", lambda x: x.old_route_ms < x.look_ms),
-    ("a connection that is used is the first to be found dead", lambda x: x.ping_ms + x.pong_ms <= x.ping_idle_ms),
-    ("a message's retry is not missed", lambda x: x.link_tick_ms <= RETRY_MS[0]),
-    ("somebody else is asked before the next look-up", lambda x: x.where_next_ms < x.look_ms),
-    ("a connection outlives the question that it was made for", lambda x: x.where_timeout_ms <= x.questions_kept_ms),
-    ("what is in flight is in the outbox", lambda x: x.in_flight_messages_max <= x.outbox_messages_max),
-    ("what is in flight is in the outbox", lambda x: x.in_flight_bytes_max <= x.outbox_bytes_max),
-    ("some lanes are idle and may be forgotten", lambda x: x.outbox_messages_max < x.lanes_max),
+    ("a state lookup fits a session and a sender", lambda x: x.states_names_max >= 2),
+    # Clients
+    ("a partition is looked up before its connection is pinged", lambda x: x.look_ms < x.ping_ms),
+    ("a connection ticks more often than it looks up its partition", lambda x: x.link_tick_min_ms < x.look_ms),
+    ("the old address is retried before the next lookup", lambda x: x.old_route_ms < x.look_ms),
+    ("a busy connection times out before an idle one is pinged", lambda x: x.ping_ms + x.pong_ms <= x.ping_idle_ms),
+    ("a connection ticks within the shortest retry delay", lambda x: x.link_tick_ms <= RETRY_MS[0]),
+    ("a second actor is queried before the next lookup", lambda x: x.where_next_ms < x.look_ms),
+    ("a connection outlives the query that it was opened for", lambda x: x.where_timeout_ms <= x.questions_kept_ms),
+    ("the messages in flight fit the outbox", lambda x: x.in_flight_messages_max <= x.outbox_messages_max),
+    ("the bytes in flight fit the outbox", lambda x: x.in_flight_bytes_max <= x.outbox_bytes_max),
+    ("some sender queues are idle and can be evicted", lambda x: x.outbox_messages_max < x.lanes_max),
     ("one submission may be in flight", lambda x: x.submit_bytes_max <= x.in_flight_bytes_max),
-    ("a machine that is back with another address gets no new stores", lambda x: x.machine_joined_ms >= x.ray_notice_ms),
-    # a writer and its stores
-    ("one frame may travel while another one is being stored", lambda x: x.frames_in_flight_max >= 2),
-    ("a writer is not silent because two pings were late", lambda x: 3 * x.writer_ping_ms < x.writer_silent_ms),
-    ("a wait is longer than a tick", lambda x: 2 * x.tick_ms <= x.fence_wait_ms),
-    ("a member is not slow because of a few ticks", lambda x: x.member_lag_ms >= 10 * x.tick_ms),
-    ("a log at rest says less", lambda x: x.writer_ping_ms <= x.writer_rest_ping_ms),
+    ("a machine that returns with a new address gets no new stores", lambda x: x.machine_joined_ms >= x.ray_notice_ms),
+    # A writer and its stores
+    ("one frame can be sent while another is being stored", lambda x: x.frames_in_flight_max >= 2),
+    ("a writer does not time out after two late heartbeats", lambda x: 3 * x.writer_ping_ms < x.writer_silent_ms),
+    ("the wait for a fence spans at least two ticks", lambda x: 2 * x.tick_ms <= x.fence_wait_ms),
+    ("the replica lag limit spans at least ten ticks", lambda x: x.member_lag_ms >= 10 * x.tick_ms),
+    ("an idle writer sends no more heartbeats than a busy one", lambda x: x.writer_ping_ms <= x.writer_rest_ping_ms),
+    ("an idle writer survives one late heartbeat", lambda x: x.writer_rest_ping_ms + x.writer_ping_ms <= x.writer_silent_ms),
+    ("a read is hedged well before its store counts as slow", lambda x: 2 * x.hedge_ms <= x.member_lag_ms),
+    ("a joining store may lag by a full window", lambda x: x.join_frames_max >= 2 * x.frames_in_flight_max),
+    ("a slow Redis server lags before it times out", lambda x: 2 * x.member_lag_ms <= x.redis_timeout_ms),
+    # The Supervisor
+    ("one late response to a ping is not a timeout", lambda x: 2 * x.supervisor_ping_ms < x.supervisor_silent_ms),
     (
-        "a writer at rest is not silent because a heartbeat was late",
-        lambda x: x.writer_rest_ping_ms + x.writer_ping_ms <= x.writer_silent_ms,
-    ),
-    ("who asks a store waits no longer for it than its writer does", lambda x: 2 * x.hedge_ms <= x.member_lag_ms),
-    ("a store that joins may be a window behind", lambda x: x.join_frames_max >= 2 * x.frames_in_flight_max),
-    ("a slow server is first a slow member, then a lost one", lambda x: 2 * x.member_lag_ms <= x.redis_timeout_ms),
-    # the Supervisor
-    ("one late answer to a ping is no silence", lambda x: 2 * x.supervisor_ping_ms < x.supervisor_silent_ms),
-    (
-        "a late peer is given more time, and its delay is remembered for longer than that",
+        "a late peer gets a longer timeout, and its delay is remembered for at least that long",
         lambda x: max(x.supervisor_silent_ms, x.writer_silent_ms) <= x.silence_longest_ms <= x.silence_remembered_ms,
     ),
-    ("a spare that falls silent is noticed before its time is over", lambda x: x.supervisor_silent_ms < x.supervisor_take_ms),
-    ("a spare that refused is ordered again before others give up", lambda x: x.supervisor_again_ms < x.supervisor_take_ms),
-    ("a lost actor is first looked for where it was", lambda x: x.supervisor_find_ms <= x.supervisor_ask_ray_ms),
-    ("a lost store is first looked for where it was", lambda x: x.store_find_ms <= x.store_ask_ray_ms),
-    # the register
-    ("a store of the register is not gone because of a late look", lambda x: 2 * x.register_look_ms < x.register_gone_ms),
+    ("a dead spare is detected before its takeover times out", lambda x: x.supervisor_silent_ms < x.supervisor_take_ms),
+    ("a failed takeover is retried within its timeout", lambda x: x.supervisor_again_ms < x.supervisor_take_ms),
+    ("a lost actor's last address is tried before Ray", lambda x: x.supervisor_find_ms <= x.supervisor_ask_ray_ms),
+    ("a lost store's last address is tried before Ray", lambda x: x.store_find_ms <= x.store_ask_ray_ms),
+    # The register
+    ("a voter is not replaced after one late check", lambda x: 2 * x.register_look_ms < x.register_gone_ms),
     ("the first back-off is the shortest", lambda x: x.register_backoff_ms <= x.register_backoff_longest_ms),
-    ("no back-off is longer than a silent round", lambda x: x.register_backoff_longest_ms <= x.register_round_ms),
-    ("an operation outlives a silent round", lambda x: 2 * x.register_round_ms <= x.register_wait_ms),
-    ("a move outlives a silent round", lambda x: x.register_round_ms < x.register_move_ms),
-    # handlers
-    ("a worker that waits for room is not silent", lambda x: 2 * x.feed_tick_ms < x.feed_silent_ms),
-    ("a call does not make its worker silent", lambda x: x.call_ms + x.worker_turn_ms < x.feed_tick_ms),
-    ("a checkpoint with all its names is a message", lambda x: x.checkpoint_sessions_max * 272 <= MIB - 64 * KIB),
+    ("no back-off exceeds a round's timeout", lambda x: x.register_backoff_longest_ms <= x.register_round_ms),
+    ("an operation outlasts two timed-out rounds", lambda x: 2 * x.register_round_ms <= x.register_wait_ms),
+    ("a change of voters outlasts a timed-out round", lambda x: x.register_round_ms < x.register_move_ms),
+    # Handlers
+    ("a paused worker does not time out", lambda x: 2 * x.feed_tick_ms < x.feed_silent_ms),
+    ("a handler call does not delay its worker's heartbeat", lambda x: x.call_ms + x.worker_turn_ms < x.feed_tick_ms),
+    ("a checkpoint with all its names fits a message", lambda x: x.checkpoint_sessions_max * 272 <= MIB - 64 * KIB),
     (
-        "a commit with its numbers and a traceback is a message",
+        "a commit with its numbers and a traceback fits a message",
         lambda x: x.commit_bytes_max + x.commit_targets_max * 272 + 4 * x.parked_text_max + 4 * KIB <= MIB,
     ),
-    # gateways
-    ("a part of a member's positions is a message", lambda x: x.positions_message_sessions_max * (6 * 255 + 32) <= MIB),
-    ("one member's positions fit into memory", lambda x: x.positions_sessions_max <= x.positions_kept_max),
-    ("one member leaves room for the bodies of others", lambda x: x.http_member_bodies_percent <= 50),
-    ("a stream that lives is not silent for the 25 s that the page waits", lambda x: x.sse_comment_ms <= 20_000),
-    # exports and commands
+    # Gateways
+    ("a batch of read positions fits a message", lambda x: x.positions_message_sessions_max * (6 * 255 + 32) <= MIB),
+    ("one user's positions fit into memory", lambda x: x.positions_sessions_max <= x.positions_kept_max),
+    ("one user leaves room for the bodies of others", lambda x: x.http_member_bodies_percent <= 50),
+    ("SSE keep-alives arrive within the web page's 25 s timeout", lambda x: x.sse_comment_ms <= 20_000),
+    # Exports and commands
     ("a part fits a file", lambda x: x.part_rows_max <= x.export_file_rows_max),
     ("a part fits a file", lambda x: x.part_bytes <= x.export_file_bytes),
-    ("who waits looks more than once", lambda x: x.wait_look_ms < x.ask_timeout_ms),
-    ("an actor that is only slow answers a command", lambda x: x.supervisor_silent_ms < x.ask_timeout_ms),
-    ("a command that was stopped has time to end Ray", lambda x: x.raylet_end_ms + x.process_end_ms < x.second_signal_ms),
+    ("a waiting command polls more than once", lambda x: x.wait_look_ms < x.ask_timeout_ms),
+    ("a command waits longer than the heartbeat timeout", lambda x: x.supervisor_silent_ms < x.ask_timeout_ms),
+    ("an interrupted command has time to stop Ray", lambda x: x.raylet_end_ms + x.process_end_ms < x.second_signal_ms),
 )
-"""What must be true of every `Limits`, in words and as a test."""
+"""The constraints that every `Limits` must satisfy, as (description, predicate) pairs."""
 
 DEFAULT_LIMITS = Limits()
 require(
     DEFAULT_LIMITS.strangers_max * DEFAULT_LIMITS.suspect_gap_ms < DEFAULT_LIMITS.handshake_timeout_ms,
-    "a stranger that waits is greeted in time",
+    "a throttled handshake starts before it times out",
 )
 
-# a system: what one set of settings may ask for
+# Upper bounds on a system's settings.
 COPIES_MAX = 7
 STORES_MAX = 64
-WORKERS_MAX = 1_024  # of one group of handlers
+WORKERS_MAX = 1_024  # per handler group

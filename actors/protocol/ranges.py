@@ -1,11 +1,9 @@
-"""A partition's record in the register: who writes the partition, and which stores hold which part of its log.
+"""A partition's record in the register: its current writer, and which stores hold which part of its log. Rules:
 
-Rules:
-
-1. A member is (store, incarnation); its name only says where to find it.
-2. Ranges begin at frame 1 and follow each other without a hole: each ends where the next one begins. The last one is open.
-3. The record says for certain what members hold of the closed ranges. What a member holds of the last one, it must be asked.
-4. A record is decoded whole, or `ProtocolError` is raised.
+1. A replica is identified by (store, incarnation); its name only locates it.
+2. Ranges start at frame 1 and are contiguous: each ends where the next begins. The last range is open-ended.
+3. The record is authoritative for what replicas hold of the closed ranges. For the last range, they must be queried.
+4. A record is decoded completely, or `ProtocolError` is raised.
 """
 
 from __future__ import annotations
@@ -18,11 +16,11 @@ import msgpack
 from trilogue.actors.protocol.errors import ProtocolError
 
 Identity = tuple[str, int]
-"""(store, incarnation)."""
+"""A store's UUID and incarnation."""
 
 
 class Member(NamedTuple):
-    """One store of a range: (`store`, `incarnation`) identify it, `name` says where to find it."""
+    """One replica of a range. (`store`, `incarnation`) identify it, and `name` locates it."""
 
     name: str
     store: str
@@ -30,24 +28,24 @@ class Member(NamedTuple):
 
     @property
     def identity(self) -> Identity:
-        """Its UUID and incarnation."""
+        """The store's UUID and incarnation."""
         return (self.store, self.incarnation)
 
     @property
     def key(self) -> str:
-        """Its identity as one word."""
+        """The identity as a single string."""
         return f"{self.store}.{self.incarnation}"
 
 
 class Range(NamedTuple):
-    """The frames from `first` on, up to the next range's first, are on every one of `members`."""
+    """A range of frames, from `first` up to the start of the next range, that is stored on all of `members`."""
 
     first: int
     members: tuple[Member, ...]
 
 
 class PartitionRecord(NamedTuple):
-    """A partition's writer and where its log is."""
+    """A partition's current writer and the location of its log."""
 
     epoch: int
     writer: str
@@ -56,17 +54,17 @@ class PartitionRecord(NamedTuple):
 
 
 def record_key(partition: int) -> str:
-    """The partition's key in the register."""
+    """Return the partition's key in the register."""
     return f"partition/{partition}"
 
 
 def is_member(member: Member, identity: Identity) -> bool:
-    """Whether the member has this identity. Another incarnation of the same store is not this member."""
+    """Return whether the replica has this identity. A different incarnation of the same store does not match."""
     return member.identity == identity
 
 
 def vouched(ranges: tuple[Range, ...], store: str, incarnation: int) -> list[tuple[int, int]]:
-    """The frames that this store certainly holds, as ordered intervals (both ends included): the closed ranges that name it."""
+    """Return the frames that this store certainly holds, as sorted inclusive intervals: the closed ranges that list it."""
     found: list[tuple[int, int]] = []
     for range_, following in pairwise(ranges):
         if any(is_member(member, (store, incarnation)) for member in range_.members):
@@ -78,7 +76,7 @@ def vouched(ranges: tuple[Range, ...], store: str, incarnation: int) -> list[tup
 
 
 def encode_record(record: PartitionRecord) -> bytes:
-    """The record's bytes. Raises `ProtocolError` for a record that could not be decoded again."""
+    """Encode a record. Raises `ProtocolError` if the result could not be decoded again."""
     fields = [record.epoch, record.writer, record.address, [[r.first, [list(m) for m in r.members]] for r in record.ranges]]
     _checked(fields)
     data: bytes = msgpack.packb(fields, use_bin_type=True)
@@ -86,7 +84,7 @@ def encode_record(record: PartitionRecord) -> bytes:
 
 
 def decode_record(data: bytes) -> PartitionRecord:
-    """The inverse of `encode_record`. Raises `ProtocolError`."""
+    """Decode the output of `encode_record`. Raises `ProtocolError`."""
     try:
         fields = msgpack.unpackb(data, use_list=True, raw=False)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
@@ -117,4 +115,4 @@ def _member(fields: Any) -> Member:
     match fields:
         case [str(name), str(store), int(incarnation)] if name and store and type(incarnation) is int and incarnation >= 0:
             return Member(name, store, incarnation)
-    raise ProtocolError("a member in a partition's record has an unknown shape")
+    raise ProtocolError("a replica in a partition's record has an unknown shape")

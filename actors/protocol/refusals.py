@@ -1,6 +1,6 @@
-"""Refusals of submitted runs: for wrong names, for bodies that are too large, or because no store answers.
+"""Builds refusals of submitted runs: for invalid names, oversized bodies, or unreachable stores.
 
-Each refusal says which number is expected next, so that the sender can go on.
+Each refusal carries the next expected number, so that the sender can continue.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _check_sender_id = lru_cache(SENDERS_CHECKED_MAX)(check_sender_id)  # One sender
 def stranger(
     session: str, sender_id: str, first_n: int, count: int, owns: Callable[[str], bool], partitions: int
 ) -> Refusal | None:
-    """Check the names of a session or sender that is used for the first time here. None: they are fine."""
+    """Validate the names of a session and sender on first use. Return a refusal, or None if they are valid."""
     try:
         check_session(session)
     except UsageError as error:
@@ -46,7 +46,7 @@ def too_large_text(size_bytes: int, body_bytes_max: int) -> str:
 def too_large(
     session: str, sender_id: str, first_n: int, bodies: list[bytes], body_bytes_max: int
 ) -> tuple[int, list[Refusal]]:
-    """How many messages come before the first that is too large; and the refusals of that one and of all after it."""
+    """Return the number of messages before the first oversized one, and refusals for that message and all later ones."""
     at = next(k for k, body in enumerate(bodies) if len(body) > body_bytes_max)
     text = too_large_text(len(bodies[at]), body_bytes_max)
     refusals = [Refusal(session, sender_id, first_n + at, 1, Code.MESSAGE_TOO_LARGE, text, first_n + at)]
@@ -57,13 +57,13 @@ def too_large(
 
 
 def unavailable(session: str, sender_id: str, n: int, count: int) -> Refusal:
-    """Refuse a run for now: no store says which numbers its session has."""
-    text = "no store could be asked how far the session is: it will be asked again"
+    """Refuse a run temporarily, because no store has reported the state of its session."""
+    text = "no store reported the session's state: the request will be retried"
     return Refusal(session, sender_id, n, count, Code.UNAVAILABLE, text, n)
 
 
 def not_next(session: str, sender_id: str, n: int, count: int, expected: int) -> Refusal:
-    """Refuse a run that would leave a gap; or, if its number is the expected one, because the session is closed."""
+    """Refuse a run that would leave a gap or, if it has the expected number, because the session is closed."""
     if n != expected:
         return Refusal(session, sender_id, n, count, Code.OUT_OF_ORDER, f"number {n} came where {expected} is next", expected)
     return Refusal(session, sender_id, n, count, Code.CLOSED, f"session {session!r} is closed: send to another one", n)

@@ -1,15 +1,15 @@
-"""*Relays*: single changes of a session, under the caller's own number, each with one answer. Pure.
+"""Mutations (`Relay`): single changes to a session, each with a number chosen by the caller and exactly one response. Pure.
 
-Gateways hand over what they are asked as relays, and so keep nothing. Rules, in the order in which they are applied:
+Gateways forward requests as mutations, which keeps them stateless. Rules, in the order in which they are applied:
 
-1. A session *exists* if it was created, or has messages, since it was last deleted. Each deletion begins a new *life*. A
-   producer has numbers of its own in each life, so its relay names the life that it means.
-2. A number is epoch · 2³² + count + 1. A sender may jump to the first number of a later epoch; then earlier epochs are *stale*.
-3. Any other number up to the sender's last one is a duplicate, whatever has become of the session.
-4. A relay with a content type needs a session that exists, and has that type or none. A closed session takes no new body.
-5. A number that would leave a gap is refused, and so is a relay whose `if_head` is not the session's last seq.
-6. A relay that is refused takes no number. One that is done takes one, also if it brings no message: so it is done once (G5).
-7. Its records are in one frame. It is answered when all records of its session are committed, also if it is refused (G1, G8).
+1. A session *exists* if it has been created or received messages since its last deletion. Each deletion starts a new *life*. A
+   producer has separate numbers in each life, so its mutation names the life that it refers to.
+2. A number is epoch · 2³² + count + 1. A sender may jump to the first number of a later epoch; earlier epochs become *stale*.
+3. Any other number up to the sender's last is a duplicate, regardless of the session's current state.
+4. A mutation with a content type needs an existing session with that type or no type. A closed session accepts no new body.
+5. A number that would leave a gap is refused, and so is a mutation whose `if_head` is not the session's last seq.
+6. A refused mutation consumes no number. An applied one consumes a number even without a message, so it is applied once (G5).
+7. Its records share one frame. The response, even a refusal, waits until all records of the session are committed (G1, G8).
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US,
 from trilogue.actors.protocol.messages import EDIT, REVISED, RUN, SKIP, TRIM, Alias, Gone, Numbered, Properties, Run
 
 LOOK, APPEND, CREATE, DELETE, REPLACE = range(5)
-"""The actions of a relay. LOOK changes nothing, and has no sender. REPLACE without a body erases."""
+"""The actions of a mutation. LOOK changes nothing and has no sender. REPLACE without a body erases the message."""
 ANY: Final = -1
 EPOCH_MAX: Final = 2**31 - 2
 
 
 class Relay(NamedTuple):
-    """One change. An APPEND or CREATE that `closes` ends the session, after its `body` if it has one."""
+    """One mutation of a session. An APPEND or CREATE with `closes` set closes the session, after appending `body` if
+    present."""
 
     session: str
     action: int = LOOK
@@ -41,21 +42,21 @@ class Relay(NamedTuple):
     closes: bool = False
     life: int = ANY
     if_head: int = ANY
-    seq: int = 0  # of the message to replace
-    of_anyone: bool = False  # whether that may be another sender's
+    seq: int = 0  # the message to replace
+    of_anyone: bool = False  # True if the replaced message may belong to another sender.
 
     @property
     def erases_anything(self) -> bool:
-        """Whether it also erases a trimmed message: that may still be on disk, and in exports."""
+        """True if the mutation can also erase a trimmed message, which may still be on disk and in exports."""
         return self.of_anyone and self.body is None
 
 
 class Outcome(IntEnum):
-    """A relay's outcome. Only DONE has changed anything."""
+    """The outcome of a mutation. Only DONE means that something changed."""
 
     DONE = 0
-    DUPLICATE = 1  # it was done before
-    OTHER_BODY = 2  # its number was used for something else
+    DUPLICATE = 1  # The mutation was applied earlier.
+    OTHER_BODY = 2  # The number was used for a different mutation.
     OTHER_LIFE = 3
     STALE = 4
     GAP = 5
@@ -63,14 +64,14 @@ class Outcome(IntEnum):
     MISSING = 7
     CLOSED = 8
     OTHER_TYPE = 9
-    OVERTAKEN = 10  # `if_head`
-    NOT_OWN = 11  # the message to replace is another sender's
+    OVERTAKEN = 10  # `if_head` is not the session's last seq.
+    NOT_OWN = 11  # The message to replace belongs to another sender.
     UNAVAILABLE = 12
-    TOO_LARGE = 13  # for now: the writer or one of its stores is older than version 6
+    TOO_LARGE = 13  # Temporary: the writer or one of its stores is older than wire version 6.
 
 
 class Relayed(NamedTuple):
-    """The answer to a relay, with the session as it is afterwards. `seq` is that of its message; 0: there is none."""
+    """The response to a mutation, with the session's resulting state. `seq` is that of its message, or 0 if it has none."""
 
     outcome: int
     seq: int = 0
@@ -80,17 +81,17 @@ class Relayed(NamedTuple):
 
     @property
     def exists(self) -> bool:
-        """Whether the session exists (rule 1)."""
+        """True if the session exists (rule 1)."""
         return bool(self.properties.content_type) or self.head > self.properties.after
 
 
 def number_of(epoch: int, count: int) -> int:
-    """The number of the relay that has `count` others before it in this epoch."""
+    """Return the number of the mutation that has `count` predecessors in `epoch`."""
     return epoch * EPOCH_NUMBERS + count + 1
 
 
 def split_number(n: int) -> tuple[int, int]:
-    """The inverse of `number_of`."""
+    """Split a mutation's number into (epoch, count); the inverse of `number_of`."""
     return divmod(n - 1, EPOCH_NUMBERS)
 
 
@@ -99,7 +100,7 @@ _N_MAX: Final = (EPOCH_MAX + 1) * EPOCH_NUMBERS
 
 
 def relay_of(item: Any, limits: Limits) -> Relay:
-    """The relay in an array; its names are not checked. Raises `ProtocolError`."""
+    """Parse a mutation from an array, without validating its names. Raises `ProtocolError`."""
     if type(item) is list and [*map(type, item)] in _SHAPES:
         relay = Relay._make(item)
         if relay.action == LOOK:
@@ -110,11 +111,11 @@ def relay_of(item: Any, limits: Limits) -> Relay:
             and len(kind := relay.content_type) <= CONTENT_TYPE_BYTES_MAX and kind.isascii() and kind.isprintable()
         ):  # fmt: skip
             return relay
-    raise ProtocolError("a relay has an unknown shape")
+    raise ProtocolError("a mutation has an unknown shape")
 
 
 def decide(relay: Relay, head: int, last_n: int, properties: Properties, now_us: int) -> tuple[Relayed, list[tuple[Any, ...]]]:
-    """The answer to a relay, and the records to log."""
+    """Apply a mutation to a session's state. Return the response and the records to log."""
     before = Relayed(0, 0, head, last_n, properties)
     session, action, sender_id, n, sent_at_us, body = relay[:6]
     if action == LOOK:
@@ -170,9 +171,9 @@ def types_match(one: str, other: str) -> bool:
 
 
 def compared(relay: Relay, duplicate: Relayed, original: Numbered) -> Relayed:
-    """The answer to a duplicate, from the log's record of its number. A body that is gone counts as the same.
+    """Return the response to a duplicate by comparing it with the logged original. A removed body counts as equal.
 
-    If the time of sending is the same, too, it is this very relay, whose first answer was lost: then it is DONE.
+    If the send time matches too, this is a retry of the same request whose response was lost, so the outcome is DONE.
     """
     has_message = relay.body is not None and relay.action in (APPEND, CREATE)
     if isinstance(original, Alias) or has_message != isinstance(original, Run | Gone):

@@ -1,6 +1,6 @@
-"""The events and effects of a partition's writer, which ``writer``, ``takeover`` and ``log`` share.
+"""The events and effects of a partition's writer, shared by ``writer``, ``takeover`` and ``log``.
 
-A store is named by its key: its UUID and incarnation as one word.
+A store is identified by its key, a string that combines its UUID and incarnation.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from trilogue.actors.protocol.vocabulary import Code, FenceAnswer
 
 
 class Proposed(NamedTuple):
-    """Make a frame of this payload, which has `records` records. Only allowed while `LogWriter.has_room`."""
+    """A payload of `records` records is ready to become a frame. This is allowed only while `LogWriter.has_room`."""
 
     payload: bytes
     records: int
 
 
 class Stored(NamedTuple):
-    """A store has all frames up to `upto`, which has this CRC, on its disk. They were sent by the writer of `epoch`."""
+    """A store has persisted all frames up to `upto`, sent by the writer of `epoch`. `crc` is the CRC of frame `upto`."""
 
     store: str
     epoch: int
@@ -40,35 +40,33 @@ class NotStored(NamedTuple):
 
 
 class StoreUp(NamedTuple):
-    """A store is connected: a member, or one that could become a member. Stores on the same `machine` can be lost together; "":
-    it is not known.
-    """
+    """A replica or spare store has connected. Stores on the same `machine` ("" if unknown) can fail together."""
 
     member: Member
     machine: str = ""
 
 
 class StoreLost(NamedTuple):
-    """The connection to a store is gone."""
+    """The connection to a store was lost."""
 
     store: str
 
 
 class Wished(NamedTuple):
-    """The user's wishes for the members have changed."""
+    """The desired replication settings have changed."""
 
     wish: Wish
 
 
 class Fenced(NamedTuple):
-    """A member obeys this writer, and holds what `answer` says."""
+    """A replica has accepted this writer's fence. `answer` describes the frames that it holds."""
 
     store: str
     answer: FenceAnswer
 
 
 class Joined(NamedTuple):
-    """A store has joined under the number of a change, and holds what `answer` says."""
+    """A store has completed the join with this `number`. `answer` describes the frames that it holds."""
 
     store: str
     number: int
@@ -76,16 +74,15 @@ class Joined(NamedTuple):
 
 
 class Settled(NamedTuple):
-    """The compare-and-set has its outcome: the record is this writer's, with this version; or it is not, and `text` says
-    why.
-    """
+    """The compare-and-set has finished: it succeeded with `version` if `text` is empty, and otherwise `text` gives the
+    reason."""
 
     version: int
     text: str = ""
 
 
 class Filled(NamedTuple):
-    """The copying that `Backfill` asked for has ended: the store has all frames from `base` on."""
+    """The copy requested by `Backfill` has finished: the store holds all frames from `base` onward."""
 
     number: int
     store: str
@@ -93,13 +90,12 @@ class Filled(NamedTuple):
 
 
 class Idle(NamedTuple):
-    """Nothing has been waiting for a while."""
+    """No records have been waiting to be written for a while."""
 
 
 class Tick(NamedTuple):
-    """Time has passed. Comes every `tick_ms`; while the log is at rest, every `writer_rest_ping_ms` and before any other event.
-    `now_ms` is how long this process has been looking for its stores.
-    """
+    """A timer event, sent every `tick_ms`. While the log is idle, it is sent every `writer_rest_ping_ms` and before any other
+    event. `now_ms` is the time since this process started connecting to its stores."""
 
     now_ms: int
 
@@ -115,22 +111,20 @@ class SendFrames(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """All frames up to `upto` are on every member's disk."""
+    """All frames up to `upto` are persisted on every replica."""
 
     upto: int
 
 
 class AskFence(NamedTuple):
-    """Ask the member to obey this writer's epoch; answered by `Fenced`."""
+    """Request the replica to obey this writer's epoch. The response is `Fenced`."""
 
     store: str
     epoch: int
 
 
 class AskJoin(NamedTuple):
-    """Ask the store to join at the frame `first`; answered by `Joined`. According to the record, it has the frames in
-    `intervals`.
-    """
+    """Request the store to join at frame `first`; the response is `Joined`. The record credits it with `intervals`."""
 
     store: str
     number: int
@@ -140,17 +134,14 @@ class AskJoin(NamedTuple):
 
 
 class CompareAndSet(NamedTuple):
-    """Write `record` into the register if the version there is `version`; answered by `Settled`, however long it takes."""
+    """Write `record` to the register if its current version is `version`. The response is `Settled`, with no timeout."""
 
     version: int
     record: PartitionRecord
 
 
 class Backfill(NamedTuple):
-    """Copy the frames from `first` to `last`, newest first, to the store, from the first of `sources` that has them.
-
-    Answered by `Filled`.
-    """
+    """Copy frames `first` … `last` to the store, newest first, from the first source with them. The response is `Filled`."""
 
     number: int
     store: str
@@ -160,7 +151,7 @@ class Backfill(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """This writer has ended, and so must its process if it has a log. `text` says why."""
+    """The writer has stopped for the reason in `text`. If it has a log, its process must exit."""
 
     text: str
 
@@ -170,7 +161,7 @@ Effect = SendFrames | Committed | AskFence | AskJoin | CompareAndSet | Backfill 
 
 
 class Frame(NamedTuple):
-    """A frame that may still have to be sent."""
+    """A frame that the writer keeps because it may still have to send it."""
 
     frame_index: int
     crc: int

@@ -1,12 +1,10 @@
-"""Answers retries, by comparing them with the records that the log has for their numbers (G5).
+"""Responds to retries by comparing them with the log's records for the same numbers (G5). Rules:
 
-Rules:
-
-1. If the body is the same, the answer is the original's seq. For a number that was given up it is seq 0, whatever the body is;
-   for an alias, the seq that it stands for, marked `REPEATED_KEY`. If the original was trimmed, there is no body to compare,
-   and the answer is the original's seq.
-2. A message with another body is refused for good; the others of its run are not.
-3. If no store could be read, the retry is refused for now.
+1. A retry with the same body is acked with the original's seq. An abandoned number is acked with seq 0 regardless of the body,
+   and an alias with the seq that it refers to, marked `REPEATED_KEY`. If the original was trimmed, there is no body to compare,
+   and the retry is acked with the original's seq.
+2. A message with a different body is refused permanently. The other messages of its run are not affected.
+3. If no store could be read, the retry is refused temporarily.
 """
 
 from __future__ import annotations
@@ -19,10 +17,10 @@ from trilogue.actors.protocol.vocabulary import REPEATED_KEY, Code
 
 
 def answers_of(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
-    """The answers to `retry`; `records` is None when no store could be read."""
+    """Return the responses to `retry`. `records` is None if no store could be read."""
     session, sender_id = retry.session, retry.sender_id
     if records is None:
-        text = "no store could be read to answer a retry: it will be asked again"
+        text = "no store could be read to check a retry: the request will be retried"
         count = len(retry.bodies)
         refusal = Refusal(session, sender_id, retry.first_n, count, Code.UNAVAILABLE, text, retry.first_n)
         return [Refused(retry.source, [refusal])]
@@ -42,13 +40,13 @@ def answers_of(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
     acks: list[tuple[str, str, int, int, int, int]] = []
     refusals: list[Refusal] = []
     for n, body in enumerate(retry.bodies, retry.first_n):
-        require(n in originals, f"number {n} of {sender_id!r} in {session!r} was given out but is not in the log")
+        require(n in originals, f"number {n} of {sender_id!r} in {session!r} was assigned but is not in the log")
         seq, stored = originals[n]
         duplicate = REPEATED_KEY if n in aliases else True
         said = digest_of(body) if n in aliases and body is not None else body
         if stored is not None and said is not None and said != stored:
-            text = f"number {n} of this outbox was used for another message, for the outbox was copied or restored: "
-            text += "this message was not stored; send it again, and it goes under a new id"
+            text = f"number {n} of this outbox was used for another message, because the outbox was copied or restored: "
+            text += "this message was not stored; send it again, and it is sent under a new id"
             refusals.append(Refusal(session, sender_id, n, 1, Code.CONFLICTING_RETRY, text, n))
             continue
         if acks and seq:

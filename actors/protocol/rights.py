@@ -1,13 +1,13 @@
-"""What the holder of a token with rights may do, and how much of it. Pure.
+"""Authorization and rate limits for tokens with restricted rights. Pure.
 
-The system's own token may do everything. Any other one names a *principal*, and has `Rights`. Rules:
+The system's own token may do everything. Any other token names a *principal* and carries `Rights`. Rules:
 
-1. Only what is named here is allowed: a new message is forbidden until somebody adds it.
-2. Patterns are those of a shell (`room-*`). Reserved sessions are never written or trimmed, and read only by a pattern that
-   begins with their prefix. A member's read positions belong to whoever may send under its name, whatever the patterns say.
-   Closing or deleting a session needs the right to trim it, and so does editing a message of another sender.
-3. A request that names several sessions needs the right for all of them. Submitted runs are judged one by one.
-4. A principal that has used more than its rates allow waits. Nothing is refused for that.
+1. Only the messages listed here are allowed, so a new message type is forbidden until it is added.
+2. Patterns are shell globs (`room-*`). Reserved sessions can never be written or trimmed, and can be read only with a pattern
+   that starts with their prefix. A user's read positions are accessible to any token that may send under that user's name,
+   regardless of patterns. Closing or deleting a session, or editing another sender's message, requires the right to trim.
+3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually.
+4. A principal that exceeds its rates is delayed, not refused.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ NEEDS_ALL: Final = "use the system's own token (DATA/token)"
 
 @dataclass(frozen=True, slots=True)
 class Rights:
-    """The rights of the principal `name`: patterns of sessions to `read`, `write` and `trim`, and of the `senders` under which
-    it writes (none: its own name). `watch` allows status, metrics and logs.
+    """The rights of the principal `name`: patterns for the sessions that it may `read`, `write` and `trim`, and for the
+    `senders` that it may write as (by default its own name). `watch` grants access to status, metrics and logs.
 
-    The bounds hold in each actor, for all connections of this name together. A request counts once for each session or run that
-    it names; bytes count in both directions. The token ends at the Unix time `expires_s` (0: never).
+    The limits apply per actor, across all connections with this name. A request counts once for each session or run that it
+    names, and bytes count in both directions. The token expires at the Unix time `expires_s`, or never if that is 0.
     """
 
     name: str
@@ -50,7 +50,8 @@ class Rights:
     expires_s: int = field(default=0, compare=False)
 
     def refusal(self, message: list[Any]) -> str:
-        """Why this message is forbidden; empty if it is not. Runs are left to `write_refusal`. Raises `ProtocolError`."""
+        """Return why a message is forbidden, or "" if allowed. `write_refusal` checks submitted runs. Raises
+        `ProtocolError`."""
         match message:
             case [Say.SUBMIT | Say.GIVE_UP | Say.CREDIT | Say.UNSUBSCRIBE | Say.PING, *_] | [Say.WHERE, _]:
                 return ""
@@ -76,7 +77,7 @@ class Rights:
         return f"the token of {self.name} may not do this: {NEEDS_ALL}"
 
     def run_refusal(self, run: Any) -> str:
-        """As `write_refusal`, for a run, or a number that is given up. Raises `ProtocolError`."""
+        """Like `write_refusal`, for a submitted run or an abandoned number. Raises `ProtocolError`."""
         session, sender_id = _first_two(run)
         if type(sender_id) is not str:
             raise ProtocolError("a sender's name has an unknown shape")
@@ -86,11 +87,11 @@ class Rights:
         return self.write_refusal(session, sender_of(sender_id))
 
     def write_refusal(self, session: str, sender: str) -> str:
-        """Why it may not write to this session under this name; empty if it may."""
+        """Return why the principal may not write to `session` as `sender`, or "" if it may."""
         return self._refusal("write", [session]) or self._sender_refusal(sender)
 
     def relay_refusal(self, relay: Relay, sender: str) -> str:
-        """Why it may not relay this; empty if it may. Whose message it replaces is for the SessionActor to find out."""
+        """Return why the mutation is forbidden, or "" if allowed. The SessionActor checks who owns a replaced message."""
         session = relay.session
         if relay.action == LOOK:
             return self._refusal("read", [session])
@@ -99,7 +100,7 @@ class Rights:
         return self.write_refusal(session, sender) or (self._refusal("trim", [session]) if relay.closes else "")
 
     def may(self, what: str) -> Callable[[str], object]:
-        """A function that says whether it may "read", "write" or "trim" a session."""
+        """Return a predicate that tests whether the principal may "read", "write" or "trim" (`what`) a given session."""
         patterns = (*getattr(self, what),)
         matches = _matcher(patterns)
 
@@ -141,19 +142,19 @@ def _first_two(item: Any) -> tuple[Any, Any]:
 
 
 def requests_in(message: list[Any]) -> int:
-    """As how many requests a message counts."""
+    """Return the number of requests that a message counts as for rate limiting."""
     return max(1, sum(len(item) for item in message if type(item) is list))
 
 
 class Budget:
-    """How long a principal must wait. Each rate has a time up to which it is used up (the generic cell rate algorithm)."""
+    """Rate-limits a principal with the generic cell rate algorithm: each rate tracks the time up to which it is used up."""
 
     def __init__(self, limits: Limits, burst_ms: int = 0) -> None:
         self._burst_s, self._time_share = (burst_ms or limits.principal_burst_ms) / 1000, limits.principal_time_percent / 100
         self._used_upto_s = [0.0, 0.0, 0.0]
 
     def spend(self, rights: Rights, now_s: float, *, requests: int = 0, size_bytes: int = 0, work_s: float = 0.0) -> None:
-        """It has made these requests, these bytes came or went, and the actor has worked for it for so long."""
+        """Charge the principal for requests, for bytes sent or received, and for `work_s` seconds of the actor's time."""
         used_s = self._used_upto_s
         if requests:
             used_s[0] = max(used_s[0], now_s) + requests / rights.requests_per_s
@@ -163,9 +164,9 @@ class Budget:
             used_s[2] = max(used_s[2], now_s) + work_s / self._time_share
 
     def wait_s(self, now_s: float) -> float:
-        """How long until its next message is taken; 0: now."""
+        """Return the seconds until the principal's next message may be read, or 0 if it may be read now."""
         return max(0.0, self.owed_s(now_s) - self._burst_s)
 
     def owed_s(self, now_s: float) -> float:
-        """How long until it is as if the principal had done nothing."""
+        """Return the seconds until the principal's budget is fully replenished."""
         return max(0.0, max(self._used_upto_s) - now_s)

@@ -1,14 +1,12 @@
-"""Decides whether a silent peer is gone, or only late.
+"""A failure detector: decides whether an unresponsive peer is dead or only late. Rules:
 
-Rules:
+1. A process counts only the time during which it was running itself (`AwakeTime`), because a paused or busy process cannot
+   receive heartbeats.
+2. Any message from the peer counts as a heartbeat.
+3. A peer is dead after `silent_ms` without a heartbeat. If its heartbeats were late during the last 10 to 20 s, it may just be
+   busy, so the timeout grows to three times the longest delay, up to `silence_longest_ms`.
 
-1. A process counts only the time in which it ran itself (`AwakeTime`): one that was stopped or busy has heard nothing for that
-   reason.
-2. Any message from the peer is a sign of life.
-3. A peer is gone after `silent_ms` without a sign. If its signs came late during the last 10 to 20 s, it may be silent for
-   three times the longest delay, but at most for `silence_longest_ms`: it may only be busy.
-
-Time is passed in, in ms. A wrong decision costs time, never a message.
+The caller passes in the time, in ms. A wrong decision costs time, but never loses a message.
 """
 
 from __future__ import annotations
@@ -21,7 +19,8 @@ DELAYS_WAITED: Final = 3
 
 
 class AwakeTime:
-    """The time in which this process ran. It looks at the clock every `look_ms`; of a longer gap, only twice that counts."""
+    """Measures how long this process has been running. It is updated every `look_ms`; a longer gap counts as twice that at
+    most."""
 
     __slots__ = ("_gap_ms_max", "_now_ms", "_rest_ms", "ms")
 
@@ -32,11 +31,11 @@ class AwakeTime:
         self._rest_ms = 0
 
     def rest(self, rest_ms: int) -> None:
-        """The process sleeps on purpose: the next look at the clock may come `rest_ms` later."""
+        """Announce an intentional sleep, so that the next update may arrive up to `rest_ms` later."""
         self._rest_ms = rest_ms
 
     def pass_to(self, now_ms: int) -> int:
-        """Look at the clock, which shows `now_ms`. Returns for how long the process did not run since the last look."""
+        """Advance to `now_ms`. Return how many ms the process was stalled since the previous update."""
         passed, self._now_ms = now_ms - self._now_ms, now_ms
         counted = min(passed, self._gap_ms_max + self._rest_ms)
         self._rest_ms = 0
@@ -45,7 +44,7 @@ class AwakeTime:
 
 
 class Silence:
-    """How long one peer has been silent. It gives a sign every `sign_every_ms` when all is well."""
+    """Tracks the heartbeats of one peer, which normally sends one every `sign_every_ms`."""
 
     __slots__ = (
         "_delay_ms", "_delay_ms_before", "_heard_ms", "_longest_ms", "_period_ms", "_remembered_ms", "_sign_every_ms",
@@ -56,10 +55,10 @@ class Silence:
         self._silent_ms, self._sign_every_ms = silent_ms, sign_every_ms
         self._longest_ms, self._remembered_ms = limits.silence_longest_ms, limits.silence_remembered_ms
         self._heard_ms = self._period_ms = now_ms
-        self._delay_ms = self._delay_ms_before = 0.0  # the longest delays of this period, and of the one before
+        self._delay_ms = self._delay_ms_before = 0.0  # the longest delays in the current and the previous period
 
     def heard(self, now_ms: float) -> None:
-        """The peer gave a sign of life."""
+        """Record a heartbeat from the peer."""
         delay_ms = now_ms - self._heard_ms - self._sign_every_ms
         self._heard_ms = now_ms
         if now_ms - self._period_ms >= self._remembered_ms:
@@ -71,14 +70,14 @@ class Silence:
 
     @property
     def patience_ms(self) -> int:
-        """How long the peer may be silent now."""
+        """The peer's current heartbeat timeout."""
         delay_ms = max(self._delay_ms, self._delay_ms_before)
         return int(min(max(self._silent_ms, DELAYS_WAITED * delay_ms), self._longest_ms))
 
     def ms(self, now_ms: float) -> int:
-        """How long the peer has been silent."""
+        """Return the time since the peer's last heartbeat."""
         return int(now_ms - self._heard_ms)
 
     def is_gone(self, now_ms: float) -> bool:
-        """Whether the peer has been silent for too long to be only late."""
+        """Return whether the peer's heartbeat timeout has expired."""
         return now_ms - self._heard_ms >= self.patience_ms

@@ -1,14 +1,13 @@
-"""What a store does with the requests of writers: APPEND, FENCE, JOIN and FILL.
+"""Decides how a store handles the APPEND, FENCE, JOIN and FILL requests of writers.
 
 ``holdings`` has the rules for a single partition's frames. Rules:
 
 1. A store obeys only the writer that it is fenced to. It accepts a fence with a higher epoch, or the same (epoch, writer)
-   again. A join is a fence, too. Within a fence each join's number is obeyed once, and a lower one is refused.
-2. If a writer sends a frame again that the store has, the answer is yes.
-3. All that was handed to the journal before must be on disk before a yes leaves, or an answer to a fence, a join or a fill
-   (`after_sync`).
-4. `committed_upto` in a frame is true of the chain that ends in this frame, and of no other.
-5. A store that has lost something cannot tell what it once held, until it is joined again. "Cannot tell" is not "does not have"
+   again. A join is also a fence. Within a fence, each join number is applied once, and a lower number is refused.
+2. If a writer resends a frame that the store already has, the store confirms it.
+3. All earlier journal writes must be on disk before a confirmation, or a response to FENCE, JOIN or FILL (`after_sync`).
+4. A frame's `committed_upto` applies only to the chain that ends in that frame.
+5. A store that has lost data is uncertain of what it held until it is joined again. "Uncertain" does not mean "does not have"
    (BookKeeper BP-46, #2908; ``holdings``, rule 8).
 """
 
@@ -25,11 +24,11 @@ from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.vocabulary import STORED, Code, Say, StoreView
 
-_new = tuple.__new__  # a `NamedTuple` without its own `__new__`: 0.15 µs instead of 0.3
+_new = tuple.__new__  # Builds a `NamedTuple` without its Python-level `__new__`: 0.15 µs instead of 0.3.
 
 
 class AppendAsked(NamedTuple):
-    """A writer sends frames."""
+    """A writer's request to append frames."""
 
     source: Any
     partition: int
@@ -39,7 +38,7 @@ class AppendAsked(NamedTuple):
 
 
 class FenceAsked(NamedTuple):
-    """A writer asks the store to obey it."""
+    """A writer's request that the store obey it from now on."""
 
     source: Any
     request_id: int
@@ -50,7 +49,7 @@ class FenceAsked(NamedTuple):
 
 
 class JoinAsked(NamedTuple):
-    """A writer makes the store a member, from the frame `first` on. According to the record, it has those in `intervals`."""
+    """A writer's request that the store become a replica from frame `first` onward. The record credits it with `intervals`."""
 
     source: Any
     request_id: int
@@ -65,7 +64,7 @@ class JoinAsked(NamedTuple):
 
 
 class FillAsked(NamedTuple):
-    """A writer sends frames that are missing here (`PartitionState.lacks`)."""
+    """A writer's request to backfill frames that the store is missing (`PartitionState.lacks`)."""
 
     source: Any
     request_id: int
@@ -76,7 +75,7 @@ class FillAsked(NamedTuple):
 
 
 class WriteFrame(NamedTuple):
-    """Append the frame to the journal. It replaces the partition's frame `frame_index`, if there was one."""
+    """Append the frame to the journal. It supersedes any existing frame of the partition at `frame_index`."""
 
     partition: int
     frame_index: int
@@ -91,8 +90,8 @@ class WriteFence(NamedTuple):
 
 
 class WriteJoin(NamedTuple):
-    """Append the join to the journal. Of the frames below `first`, only those in `kept` are left (None: nothing was cut). The
-    chain begins at `base` then."""
+    """Append the join to the journal. Below `first`, only the frames in `kept` remain, or all frames if `kept` is None.
+    Afterwards the chain starts at `base`."""
 
     partition: int
     fence: Fence
@@ -105,7 +104,7 @@ class WriteJoin(NamedTuple):
 
 
 class WriteFill(NamedTuple):
-    """Append a frame that was missing to the journal. With it, the chain begins at `base`."""
+    """Append a backfilled frame to the journal. Afterwards the chain starts at `base`."""
 
     partition: int
     frame_index: int
@@ -114,7 +113,7 @@ class WriteFill(NamedTuple):
 
 
 class Tell(NamedTuple):
-    """Send `message` to `source`: at once, or when all earlier effects are on disk."""
+    """Send `message` to `source`: immediately or, with `after_sync`, once all earlier writes are on disk."""
 
     source: Any
     message: list[Any]
@@ -136,7 +135,7 @@ class StoreState:
         self._doubts = False
 
     def handle(self, event: Event) -> list[Effect]:
-        """Decide on one request. Raises `ProtocolError` for a malformed frame, and changes nothing then."""
+        """Process one request and return its effects. A malformed frame raises `ProtocolError` and changes nothing."""
         if isinstance(event, AppendAsked):
             return self._append(event)
         if isinstance(event, FenceAsked):
@@ -144,18 +143,18 @@ class StoreState:
         return self._join(event) if isinstance(event, JoinAsked) else self._fill(event)
 
     def partition(self, partition: int) -> PartitionState:
-        """The partition's state, made when it is first needed."""
+        """Return the partition's state, creating it on first use."""
         state = self.partitions.get(partition)
         if state is None:
             state = self.partitions[partition] = PartitionState(certain=not self._doubts)
         return state
 
     def view(self, partition: int) -> StoreView:
-        """The answer to INSPECT."""
+        """Return the response to INSPECT."""
         state = self.partition(partition)
         return StoreView(state.highest_epoch, state.last_index)
 
-    # ------------------------------------------------------------------ deciding
+    # ------------------------------------------------------------------ requests
 
     def _append(self, event: AppendAsked) -> list[Effect]:
         partition, epoch = event.partition, event.epoch
@@ -185,10 +184,10 @@ class StoreState:
         return effects
 
     def _checked(self, event: AppendAsked | FillAsked) -> list[tuple[Header, bytes]]:
-        """Check all frames, and return them with their headers. Raises `ProtocolError` if one may not be sent here."""
+        """Validate all frames and return (header, frame) pairs. Raises `ProtocolError` if a frame does not belong here."""
         log_id, frame_bytes_max = self._log_id, self._limits.frame_bytes_max
         checked = []
-        decode = decode_frame if isinstance(event, AppendAsked) else header_of  # what is copied may be compacted
+        decode = decode_frame if isinstance(event, AppendAsked) else header_of  # Backfilled frames may be compacted.
         for frame in event.frames:
             header = decode(frame, frame_bytes_max)
             if header.log_id != log_id or header.partition != event.partition or header.flags:
@@ -220,7 +219,7 @@ class StoreState:
         state.obey(fence)
         asked = event.number, event.first, event.prev_crc, event.intervals
         kept = state.join(*asked)
-        if kept is None:  # write down how far the log goes: that must be known even if earlier records go bad
+        if kept is None:  # Record where the log ends, because that must be known even if earlier records are corrupted.
             asked = event.number, state.last_index + 1, state.last_crc, [(1, state.last_index)]
         write = WriteJoin(event.partition, fence, *asked, kept, state.base)
         return [write, self._answer(event, list(state.answer()))]
@@ -236,7 +235,7 @@ class StoreState:
         return [*effects, self._answer(event, self.lacks(event.partition))]
 
     def lacks(self, partition: int) -> list[int]:
-        """The answer to LACKS and FILL: [base of the chain, index and CRC of the next missing frame]; index 0: none is."""
+        """Return the response to LACKS and FILL: [chain base, index and CRC of the next missing frame, or 0 and 0 if none]."""
         state = self.partition(partition)
         return [state.base, *(state.lacks or (0, 0))]
 
@@ -256,35 +255,35 @@ class StoreState:
     def _not_stored(event: AppendAsked, code: Code, text: str) -> Tell:
         return Tell(event.source, [Say.NOT_STORED, event.partition, event.epoch, int(code), text], after_sync=False)
 
-    # ------------------------------------------------------------------ rebuilding
+    # ------------------------------------------------------------------ journal replay
 
     def replay_frame(self, header: Header) -> None:
-        """A frame of the journal, in order."""
+        """Replay a frame. All records must be replayed in journal order."""
         self.partition(header.partition).take(header)
 
     def replay_fence(self, partition: int, fence: Fence) -> None:
-        """A fence of the journal, in order; also those that are repeated at the start of each file."""
+        """Replay a fence, including the copies at the start of each journal file."""
         self.partition(partition).obey(fence)
 
     def replay_join(
         self, partition: int, fence: Fence, number: int, first: int, prev_crc: int, intervals: Iterable[Interval]
     ) -> list[Interval] | None:
-        """A join of the journal, in order. Returns what was `kept`, as in `WriteJoin`."""
+        """Replay a join. Return the intervals that were kept, as in `WriteJoin.kept`."""
         state = self.partition(partition)
         state.obey(fence)
         return state.join(number, first, prev_crc, intervals)
 
     def replay_fill(self, header: Header) -> None:
-        """A frame of the journal that was filled in, in order."""
+        """Replay a backfilled frame."""
         taken = self.partition(header.partition).fill(header)
-        require(taken, "frame {} was filled in where it is not wanted", header.index)
+        require(taken, "frame {} was backfilled but was not missing", header.index)
 
     def replay_incarnation(self) -> None:
-        """The store had lost something at this point: from now on it cannot tell what it held of any partition."""
+        """Replay a data loss: from this point on, the store is uncertain of what it held of any partition."""
         self._doubts = True
         for state in self.partitions.values():
             state.doubt()
 
     def fences(self) -> Iterable[tuple[int, Fence]]:
-        """All fences that are obeyed now, by partition."""
+        """Return (partition, current fence) for every fenced partition."""
         return ((partition, state.fence) for partition, state in self.partitions.items() if state.fence.epoch)

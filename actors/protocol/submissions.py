@@ -1,4 +1,4 @@
-"""The events and effects of a ``sequencer``, and the check of submitted runs."""
+"""The events and effects of the ``sequencer``, and the validation of submitted runs."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from trilogue.actors.protocol.messages import NO_PROPERTIES, Numbered, Propertie
 from trilogue.actors.protocol.relays import Relay, Relayed
 
 Source = Hashable
-"""Where a submission came from, and its answer goes: a connection in production."""
+"""The origin of a submission and the destination of its response. In production it is a connection."""
 
 
 class Submitted(NamedTuple):
-    """Submitted runs: [session, sender_id, first_n, [sent_at_us …], [body …]], and a sixth item [key or None …] if any has a
-    key. `check_runs` has checked their shape."""
+    """Runs were submitted, each [session, sender_id, first_n, [sent_at_us …], [body …]] with a sixth item [key or None …] if
+    any of its messages has a key. `check_runs` has validated their shape."""
 
     source: Source
     runs: list[list[Any]]
@@ -26,7 +26,7 @@ class Submitted(NamedTuple):
 
 
 class GivenUp(NamedTuple):
-    """Numbers whose messages were given up: [session, sender_id, n]."""
+    """Senders have abandoned the messages with these numbers, each [session, sender_id, n]."""
 
     source: Source
     numbers: list[list[Any]]
@@ -34,39 +34,39 @@ class GivenUp(NamedTuple):
 
 
 class FrameCommitted(NamedTuple):
-    """The frame that `cut_frame` made for this index, and all before it, are on every store."""
+    """The frame that `cut_frame` produced for index `upto`, and all earlier frames, are persisted on every replica."""
 
     upto: int
 
 
 class Recalled(NamedTuple):
-    """The log's records of a retry's numbers, in the order of n; None if no store answers."""
+    """The result of `Recall`: the logged records for a retry's numbers, ordered by n, or None if no store responded."""
 
     retry: Retry
     records: list[Numbered] | None
 
 
 class Wanted(NamedTuple):
-    """`waiter` needs the last readable seq of each of these sessions; answered by `Loaded`."""
+    """`waiter` needs the last readable seq of each of these sessions. The response is `Loaded`."""
 
     waiter: Any
     sessions: list[str]
 
 
 class Told(NamedTuple):
-    """A store's answer about a session: its last seq, and its senders' last numbers. `whole`: these are all its senders, not
-    only those that were asked for. `keys` and `keys_whole` say the same of idempotency keys."""
+    """A session's state as reported by a store: its last seq and its senders' last numbers. `whole` is true if `last_n` covers
+    all senders, not only the requested ones. `keys` and `keys_whole` are the equivalents for idempotency keys."""
 
     last_seq: int
     last_n: dict[str, int]
     whole: bool
-    keys: dict[str, KnownKey] = {}  # noqa: RUF012  # never changed
+    keys: dict[str, KnownKey] = {}  # noqa: RUF012  # never mutated
     keys_whole: bool = False
     properties: Properties = NO_PROPERTIES
 
 
 class Question(NamedTuple):
-    """Asks a store for a session's state, with these senders and keys."""
+    """A query to a store for a session's state, including these senders and keys."""
 
     session: str
     senders: list[str]
@@ -74,7 +74,7 @@ class Question(NamedTuple):
 
 
 class LookedUp(NamedTuple):
-    """A store's answers to the first questions of a `LookUp`, one for each session; None: no store answers."""
+    """A store's results for the first queries of a `LookUp`, one per session. `told` is None if no store responded."""
 
     asked: list[Question]
     told: list[Told] | None
@@ -82,7 +82,7 @@ class LookedUp(NamedTuple):
 
 
 class Refusal(NamedTuple):
-    """Nothing of this run was stored."""
+    """The refusal of a run, of which nothing was stored."""
 
     session: str
     sender_id: str
@@ -94,9 +94,9 @@ class Refusal(NamedTuple):
 
 
 class Acked(NamedTuple):
-    """Runs that are stored: [session, sender_id, first_n, count, first_seq, duplicate] (first_seq 0: a skip).
+    """Acknowledge stored runs, each [session, sender_id, first_n, count, first_seq, duplicate]. A skip has first_seq 0.
 
-    `duplicate` is false, true for a number that was stored before, or `REPEATED_KEY`.
+    `duplicate` is false for a new number, true for a number that was stored before, or `REPEATED_KEY`.
     """
 
     source: Source
@@ -104,34 +104,33 @@ class Acked(NamedTuple):
 
 
 class Refused(NamedTuple):
-    """Runs of which nothing was stored."""
+    """Notify `source` that these runs were refused and nothing of them was stored."""
 
     source: Source
     refusals: list[Refusal]
 
 
 class Recall(NamedTuple):
-    """Read the log's records of the retry's numbers; answered by `Recalled`. All numbers before it are committed."""
+    """Read the logged records for a retry's numbers; the response is `Recalled`. All earlier numbers are committed."""
 
     retry: Retry
 
 
 class Readable(NamedTuple):
-    """Runs that readers may see from now on, in seq order within each session."""
+    """These runs are now visible to readers. They are in seq order within each session."""
 
     runs: list[Run]
 
 
 class LookUp(NamedTuple):
-    """Ask a store that has the log up to `upto` for the states of these sessions. Submissions to them wait until `LookedUp` has
-    come for each."""
+    """Query a store that has the log up to `upto` for session states. Submissions to these sessions wait for `LookedUp`."""
 
     upto: int
     asked: list[Question]
 
 
 class Loaded(NamedTuple):
-    """The last readable seq of each session that `waiter` has asked for; None: no store answers."""
+    """The last readable seq of each session that `waiter` requested. `heads` is None if no store responded."""
 
     waiter: Any
     heads: list[int] | None
@@ -144,16 +143,16 @@ class Retry(NamedTuple):
     session: str
     sender_id: str
     first_n: int
-    bodies: list[bytes] | list[None]  # None: the sender gives the number up
+    bodies: list[bytes] | list[None]  # None if the sender abandons the number
 
     @property
     def last_n(self) -> int:
-        """The last of its numbers."""
+        """The number of the run's last message."""
         return self.first_n + len(self.bodies) - 1
 
 
 class Noted(NamedTuple):
-    """Log a record that takes no number; answered by `Done`."""
+    """`waiter` wants to log a record that consumes no sender number. The response is `Done`."""
 
     waiter: Any
     record: Unnumbered
@@ -166,7 +165,7 @@ class Done(NamedTuple):
 
 
 class Decided(NamedTuple):
-    """The answer to a relay. A duplicate has still to be `compared`."""
+    """The response to a mutation. A duplicate must still be checked with `compared`."""
 
     source: Any
     relay: Relay
@@ -186,7 +185,7 @@ _BYTES, _INTS = {bytes}, {int}
 
 
 def check_runs(runs: list[Any], limits: Limits) -> bool:
-    """Check the shape of submitted runs, but not their names. Returns whether any has keys. Raises `ProtocolError`."""
+    """Validate the shape of submitted runs, but not their names. Return whether any run has keys. Raises `ProtocolError`."""
     run_messages_max, keyed = limits.run_messages_max, False
     for run in runs:
         if type(run) is list and len(run) in (5, 6):
@@ -195,7 +194,7 @@ def check_runs(runs: list[Any], limits: Limits) -> bool:
                 type(session) is str and type(sender_id) is str and type(first_n) is int and first_n > 0
                 and type(sent_at_us) is list and type(bodies) is list and 0 < len(bodies) == len(sent_at_us) <= run_messages_max
                 and (
-                    type(bodies[0]) is bytes and type(sent_at_us[0]) is int if len(bodies) == 1  # a third of the sets' time
+                    type(bodies[0]) is bytes and type(sent_at_us[0]) is int if len(bodies) == 1  # 3x faster than the sets
                     else {*map(type, bodies)} == _BYTES and {*map(type, sent_at_us)} == _INTS
                 )
             ):  # fmt: skip

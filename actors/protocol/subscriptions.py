@@ -1,18 +1,15 @@
 """Decides which committed runs are sent to which subscriptions.
 
-It knows the last seq that each subscription got of each session, and its reader's *credit*: how much more it takes. New runs
-are sent *live*. Older ones are read from a store in pages (`ReadPage`, `PageRead`). Rules:
+For each subscription it tracks the last seq sent per session, and the reader's *credit*: how much more the reader accepts. New
+runs are sent *live*. Older runs are read from a store in pages (`ReadPage`, `PageRead`). Rules:
 
-1. A subscription gets the committed runs of each session in seq order, without a hole: each seq once (G7).
-2. It gets no more messages than its reader gave credit for, and no more bytes than that and one message. The credit is for all
-   its sessions together. Nothing is dropped and nothing is queued: what cannot be sent now is read from a store when there is
-   credit again.
-3. For a session of a subscription, one page is read at a time; for all its sessions, at most `PAGES_AT_ONCE`. Sessions that are
-   behind take turns.
-4. If several subscriptions of one source need the same runs, these go out in one `Deliver`. If several need the same page, it
-   is read once.
-5. If the next page of a subscription was trimmed, the subscription ends, and its reader is told where the session begins now.
-6. A source that is blocked (its socket is full) gets nothing live: its subscriptions fall behind like those without credit.
+1. A subscription receives each session's committed runs in seq order, without gaps, and each seq once (G7).
+2. It never receives more messages than its credit, and exceeds its byte credit by at most one message. Its sessions share the
+   credit. Nothing is dropped or queued: runs that cannot be sent now are read from a store once there is credit again.
+3. A subscription reads one page at a time per session, and at most `PAGES_AT_ONCE` in total. Lagging sessions take turns.
+4. Subscriptions of one source that need the same runs share one `Deliver`. A page that several need is read once.
+5. If a subscription's next page was trimmed, the subscription ends and its reader is given the session's first available seq.
+6. A blocked source (its socket is full) gets no live runs, so its subscriptions fall behind like those without credit.
 """
 
 from __future__ import annotations
@@ -28,17 +25,17 @@ Source = Hashable
 
 PAGES_AT_ONCE = 4
 MESSAGE_COST_BYTES = 128
-"""What a message costs beside its body: about the memory that it takes in a reader's process."""
+"""The credit charged per message in addition to its body: roughly its memory overhead in the reader's process."""
 
 
 def cost_bytes(run: Run) -> int:
-    """How much of a reader's credit a run takes, in bytes. SessionActor and client count in the same way."""
+    """Return the credit in bytes that a run consumes. The SessionActor and the client both use this formula."""
     return sum(map(len, run.bodies)) + MESSAGE_COST_BYTES * len(run.bodies)
 
 
 class Subscribed(NamedTuple):
-    """Follow these sessions, too: (session, after, the session's last readable seq) each. If the subscription is new, this
-    makes it, also without any session. The credit is added to what it has."""
+    """Add sessions, each (session, after, last readable seq), and credit to a subscription. An unknown subscription is created,
+    even if `sessions` is empty."""
 
     source: Source
     subscription: int
@@ -48,7 +45,7 @@ class Subscribed(NamedTuple):
 
 
 class Credited(NamedTuple):
-    """The reader takes that much more."""
+    """The reader has granted additional credit."""
 
     source: Source
     subscription: int
@@ -57,13 +54,13 @@ class Credited(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """These runs, which follow each other in one session, became readable."""
+    """These consecutive runs of one session have become readable."""
 
     runs: list[Run]
 
 
 class PageRead(NamedTuple):
-    """The page that `ReadPage` asked for, in seq order; `head` is the session's last readable seq now."""
+    """The result of `ReadPage`, in seq order. `head` is the session's current last readable seq."""
 
     session: str
     after: int
@@ -72,7 +69,7 @@ class PageRead(NamedTuple):
 
 
 class PageGone(NamedTuple):
-    """The page that `ReadPage` asked for was trimmed: the session begins with `first_available` now."""
+    """The page requested by `ReadPage` was trimmed. The session now starts at `first_available`."""
 
     session: str
     after: int
@@ -86,7 +83,7 @@ class Blocked(NamedTuple):
 
 
 class Freed(NamedTuple):
-    """The source's socket has room again."""
+    """The source's socket is writable again."""
 
     source: Source
 
@@ -100,7 +97,7 @@ class Deliver(NamedTuple):
 
 
 class End(NamedTuple):
-    """Tell the subscription that it has ended: the next messages of the session were trimmed."""
+    """Notify the reader that the subscription has ended because the session's next messages were trimmed."""
 
     source: Source
     subscription: int
@@ -109,7 +106,7 @@ class End(NamedTuple):
 
 
 class ReadPage(NamedTuple):
-    """Read up to `messages` of the session after `after`, about `size_bytes`. Needed as long as `awaits` is true."""
+    """Read up to `messages` messages (about `size_bytes`) after seq `after`. The page is needed while `awaits` returns true."""
 
     session: str
     after: int
@@ -122,16 +119,16 @@ Effect = Deliver | End | ReadPage
 
 
 class _Place:
-    """How far a subscription has come in one session."""
+    """A subscription's position in one session."""
 
     __slots__ = ("at", "over", "reserved_bytes", "reserved_messages", "session", "subscription", "waits")
 
     def __init__(self, subscription: _Subscription, session: str, after: int) -> None:
         self.subscription, self.session = subscription, session
         self.at = after  # the last seq that was sent
-        self.waits = False  # for a page, or for its turn to ask for one
+        self.waits = False  # True while it waits for a page, or is queued to request one.
         self.over = False
-        self.reserved_messages = self.reserved_bytes = 0  # the part of the credit for the page that is being read
+        self.reserved_messages = self.reserved_bytes = 0  # the credit reserved for the page being read
 
 
 class _Subscription:
@@ -139,10 +136,10 @@ class _Subscription:
 
     def __init__(self, source: Source, number: int) -> None:
         self.source, self.number = source, number
-        self.messages = self.size_bytes = 0  # the credit that is left
-        self.pages = 0  # how many are being read
+        self.messages = self.size_bytes = 0  # the remaining credit
+        self.pages = 0  # the number of page reads in flight
         self.places: dict[str, _Place] = {}
-        self.behind: dict[str, _Place] = {}  # sessions that need pages, in their order
+        self.behind: dict[str, _Place] = {}  # sessions that need a page, in FIFO order
 
 
 class Subscriptions:
@@ -150,52 +147,52 @@ class Subscriptions:
 
     def __init__(self, page_messages_max: int, page_bytes_max: int, credit_bytes_max: int) -> None:
         self._page_messages_max, self._page_bytes_max = page_messages_max, page_bytes_max
-        self._credit_bytes_max = credit_bytes_max  # of one subscription: so no single `Deliver` is larger
+        self._credit_bytes_max = credit_bytes_max  # per subscription; it also limits the size of a `Deliver`
         self._all: dict[Source, dict[int, _Subscription]] = {}
-        self._counts: dict[Source, int] = {}  # how many sessions each source follows
+        self._counts: dict[Source, int] = {}  # the number of sessions that each source follows
         self._by_session: dict[str, dict[tuple[Source, int], _Place]] = {}
-        self._pages: dict[tuple[str, int], list[_Place]] = {}  # by (session, after): who waits for this page
+        self._pages: dict[tuple[str, int], list[_Place]] = {}  # {(session, after): the positions waiting for that page}
         self._blocked: set[Source] = set()
-        self.empty = True  # whether there is no subscription
+        self.empty = True  # True if there are no subscriptions.
 
     def count(self, source: Source | None = None) -> int:
-        """How many sessions are followed, by one source or by all. One that two subscriptions follow counts twice."""
+        """Return the number of (subscription, session) pairs of one source, or of all sources if `source` is None."""
         return self._counts.get(source, 0) if source is not None else sum(self._counts.values())
 
     def behind(self) -> Iterator[tuple[str, int]]:
-        """The sessions in which a subscription is behind, each with the last seq that it was sent."""
+        """Yield (session, last seq sent) for each session in which a subscription is lagging."""
         waiting = (one.behind.values() for own in self._all.values() for one in own.values())
         return (
             (place.session, place.at) for places in chain(self._pages.values(), waiting) for place in places if not place.over
         )
 
     def has(self, source: Source, number: int) -> bool:
-        """Whether the source has a subscription of this number."""
+        """Return whether the source has a subscription with this number."""
         return number in self._all.get(source, ())
 
     def is_in(self, source: Source, number: int, session: str) -> bool:
-        """Whether that subscription follows the session."""
+        """Return whether the given subscription follows the session."""
         subscription = self._all.get(source, {}).get(number)
         return subscription is not None and session in subscription.places
 
     def follows(self, session: str) -> bool:
-        """Whether any subscription follows this session."""
+        """Return whether any subscription follows the session."""
         return session in self._by_session
 
     def followers(self, session: str) -> list[tuple[Source, int]]:
-        """The subscriptions that follow this session."""
+        """Return (source, subscription number) for each subscription that follows the session."""
         return [*self._by_session.get(session, ())]
 
     def first_to_wait(self, session: str, after: int) -> Source:
-        """The source for which that page was asked for."""
+        """Return the source that first requested the page of `session` after seq `after`."""
         return self._pages[(session, after)][0].subscription.source
 
     def awaits(self, session: str, after: int) -> bool:
-        """Whether anybody still waits for that page."""
+        """Return whether any subscription still waits for the page of `session` after seq `after`."""
         return any(not place.over for place in self._pages.get((session, after), ()))
 
     def handle(self, event: Event) -> list[Effect]:
-        """Decide on one event."""
+        """Process one event and return the resulting effects."""
         match event:
             case Committed(runs):
                 return self._on_committed(runs)
@@ -219,7 +216,7 @@ class Subscriptions:
                 return self._read_on(self._all.get(source, {}).values())
 
     def forget(self, source: Source, number: int | None = None) -> None:
-        """End one subscription of `source`, or all of them."""
+        """Remove the subscription `number` of `source`, or all of the source's subscriptions if `number` is None."""
         own = self._all.get(source, {})
         numbers = list(own) if number is None else [number] if number in own else []
         for subscription in [own.pop(number) for number in numbers]:
@@ -238,7 +235,7 @@ class Subscriptions:
         self.empty = not self._all
 
     def refused(self, source: Source, number: int) -> None:
-        """The sessions that were asked for are not followed after all. End the subscription if it has no others."""
+        """Handle a refused SUBSCRIBE request: remove the subscription if it follows no sessions."""
         subscription = self._all.get(source, {}).get(number)
         if subscription is not None and not subscription.places:
             self.forget(source, number)
@@ -261,7 +258,7 @@ class Subscriptions:
         return self._read_on([subscription])
 
     def _on_committed(self, runs: list[Run]) -> list[Effect]:
-        """The hot path of many readers: 0.2 µs for each."""
+        """Deliver new runs live. This is the hot path for fan-out, at 0.2 µs per reader."""
         first_seq = runs[0].first_seq
         last_seq = runs[-1].first_seq + len(runs[-1].bodies) - 1
         count, size, blocked = last_seq - first_seq + 1, sum(map(cost_bytes, runs)), self._blocked
@@ -269,7 +266,7 @@ class Subscriptions:
         slow: list[_Subscription] = []
         for place in self._by_session.get(runs[0].session, {}).values():
             if place.waits:
-                continue  # it gets these runs in a page
+                continue  # The subscription will get these runs in a page.
             subscription = place.subscription
             enough = subscription.messages >= count and subscription.size_bytes >= size
             if enough and place.at == first_seq - 1 and subscription.source not in blocked:
@@ -295,7 +292,8 @@ class Subscriptions:
         place.subscription.behind[place.session] = place
 
     def _read_on(self, subscriptions: Iterable[_Subscription]) -> list[Effect]:
-        """Ask for the next pages of these subscriptions, as far as their credit goes. Each page reserves a part of it."""
+        """Request the next pages for these subscriptions as far as their credit allows. Each page reserves part of the
+        credit."""
         effects: list[Effect] = []
         for subscription in subscriptions:
             if subscription.source in self._blocked:
@@ -353,8 +351,7 @@ class Subscriptions:
 
 
 def _fitting(runs: list[Run], messages: int, size_bytes: int) -> tuple[list[Run], int, int]:
-    """The first messages of `runs` for which there is credit, how many these are, and what they cost. If there is any credit,
-    one message always fits."""
+    """Return the prefix of `runs` that fits the credit, its message count and its cost. Any credit admits one message."""
     taken: list[Run] = []
     count = cost = 0
     for run in runs:

@@ -1,19 +1,19 @@
-"""How a new writer takes a partition over from the one before it.
+"""The protocol by which a new writer takes over a partition from its predecessor.
 
-The *tail* is the frames at the end of the log that may be committed or not. Rules:
+The *tail* is the frames at the end of the log that may or may not be committed. Rules:
 
-1. Each attempt has a new writer UUID and a new epoch, above all that the record and the stores have seen. It is never resumed.
-2. It goes on only if no store that it can reach has heard the present writer lately: so a spare never replaces a living one.
-   Each store says how long that writer may be silent: longer than `writer_silent_ms` if its signs came late (``silence``). It
-   waits as long for a store that does not answer: a machine without power closes no connection. If that store is on the
-   writer's machine, the wait has begun with the writer's silence.
-3. First it writes its epoch into the register, by compare-and-set; then it fences the members of the last range.
-4. It takes the tail of the certain member whose last frame has the highest (epoch, index); one certain answer is enough. A
-   member is certain if it answers under the incarnation that the record names. One that has raised it since cannot tell what it
-   held. Such answers are used only when all members have answered, and none is certain. Then the members first get what they
-   lack behind the last committed frame from each other. The tail is chosen once, and never again within the epoch.
-5. Then it is an ordinary writer: the tail is its uncommitted frames, and it sends them to all members as they are.
-6. If its compare-and-set fails, or a store refuses its fence, the attempt ends.
+1. Each attempt has a new writer UUID and an epoch above any that the record and the stores have seen. It is never resumed.
+2. It proceeds only if no reachable store has had a recent heartbeat from the current writer, so a spare never replaces a live
+   writer. Each store reports the writer's timeout, which exceeds `writer_silent_ms` if heartbeats were late (``silence``). It
+   waits equally long for an unresponsive store, because a machine that loses power closes no connections. If that store is on
+   the writer's machine, the wait is counted from the writer's last heartbeat.
+3. It first writes its epoch to the register by compare-and-set, and then fences the replicas of the last range.
+4. It takes the tail of the *certain* replica whose last frame has the highest (epoch, index); one certain response suffices. A
+   replica is certain if it responds with the incarnation in the record; one that has since raised its incarnation may have lost
+   data. Uncertain responses are used only if all replicas have responded and none is certain. The replicas then first backfill
+   each other's frames after the last committed frame. The tail is chosen only once per epoch.
+5. It then becomes an ordinary writer: the tail is its uncommitted frames, which it sends to all replicas unchanged.
+6. If the compare-and-set fails or a store refuses the fence, the attempt fails.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ from trilogue.actors.protocol.vocabulary import FenceAnswer
 
 
 class RecordRead(NamedTuple):
-    """The partition's record in the register; None: there is none yet."""
+    """The partition's record was read from the register. `record` is None if it does not exist yet."""
 
     version: int
     record: PartitionRecord | None
 
 
 class Heard(NamedTuple):
-    """A store has seen `epoch`, and has not heard that writer for `silent_ms` (-1: its connection is closed). It may be silent
-    for `patience_ms`."""
+    """A store's report that its last heartbeat from the writer of `epoch` was `silent_ms` ago (-1 if the writer is
+    disconnected). `patience_ms` is that writer's heartbeat timeout."""
 
     store: str
     epoch: int
@@ -61,30 +61,30 @@ class Heard(NamedTuple):
 
 
 class FenceRefused(NamedTuple):
-    """A store has seen a higher epoch."""
+    """A store has refused the fence because it has seen a higher epoch."""
 
     store: str
     text: str
 
 
 class Fetched(NamedTuple):
-    """The frames that `Fetch` asked for, or the first ones of them. An empty list: they cannot be read."""
+    """The frames requested by `Fetch`, or a prefix of them. The list is empty if they cannot be read."""
 
     frames: list[bytes]
 
 
 class ReadRecord(NamedTuple):
-    """Read the partition's record; answered by `RecordRead`, however long it takes."""
+    """Read the partition's record. The response is `RecordRead`, with no timeout."""
 
 
 class AskHeard(NamedTuple):
-    """Ask the store when it last heard the present writer; answered by `Heard`."""
+    """Query the store for the time since the current writer's last heartbeat. The response is `Heard`."""
 
     store: str
 
 
 class Fetch(NamedTuple):
-    """Read the frames from `first` to `last`, or as many from the start as fit an answer, from the store."""
+    """Read frames `first` … `last` from the store, or as long a prefix as fits in one response."""
 
     store: str
     first: int
@@ -92,14 +92,14 @@ class Fetch(NamedTuple):
 
 
 class TookOver(NamedTuple):
-    """The takeover is done: `log` is the writer from now on. It must be given `answers`, which the fenced stores have sent."""
+    """The takeover is complete and `log` is now the writer. The caller must pass it the stores' fence responses, `answers`."""
 
     log: LogWriter
     answers: dict[str, FenceAnswer]
 
 
 class NoRecord(NamedTuple):
-    """There is no record yet: the partition is new (``writer``)."""
+    """The partition has no record yet, so it must be created (``writer``)."""
 
 
 Event = StoreUp | StoreLost | RecordRead | Heard | Settled | Fenced | FenceRefused | Filled | Fetched | Tick
@@ -116,7 +116,7 @@ class _Phase(Enum):
 
 
 class Takeover:
-    """One attempt of one writer. `begin` first."""
+    """One writer's attempt to take over a partition. Call `begin` first."""
 
     def __init__(self, *, log_id: int, partition: int, writer: str, address: str, wish: Wish, limits: Limits) -> None:
         self.epoch = 0
@@ -124,28 +124,28 @@ class Takeover:
         self._wish, self._limits = wish, limits
         self._phase = _Phase.READ
         self._up: dict[str, Member] = {}
-        self._machines: dict[str, str] = {}  # where each of them is
+        self._machines: dict[str, str] = {}  # the machine of each connected store
         self._version = 0
         self._record: PartitionRecord | None = None
         self._heard: dict[str, Heard] = {}
         self._answers: dict[str, FenceAnswer] = {}
-        self._filled: set[str] = set()  # stores that got frames of the tail from others (rule 4)
+        self._filled: set[str] = set()  # stores that were backfilled with tail frames from other stores (rule 4)
         self._now_ms = self._since_ms = 0
         self._source = ""  # the store whose tail was chosen
-        self._silent: dict[str, int] = {}  # connected members that do not answer, since when
-        self._unable: set[str] = set()  # stores that have the tail and cannot read it
+        self._silent: dict[str, int] = {}  # connected but unresponsive replicas: {key: since when, in ms}
+        self._unable: set[str] = set()  # stores that hold the tail but cannot read it
         self._committed = self._committed_crc = self._last_index = 0
         self._chosen: dict[int, int] = {}  # the CRCs of the chosen tail, by index
         self._frames: list[Frame] = []
 
     @property
     def phase(self) -> str:
-        """What it is doing, for people."""
+        """The current activity, for status output."""
         return self._phase.value
 
     @property
     def waiting_for(self) -> list[str]:
-        """The names of the stores without which it cannot go on."""
+        """The names of the disconnected replicas that the takeover is waiting for."""
         if self._phase not in (_Phase.LISTEN, _Phase.FENCE):
             return []
         return [member.name for member in self._members if member.key not in self._up]
@@ -160,15 +160,15 @@ class Takeover:
         return self._record.ranges[-1]
 
     def has_fenced(self, store: str) -> bool:
-        """Whether the store has answered the fence."""
+        """Return whether the store has responded to the fence."""
         return store in self._answers
 
     def begin(self) -> list[Effect]:
-        """The first step."""
+        """Return the initial effects."""
         return [ReadRecord()]
 
     def handle(self, event: object) -> list[Effect]:
-        """Decide on one event."""
+        """Process one event and return the resulting effects."""
         match event:
             case StoreUp(member, machine):
                 self._up[member.key], self._machines[member.key] = member, machine
@@ -191,7 +191,7 @@ class Takeover:
                     self._answers[store] = answer
                 return self._decide_if_enough()
             case Filled(_, store) if self._phase is _Phase.FENCE and store in self._up:
-                return [AskFence(store, self.epoch)]  # it holds more now
+                return [AskFence(store, self.epoch)]  # Fence the store again to learn what it holds after the backfill.
             case FenceRefused(store, text):
                 return self._end(f"{store} refuses the fence: {text}")
             case Fetched(frames):
@@ -199,7 +199,7 @@ class Takeover:
             case Tick(now_ms):
                 return self._on_tick(now_ms)
             case _:
-                return []  # meant for a later phase, or an earlier one
+                return []  # The event is meant for a different phase.
 
     def _enter(self, phase: _Phase) -> None:
         self._phase, self._since_ms = phase, self._now_ms
@@ -216,13 +216,13 @@ class Takeover:
         return []
 
     def _is_last_member(self, member: Member) -> bool:
-        """Whether it is a member of the last range, or was one before it raised its incarnation."""
+        """Return whether the store is a replica of the last range, under any incarnation."""
         return any(member.store == one.store for one in self._members)
 
     def _reachable(self) -> list[Member]:
         return [member for member in self._up.values() if self._is_last_member(member)]
 
-    # ------------------------------------------------------------------ is the present writer gone?
+    # ------------------------------------------------------------------ checking that the writer is dead
 
     def _on_record(self, version: int, record: PartitionRecord | None) -> list[Effect]:
         if self._phase is not _Phase.READ:
@@ -251,9 +251,8 @@ class Takeover:
         return 0 <= heard.silent_ms < max(self._limits.writer_silent_ms, heard.patience_ms) and heard.epoch > 0
 
     def _claim_if_silent(self) -> list[Effect]:
-        """Claim the partition if no member hears the present writer (rule 2). Two of these must hold: most members say so; all
-        reachable ones do; it has waited long enough for the others.
-        """
+        """Claim the partition if no replica has a recent heartbeat from the current writer (rule 2). Two of three conditions
+        must hold: a majority of replicas has responded; all reachable ones have; the wait for the others has expired."""
         if self._phase is not _Phase.LISTEN or self._record is None:
             return []
         reachable = [member.key for member in self._reachable()]
@@ -286,7 +285,7 @@ class Takeover:
     # ------------------------------------------------------------------ choosing the tail, once
 
     def _decide_if_enough(self) -> list[Effect]:
-        """Choose the tail when all reachable members have answered, or after `fence_wait_ms` without the slow ones."""
+        """Choose the tail once all reachable replicas have responded, or after `fence_wait_ms` without the slow ones."""
         if self._phase is not _Phase.FENCE or not self._answers:
             return []
         keys = {member.key for member in self._members}
@@ -304,7 +303,7 @@ class Takeover:
         return self._decide(sure)
 
     def _fill_each_other(self) -> list[Effect]:
-        """Copy to each store the frames that it lacks behind the last committed one. Each one is fenced again afterwards."""
+        """Backfill each store's missing frames after the last committed frame. Each such store is fenced again afterwards."""
         committed = max(answer.committed_upto for answer in self._answers.values())
         lacking = {store: one.base for store, one in self._answers.items() if one.base > committed + 1 and store in self._up}
         fills: list[Effect] = []
@@ -317,7 +316,7 @@ class Takeover:
 
     def _decide(self, sure: dict[str, FenceAnswer]) -> list[Effect]:
         self._committed = max(self._last.first - 1, *(answer.committed_upto for answer in sure.values()))
-        # A hole that no store could fill is a torn write on all of them: then the log ends below it.
+        # A hole that no store could backfill is a torn write on all of them, so the log ends below it.
         reaching = {store: answer for store, answer in sure.items() if answer.base <= self._committed + 1} or sure
         self._source = max(reaching, key=lambda store: _end_of(sure[store]))
         best = sure[self._source]
@@ -369,13 +368,13 @@ class Takeover:
             index, crc = (self._frames[-1][:2]) if self._frames else (self._committed, self._committed_crc)
             here = (header.log_id, header.partition) == (self._log_id, self._partition)
             if not here or header.index != index + 1 or header.prev_crc != crc or self._chosen[index + 1] != header.header_crc:
-                raise ProtocolError(f"frame {header.index} was given where {index + 1} of the chosen tail was asked for")
+                raise ProtocolError(f"frame {header.index} was returned where {index + 1} of the chosen tail was requested")
             self._frames.append(Frame(header.index, header.header_crc, data))
         return self._fetch_or_finish()
 
 
 def _end_of(answer: FenceAnswer) -> tuple[int, int, int]:
-    """(epoch, index, CRC) of the last frame: tails are compared by this."""
+    """Return (epoch, index, CRC) of the last frame, which is the key for comparing tails."""
     if not answer.tail:
         return (0, 0, 0)
     last = answer.tail[-1]

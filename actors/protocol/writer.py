@@ -1,12 +1,12 @@
-"""One writer of one partition, from the order to take it until the end.
+"""The life cycle of one partition writer, from the order to take the partition until the writer stops.
 
-A `PartitionWriter` is one attempt. It has two stages: first it takes the partition over (`Takeover`), or begins a new one
-(`Founding`), then it writes the log (`LogWriter`). After `Ended` it does nothing more. A partition without a record in the
-register is new:
+A `PartitionWriter` is a single attempt with two stages. It first takes the partition over (`Takeover`) or creates it
+(`Founding`), and then writes the log (`LogWriter`). After `Ended` it does nothing. A partition without a record in the register
+is new, and is created as follows:
 
-1. The writer asks the partition's first stores what they have seen of it, and waits until all have answered.
-2. If one has frames, there was a record: another writer was faster, or the register has lost it. Then the attempt ends.
-3. The writer creates the record, with an epoch above all that the stores have seen. If another writer was faster, it ends.
+1. The writer queries the partition's initial stores for what they have seen of it, and waits for all responses.
+2. If any store has frames, a record existed: another writer was faster, or the register lost it. The attempt fails.
+3. The writer creates the record with an epoch above any that the stores have seen. This fails if another writer was faster.
 """
 
 from __future__ import annotations
@@ -36,22 +36,20 @@ from trilogue.actors.protocol.vocabulary import StoreView
 
 
 class Inspect(NamedTuple):
-    """Ask the store what it has seen of the partition; answered by `Inspected`."""
+    """Query the store for what it has seen of the partition. The response is `Inspected`."""
 
     store: str
 
 
 class Inspected(NamedTuple):
-    """The store has said what it has seen of the partition."""
+    """The store has reported what it has seen of the partition."""
 
     store: str
     view: StoreView
 
 
 class Recovered(NamedTuple):
-    """All that an earlier epoch may have committed is committed, up to the frame `upto`, and a member holds the whole log: the
-    partition can open.
-    """
+    """The partition can open: all that earlier epochs may have committed is committed, and a replica holds the whole log."""
 
     upto: int
 
@@ -61,12 +59,12 @@ Effect = takeover.Effect | Inspect | replication.Effect | Recovered
 
 
 class PartitionWriter:
-    """One attempt of one writer. Call `begin`, then `handle` with every event; `log` is set when the second stage begins."""
+    """One writer's attempt to own a partition. Call `begin`, then `handle` for every event. The second stage sets `log`."""
 
     def __init__(
         self, *, log_id: int, partition: int, writer: str, address: str, stores: tuple[str, ...], wish: Wish, limits: Limits
     ) -> None:
-        """`stores` are the names of the stores on which a new partition begins."""
+        """`stores` names the initial replicas in case the partition is new."""
         self.writer = writer
         self.log: LogWriter | None = None
         self.recovered = False
@@ -77,18 +75,18 @@ class PartitionWriter:
         )
         self._stage: Takeover | Founding | LogWriter = self._taking
         self._up: dict[str, StoreUp] = {}
-        self._lost: set[str] = set()  # until there is a log: it replaces these members without waiting for their start
+        self._lost: set[str] = set()  # stores lost before the log exists; the log replaces them without a grace period
         self._wished: tuple[Wished, ...] = ()
         self._now_ms = 0
 
     @property
     def epoch(self) -> int:
-        """The epoch of this writer; 0 before it has one."""
+        """The writer's epoch, or 0 if it has none yet."""
         return self._stage.epoch
 
     @property
     def why_waiting(self) -> tuple[str, list[str]]:
-        """What it is doing, and the names of the stores that it waits for. Both are empty when nothing is in the way."""
+        """(current activity, names of the stores being awaited). Both are empty if nothing blocks the writer."""
         stage = self._stage
         if not isinstance(stage, LogWriter):
             return stage.phase, stage.waiting_for
@@ -101,7 +99,7 @@ class PartitionWriter:
         return "", []
 
     def begin(self, up: Iterable[StoreUp], lost: Iterable[str] = ()) -> list[Effect]:
-        """The first step. `up` are the connected stores; `lost` has the keys of those whose connection has ended."""
+        """Return the initial effects. `up` lists the connected stores, and `lost` the keys of stores that have disconnected."""
         self._lost.update(lost)
         effects: list[Effect] = list(self._taking.begin())
         for event in up:
@@ -109,7 +107,7 @@ class PartitionWriter:
         return effects
 
     def handle(self, event: Event) -> list[Effect]:
-        """Decide on one event."""
+        """Process one event and return the resulting effects."""
         if self.ended:
             return []
         match event:
@@ -125,7 +123,7 @@ class PartitionWriter:
                 self._now_ms = now_ms
         effects: list[Effect] = []
         stage = self._stage
-        for effect in stage.handle(event):  # a stage ignores answers for the one before
+        for effect in stage.handle(event):  # A stage ignores responses meant for the previous stage.
             match effect:
                 case NoRecord():
                     effects += self._go_over_to(self._founding)
@@ -144,7 +142,7 @@ class PartitionWriter:
         return effects + self.check_recovered()
 
     def check_recovered(self) -> list[Effect]:
-        """`Recovered`, once, as soon as the partition can open."""
+        """Return `Recovered` exactly once, as soon as the partition can open."""
         writer = self.log
         if self.recovered or writer is None or writer.committed < writer.open_at or not writer.whole or self.ended:
             return []
@@ -163,7 +161,7 @@ class PartitionWriter:
 
 
 class Founding:
-    """Begins a new partition on `stores` (names)."""
+    """Creates a new partition on the stores named in `stores`."""
 
     def __init__(
         self, *, log_id: int, partition: int, writer: str, address: str, stores: tuple[str, ...], wish: Wish, limits: Limits
@@ -171,24 +169,24 @@ class Founding:
         self.epoch = 0
         self._log_id, self._partition, self._writer, self._address = log_id, partition, writer, address
         self._stores, self._wish, self._limits = stores, wish, limits
-        self._up: dict[str, Member] = {}  # by name
-        self._views: dict[str, StoreView] = {}  # by key
-        self._record: PartitionRecord | None = None  # once it was sent to the register
+        self._up: dict[str, Member] = {}  # by store name
+        self._views: dict[str, StoreView] = {}  # by store key
+        self._record: PartitionRecord | None = None  # set when the record is sent to the register
 
     @property
     def phase(self) -> str:
-        """What it is doing, for people."""
+        """The current activity, for status output."""
         return "asking the stores" if self._record is None else "writing its record"
 
     @property
     def waiting_for(self) -> list[str]:
-        """The names of the stores without which it cannot go on."""
+        """The names of the stores whose responses are still needed."""
         if self._record is not None:
             return []
         return [name for name in self._stores if name not in self._up or self._up[name].key not in self._views]
 
     def handle(self, event: object) -> list[Effect]:
-        """Decide on one event."""
+        """Process one event and return the resulting effects."""
         match event:
             case StoreUp(member) if member.name in self._stores and self._record is None:
                 self._up[member.name] = member
@@ -207,8 +205,8 @@ class Founding:
         if holders := [member.name for member in members if self._views[member.key].last_index]:
             return [
                 Ended(
-                    f"{', '.join(holders)} had frames of this partition when the register had no record of it: another writer "
-                    "has begun it just now, or the register's files were lost: then restore `register.db` in the stores"
+                    f"{', '.join(holders)} had frames of this partition, but the metadata quorum had no record of it: either "
+                    "another writer has just created it, or the quorum's files were lost: restore `register.db` in the stores"
                 )
             ]
         self.epoch = max(self._views[member.key].epoch for member in members) + 1

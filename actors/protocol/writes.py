@@ -1,11 +1,11 @@
-"""Conditional writes: runs whose numbers the writer chooses, under an identity that several writers may share.
+"""Conditional writes: runs with numbers chosen by the writer, under an identity that several writers may share.
 
-The sequencer treats them as any other runs: a number is stored once, for good (G5). So of two writers with the same number, one
-is refused. Rules:
+The sequencer treats them like any other runs: each number is stored once, permanently (G5). If two writers use the same number,
+one is refused. Rules:
 
-1. Each WRITE is a source of its own: the answers to two writers on one connection are never mixed up.
-2. It has at most one run of a sender in a session, and is answered when all its messages have an outcome.
-3. A run counts as refused if any of its messages is, and as a duplicate if any was stored before.
+1. Each WRITE is a separate source, so the responses to two writers on one connection are never mixed up.
+2. A WRITE has at most one run per sender and session, and gets its response when all its messages have an outcome.
+3. A run counts as refused if any of its messages is refused, and as a duplicate if any was stored before.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
 from trilogue.actors.protocol.submissions import Acked, Refusal, Refused
 
 SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
-"""Stands for the outbox id in the sender_id of all who write under one name."""
+"""Replaces the outbox id in the sender_id of all writers that share one name."""
 
 
 class Written(NamedTuple):
-    """The outcome of a run. With `code` 0 it is stored, and `number` is its first seq. With OUT_OF_ORDER, `number` is the
-    expected n. If the original of a `duplicate` was trimmed, its body may have been another one."""
+    """The outcome of a run. If `code` is 0, the run is stored and `number` is its first seq. For OUT_OF_ORDER, `number` is the
+    expected n. If the original of a `duplicate` was trimmed, its body may have been different."""
 
     code: int
     number: int
@@ -31,7 +31,7 @@ class Written(NamedTuple):
 
 
 class PendingWrite:
-    """Collects the sequencer's answers to one WRITE. Raises `ProtocolError` if its runs break rule 2."""
+    """Collects the sequencer's responses to one WRITE. Raises `ProtocolError` if the runs violate rule 2."""
 
     __slots__ = ("_left", "_places", "asker", "outcomes", "request")
 
@@ -44,7 +44,7 @@ class PendingWrite:
             raise ProtocolError("a WRITE has no run, or two of one sender in one session")
 
     def take(self, answer: Acked | Refused) -> bool:
-        """Take an answer in; return whether all runs have their outcome now."""
+        """Record a response, and return whether all runs now have an outcome."""
         self._acked(answer.acks) if isinstance(answer, Acked) else self._refused(answer.refusals)
         return not self._left
 

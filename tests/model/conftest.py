@@ -1,4 +1,4 @@
-"""Makes the model importable: it serves this floor only."""
+"""Makes the model importable for the tests in this directory."""
 
 from __future__ import annotations
 

@@ -1,14 +1,14 @@
-"""Plays random schedules of the log's model, with every fault that a disk, a process and a network can have, and judges them.
+"""Runs and checks random schedules of the log model, with every fault that a disk, a process or a network can have.
 
-    python tests/model/explore.py --seeds 100000        the protocol as it is
-    python tests/model/explore.py --all                 leaves each rule out, and says after how many schedules that shows
+    python tests/model/explore.py --seeds 100000        check the full protocol
+    python tests/model/explore.py --all                 disable each rule in turn, and print the first seed that fails
     python tests/model/explore.py --without own_frame   the same for one rule
-    python tests/model/explore.py --replay 1234         what happens in one schedule
+    python tests/model/explore.py --replay 1234         trace one schedule
 
-A schedule has wild parts and calm ones. In a wild part messages are late, repeated and lost; writers take over from each other;
-stores crash in the middle of a write; their disks lose any records, also everything, also the same frame on all of them. In a
-calm part nothing new goes wrong, and everything must come back: one writer that takes messages, and every committed frame on
-all its members, or named as lost.
+A schedule alternates between faulty and calm phases. In a faulty phase, messages are delayed, duplicated and dropped; writers
+take over from each other; stores crash during a write; and disks lose arbitrary records, including all records of one disk or
+the same frame on every disk. In a calm phase no new faults occur and the system must recover: one writer accepts messages, and
+every committed frame is either on all replicas or reported as lost.
 """
 
 from __future__ import annotations
@@ -63,19 +63,19 @@ FOUND = {
     "highest_below": 9,
     "hole_committed": 3,
 }
-"""The first schedule that breaks something when the rule is left out, as `--all` says. `test_log_model.py` has the other rules:
-it tells a story for each."""
+"""For each rule, the first seed that fails when the rule is disabled, as printed by `--all`. The remaining rules have scripted
+scenarios in `test_log_model.py`."""
 
 
 class CompareAndSet(NamedTuple):
-    """A writer wants `record` to follow the version that it knows."""
+    """A writer's request to replace the register's `version` with `record`."""
 
     version: int
     record: Record
 
 
 class Settled(NamedTuple):
-    """The register's answer."""
+    """The register's response to a compare-and-set."""
 
     version: int
     record: Record
@@ -83,7 +83,7 @@ class Settled(NamedTuple):
 
 
 class Envelope(NamedTuple):
-    """A message on its way between a writer and a store, or the register."""
+    """A message in flight between a writer and a store or the register."""
 
     writer: Writer
     place: int
@@ -91,11 +91,11 @@ class Envelope(NamedTuple):
 
 
 REGISTER = -1
-"""Its place."""
+"""The value of `Envelope.place` that addresses the register."""
 
 
 def frames_in(disk: list[Frame | Copied | State | None]) -> Iterator[Frame]:
-    """The frames that can be read there."""
+    """Yield the readable frames on a disk."""
     for record in disk:
         if isinstance(record, Frame):
             yield record
@@ -104,23 +104,23 @@ def frames_in(disk: list[Frame | Copied | State | None]) -> Iterator[Frame]:
 
 
 class Judge:
-    """Knows what was committed, and what is on the disks. Shares no code with the model."""
+    """The checker: compares the committed frames with the contents of the disks. It shares no code with the model."""
 
     def __init__(self, world: Schedule) -> None:
         self.world = world
-        self.frames: dict[int, Frame] = {}  # the committed ones
-        self.epochs: dict[int, int] = {}  # in which each was committed
+        self.frames: dict[int, Frame] = {}  # the committed frames, by index
+        self.epochs: dict[int, int] = {}  # the epoch in which each index was committed
         self.lost: set[int] = set()
-        self.seen: dict[Name, Frame] = {}  # all that were on a disk once
-        self.confirmed: dict[Name, set[int]] = {}  # on which
+        self.seen: dict[Name, Frame] = {}  # every frame that was ever on a disk
+        self.confirmed: dict[Name, set[int]] = {}  # the stores whose disk ever held each frame
 
     def on_disk(self, place: int) -> set[Name]:
-        """The frames that can be read there after a crash."""
+        """Return the names of the frames that would be readable on this store after a crash."""
         store = self.world.stores[place]
         return {frame.name for frame in frames_in(store.disk[: store.synced])}
 
     def committed(self, writer: Writer, frame: Frame) -> None:
-        """A writer counts the frame as committed."""
+        """Check a frame that a writer considers committed."""
         index = frame.index
         before = self.frames.get(index)
         if before is not None and before.name != frame.name:
@@ -138,23 +138,23 @@ class Judge:
                 raise Broken(f"epoch {writer.epoch} commits {frame}, which epoch {other.epoch} does not have")
 
     def took_over(self, writer: Writer) -> None:
-        """A writer has decided where the log ends."""
+        """Check the end of the log that a new writer has chosen."""
         for index, frame in self.frames.items():
             if self.epochs[index] < writer.epoch and index >= min(writer.names) and writer.names.get(index) != frame.crc:
                 raise Broken(f"epoch {writer.epoch} takes over without the committed frame {frame}")
 
     def gave_up(self, hole: Hole) -> None:
-        """A writer says that frames are lost."""
+        """Check a writer's claim that frames are lost."""
         for index in range(hole.below[0] + 1, hole.lost[0] + 1):
             name = self.frames[index].name
             for place in self.world.register[-1].places:
                 if name in self.on_disk(place):
-                    raise Broken(f"frame {index} is given up, but the store at {place} has it")
+                    raise Broken(f"frame {index} is declared lost, but the store at {place} has it")
         if hole.below != START and hole.below != self.frames[hole.below[0]].name:
-            raise Broken(f"below {hole.lost} the log goes on with {hole.below}, which was never committed")
+            raise Broken(f"below {hole.lost} the log continues with {hole.below}, which was never committed")
 
     def look_at(self, store: Store, before: int) -> None:
-        """What a reader would get from the store, whose disk has more records than `before`."""
+        """Check what the store would serve to a reader, after its synced records have grown beyond the first `before`."""
         for frame in frames_in(store.disk[before : store.synced]):
             self.seen[frame.name] = frame
             self.confirmed.setdefault(frame.name, set()).add(store.place)
@@ -163,16 +163,16 @@ class Judge:
                 continue
             true = self.frames.get(index)
             if served is None and index not in self.lost:
-                raise Broken(f"the store at {store.place} says that {index} is lost")
+                raise Broken(f"the store at {store.place} reports frame {index} as lost")
             if served is not None and (true is None or true.name != served.name):
                 raise Broken(f"the store at {store.place} serves {served}, but {true} is committed")
 
     def can_tell(self) -> bool:
-        """Whether what is left on the disks can only come from what happened.
+        """Return whether the remaining disk contents determine the history unambiguously.
 
-        Nobody can bring back a frame that is on no disk. That there was one can be told if the newest frames are there and
-        speak of it. Which one was below it can be told if one writer made and committed both: else what an earlier writer left
-        behind looks the same.
+        A frame that is on no disk cannot be recovered. Its existence is detectable if the newest frames survive and refer to
+        it. Its predecessor is identifiable only if one writer created and committed both, because otherwise the leftovers of an
+        earlier writer look the same.
         """
         if not self.frames:
             return True
@@ -198,7 +198,7 @@ class Judge:
 
 
 class Schedule:
-    """One schedule, from a seed."""
+    """One random schedule, generated from a seed."""
 
     def __init__(self, seed: int, left_out: str = "", trace: bool = False) -> None:
         self.random = random.Random(seed)
@@ -221,11 +221,11 @@ class Schedule:
         self.rate, self.lonely = pick((0.005, 0.02, 0.05)), pick((0.0, 0.5, 0.9))
 
     def log(self, *what: object) -> None:
-        """Say what happens, for people."""
+        """Print a trace line if tracing is enabled."""
         if self.trace:
             print(*what)
 
-    # ------------------------------------------------------------------ what the model asks for
+    # ------------------------------------------------------------------ the model's `World` interface
 
     def new_number(self) -> int:
         self.numbers += 1
@@ -282,12 +282,12 @@ class Schedule:
     # ------------------------------------------------------------------ the network, the register and the disks
 
     def possible_records(self) -> list[Record]:
-        """The register's record, and what it may be soon."""
+        """Return the register's current record and the records of pending compare-and-sets that could still succeed."""
         version = len(self.register)
         return [self.register[-1], *(one.wanted for one in self.writers if one.wanted and one.version == version - 1)]
 
     def deliver(self, envelope: Envelope) -> None:
-        """A message arrives."""
+        """Deliver a message to its recipient."""
         writer, place, message = envelope
         if self.trace:
             self.log(f"  {'register' if place == REGISTER else place} {writer.epoch}: {message}")
@@ -308,7 +308,7 @@ class Schedule:
             writer.handle(message)
 
     def sync(self, store: Store) -> None:
-        """What was written is on the disk, and what waited for it is answered."""
+        """Sync the store's disk, and send the responses that were waiting for the sync."""
         if store.synced < len(store.disk):
             before, store.synced = store.synced, len(store.disk)
             self.judge.look_at(store, before)
@@ -317,7 +317,7 @@ class Schedule:
             self.reply(store.place, epoch, answer)
 
     def crash(self, store: Store) -> None:
-        """The process ends; of what was not synced, any part may be on the disk."""
+        """Crash and restart the store. Any subset of its unsynced records may survive."""
         rest = store.disk[store.synced :]
         if self.random.random() < 0.5:
             rest = []
@@ -329,7 +329,7 @@ class Schedule:
         self.judge.look_at(store, before)
 
     def damage(self, *damaged: Store) -> None:
-        """Each disk loses one record, some, or all of them."""
+        """Make each of these disks lose one, several or all of its records."""
         losses = []
         for store in damaged:
             first = self.random.randrange(store.synced)
@@ -342,7 +342,7 @@ class Schedule:
         self.lose(losses)
 
     def damage_one_frame_everywhere(self) -> None:
-        """A committed frame is on no disk any more, or on none that the register names."""
+        """Remove one committed frame from every disk, or from every disk that the register lists."""
         name = self.random.choice(list(self.judge.frames.values())).name
         losses = []
         for place in self.random.choice((self.places, self.register[-1].places)):
@@ -353,7 +353,7 @@ class Schedule:
         self.lose(losses)
 
     def lose(self, losses: Sequence[tuple[Store, Sequence[int]]]) -> None:
-        """These records cannot be read any more. The stores notice while they run, or when they open."""
+        """Make these records unreadable. Each store notices either while scrubbing or after a restart."""
         before = [(store, list(store.disk)) for store, _ in losses]
         for store, places in losses:
             for at in places:
@@ -361,7 +361,7 @@ class Schedule:
         if not self.judge.can_tell():
             for store, disk in before:
                 store.disk = disk
-            self.happened["damage that nobody could tell"] += 1
+            self.happened["undetectable damage"] += 1
             return
         self.damages -= 1
         self.happened["damage"] += 1
@@ -377,11 +377,11 @@ class Schedule:
     # ------------------------------------------------------------------ a schedule
 
     def take_over(self) -> None:
-        """Another writer begins."""
+        """Start a new writer."""
         self.writers.append(Writer(len(self.writers), self, len(self.register) - 1, self.register[-1]))
 
     def let_act(self, writer: Writer) -> None:
-        """The writer takes one step."""
+        """Let the writer take one random step."""
         step = self.random.choice(
             (writer.ask_register, writer.fence, writer.decide, writer.decide, writer.send, writer.send, writer.send,
              writer.open, writer.tell_committed, writer.change_members, writer.go_on_changing, writer.go_on_changing,
@@ -393,12 +393,12 @@ class Schedule:
             step()
 
     def step(self) -> None:
-        """One thing happens."""
+        """Perform one random event."""
         pick, chance = self.random.choice, self.random.random
         alive = [writer for writer in self.writers if not writer.over]
         if not self.writers or (chance() < self.rate / 2 and len(self.writers) < self.writers_max):
             self.take_over()
-            if chance() < self.lonely:  # it reaches one store only
+            if chance() < self.lonely:  # The new writer reaches only one store.
                 self.cut_off = set(self.random.sample(range(PLACES), PLACES - 1))
         elif chance() < self.rate:
             self.go_wrong()
@@ -419,7 +419,7 @@ class Schedule:
             self.let_act(pick(alive))
 
     def go_wrong(self) -> None:
-        """A fault happens."""
+        """Inject one random fault."""
         what, store = self.random.random(), self.random.choice(self.stores)
         if what < 0.35 and self.damages:
             self.damage(store)
@@ -443,7 +443,7 @@ class Schedule:
             self.random.choice(self.writers).think_again()
 
     def calm_down(self) -> None:
-        """Nothing new goes wrong: everything must come back."""
+        """Stop injecting faults and run until the system has recovered. Raises `Broken` if it does not."""
         self.calm, self.cut_off = True, set()
         for _ in range(CALM_ROUNDS):
             self.exchange()
@@ -452,10 +452,10 @@ class Schedule:
                 self.take_over()
             elif len(alive) == 1 and self.is_well(alive[0]):
                 return
-        raise Broken("it does not come back")
+        raise Broken("the system does not recover")
 
     def exchange(self) -> None:
-        """Every writer does all that it can, and every message arrives or is lost."""
+        """Run one round in which every writer takes all possible steps and every message is delivered or dropped."""
         for writer in [writer for writer in self.writers if not writer.over]:
             for step in (writer.ask_register, writer.fence, writer.decide, writer.send, writer.open, writer.refill,
                          writer.merge, writer.change_members, writer.go_on_changing, writer.tell_committed):  # fmt: skip
@@ -468,7 +468,7 @@ class Schedule:
             self.sync(store)
 
     def is_well(self, writer: Writer) -> bool:
-        """Whether everything is as it should be."""
+        """Return whether the system has fully recovered under this writer."""
         record = self.register[-1]
         if not writer.opened or writer.wanted or len(record.ranges) > 1 or writer.last != writer.committed:
             return False
@@ -484,7 +484,7 @@ class Schedule:
         return True
 
     def play(self) -> None:
-        """The whole schedule. Raises `Broken`."""
+        """Run the whole schedule. Raises `Broken` on a violation."""
         for _ in range(self.random.randint(1, 3)):
             self.calm_down()
             for body in self.random.sample(BODIES, 2):
@@ -497,7 +497,7 @@ class Schedule:
 
 
 class Result(NamedTuple):
-    """How many schedules were played, the first that broke something, and what happened in all."""
+    """The number of schedules run, the first failing seed with its error, and the total event counts."""
 
     schedules: int
     seed: int | None
@@ -506,7 +506,7 @@ class Result(NamedTuple):
 
 
 def explore(first: int, schedules: int, left_out: str = "") -> Result:
-    """Play schedules until one breaks something."""
+    """Run schedules with consecutive seeds, stopping at the first failure."""
     happened: Counter[str] = Counter()
     for seed in range(first, first + schedules):
         world = Schedule(seed, left_out)
@@ -519,7 +519,7 @@ def explore(first: int, schedules: int, left_out: str = "") -> Result:
 
 
 def main() -> int:
-    """0: it is as it should be."""
+    """Run the command line, and return exit status 0 unless the exploration found a violation."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=20_000)
     parser.add_argument("--first", type=int, default=0)

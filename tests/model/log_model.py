@@ -1,11 +1,11 @@
-"""The log of one partition, on stores whose disks lose anything: the whole protocol, as short as it can be said.
+"""A minimal model of the whole replication protocol for one partition, on stores whose disks can lose any record.
 
-A frame is known by its *name*: its index and its CRC. It names the frame below it. A store is a bag of frames, and one name:
-the *end* of its log. What counts is what is reached from the end downwards. Where a frame is missing, the walk stops; what lies
-below stays in the bag, as a *candidate*. So a damaged frame, and one that a new store was not given yet, are the same: a hole.
+A frame is identified by its *name*, (index, CRC), and refers to its predecessor by name. A store is a set of frames plus the
+name of the *end* of its log. Only frames reachable from the end count. The walk stops at a missing frame, and the frames below
+stay in the set as *candidates*. A damaged frame and a frame that is not backfilled yet are therefore the same: a hole.
 
-`RULES` are the rules that are not obvious. Each can be left out, and `explore.py` shows what happens then. The messages between
-writers and stores are the classes above `Store`. The network, the register, the faults and the judge are in `explore.py`.
+`RULES` lists the non-obvious rules. Each can be disabled, and `explore.py` shows the resulting failure. The classes before
+`Store` are the messages between writers and stores. The network, the register, the faults and the checker are in `explore.py`.
 """
 
 from __future__ import annotations
@@ -15,32 +15,32 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 RULES = {
-    # a store
-    "fence_synced": "a store answers a fence when what was written until then is on its disk",
-    "stored_synced": "a store says that it has a frame when it is on its disk",
-    "cannot_tell": "a store that cannot read all that it wrote since its last STATE is another member from then on",
-    "keeps_promises": "so is a store that lacks a frame which it confirmed, and which may not be committed yet",
-    "never_again": "a member's number is never used twice, whatever was lost",
-    "named": "below a hole a frame counts only when the frame above it names it",
+    # Stores
+    "fence_synced": "a store responds to a fence only after syncing all earlier writes",
+    "stored_synced": "a store confirms a frame only after syncing it",
+    "cannot_tell": "a store that cannot read all that it wrote since its last STATE takes a new identity",
+    "keeps_promises": "a store that lacks a confirmed frame which may still be uncommitted takes a new identity",
+    "never_again": "an identity is never reused, whatever data was lost",
+    "named": "a frame below a hole counts only if its successor refers to it",
     "keeps_candidates": "a join drops no frame",
-    "joins_in_order": "a store obeys no join that is older than the last one",
-    # a writer that takes over
-    "waits_for_all": "if no member of the last range is certain, the taker waits until all have answered",
-    "whole_end": "then it takes the highest end from which every frame down to the committed ones can be collected",
-    "collects": "it collects them from all stores together",
-    "own_frame": "what was taken over is committed together with a first frame of the new epoch, not before",
-    # a writer
-    "same_frame": "a confirmation counts for the frame that it names, not for its index",
-    "both_ensembles": "while a new range is being declared, the old members and the new ones must confirm",
-    "copy_first": "a store is declared a member when it has all that may be committed",
-    "no_answer_is_no_no": "a compare-and-set without an answer may have succeeded",
-    "whole_first": "ranges are merged when every member has the older one's frames, too",
-    "opens_whole": "a writer takes messages when it has read the sessions from a member that lacks nothing",
-    # lost frames
-    "asks_all": "a frame is lost when every store that the register names or will name, for whatever range, has said no",
-    "asks_again": "a no is forgotten when any store had a frame: by now the one that said no may have got it",
-    "highest_below": "below a lost frame the log goes on with the highest frame that any of them has there",
-    "hole_committed": "stores pass over a lost frame when the record that says so is committed",
+    "joins_in_order": "a store ignores a join that is older than its last one",
+    # Takeovers
+    "waits_for_all": "if no replica of the last range is certain, the new writer waits until all have responded",
+    "whole_end": "it then takes the highest end from which every frame down to the committed ones can be collected",
+    "collects": "it collects those frames from all stores together",
+    "own_frame": "inherited frames are committed together with the first frame of the new epoch, not before",
+    # Writers
+    "same_frame": "a confirmation applies to the frame that it names, not to its index",
+    "both_ensembles": "while a new range is being declared, both the old and the new replicas must confirm",
+    "copy_first": "a store is declared a replica only when it holds all frames that may be committed",
+    "no_answer_is_no_no": "a compare-and-set without a response may have succeeded",
+    "whole_first": "ranges are merged only when every replica also holds the older range's frames",
+    "opens_whole": "a writer accepts messages only after reading the sessions from a replica with the whole log",
+    # Lost frames
+    "asks_all": "a frame is lost only if every store in any current or pending range reports it missing",
+    "asks_again": "reports of missing frames are discarded when any frame is found, because they may be stale by then",
+    "highest_below": "below a lost frame, the log continues with the highest frame that any store has there",
+    "hole_committed": "stores skip a lost frame only after the record of its loss is committed",
 }
 
 Name = tuple[int, int]
@@ -51,11 +51,11 @@ WINDOW = 2
 
 
 class Broken(Exception):
-    """Something happened that never may."""
+    """The protocol has violated a safety or liveness property."""
 
 
 class Hole(NamedTuple):
-    """What a frame says of lost ones: the frame `lost`, and all below it down to `below`, where the log goes on."""
+    """A record of lost frames: those from `lost` down to but excluding `below`, where the log continues."""
 
     lost: Name
     below: Name
@@ -63,7 +63,8 @@ class Hole(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """What the log consists of. `prev` is the CRC of the frame below, `committed` what its writer knew to be committed."""
+    """One log entry. `prev` is its predecessor's CRC, and `committed` is the last index that its writer knew to be
+    committed."""
 
     index: int
     crc: int
@@ -75,39 +76,40 @@ class Frame:
 
     @property
     def name(self) -> Name:
-        """Which frame it is."""
+        """The frame's index and CRC."""
         return (self.index, self.crc)
 
     def __repr__(self) -> str:
-        """Short, for the trace of a schedule."""
+        """Return a short form for traces."""
         return f"<{self.index}.{self.crc} epoch {self.epoch} on {self.prev} {self.hole or self.body}>"
 
 
 class State(NamedTuple):
-    """All that a store must remember besides frames. Written with each fence and join, and at the start of each segment."""
+    """A store's persistent state other than frames. It is written with each fence and join, and at the start of each
+    segment."""
 
-    number: int  # which member this store is
+    number: int  # the store's identity
     epoch: int  # the writer that it obeys
-    joins: int  # the newest join of that writer that it obeyed
+    joins: int  # the latest join applied for that writer
     end: Name
-    committed: int  # up to here its chain is committed
+    committed: int  # the last index known to be committed
 
 
 class Copied(NamedTuple):
-    """A frame that was written to fill a hole: it changes no end."""
+    """A backfilled frame. Writing it does not move the end of the log."""
 
     frame: Frame
 
 
 class Member(NamedTuple):
-    """A store as the register names it: where it is, and who it was when it was declared."""
+    """A replica as listed in the register: its location, and its identity when it was declared."""
 
     place: int
     number: int
 
 
 class Range(NamedTuple):
-    """From the frame `first` on, which names `prev`, the log is on these members."""
+    """The replicas that hold the log from frame `first` onward. `prev` is the CRC of that frame's predecessor."""
 
     first: int
     prev: int
@@ -115,7 +117,7 @@ class Range(NamedTuple):
 
 
 class Record(NamedTuple):
-    """What the register says of the partition."""
+    """The partition's record in the register."""
 
     epoch: int
     writer: int
@@ -123,21 +125,21 @@ class Record(NamedTuple):
 
     @property
     def places(self) -> set[int]:
-        """Where a frame of the partition may be."""
+        """The locations of all stores in any range."""
         return {member.place for part in self.ranges for member in part.members}
 
 
-# ---------------------------------------------------------------------- what a writer says to a store
+# ---------------------------------------------------------------------- requests from a writer to a store
 
 
 class Fence(NamedTuple):
-    """Obey me, and tell what you have. Whoever is there answers."""
+    """Request a store to obey this epoch and report its frames. The store responds regardless of its identity."""
 
     epoch: int
 
 
 class Join(NamedTuple):
-    """Your log ends at `end` from now on, if that is not in your chain already."""
+    """Request a store to move the end of its log to `end`, unless its chain already contains `end`."""
 
     epoch: int
     to: int
@@ -146,7 +148,7 @@ class Join(NamedTuple):
 
 
 class Append(NamedTuple):
-    """This frame is next; it supersedes what you have there."""
+    """Request a store to append `frame`, superseding any frame at that index."""
 
     epoch: int
     to: int
@@ -154,7 +156,7 @@ class Append(NamedTuple):
 
 
 class Get(NamedTuple):
-    """Have you got this frame? Whoever is there answers."""
+    """Request the frame with this name. The store responds regardless of its identity."""
 
     epoch: int
     round: int
@@ -162,47 +164,47 @@ class Get(NamedTuple):
 
 
 class Fill(NamedTuple):
-    """Here is a frame that you lack."""
+    """Backfill a frame that the store is missing."""
 
     epoch: int
     to: int
     frame: Frame
 
 
-# ---------------------------------------------------------------------- what a store answers
+# ---------------------------------------------------------------------- responses of a store
 
 
 class Refused(NamedTuple):
-    """Another writer has come."""
+    """The store has been fenced by a newer writer."""
 
 
 class Holding(NamedTuple):
-    """What the store has: the answer to a fence, a join and a fill."""
+    """A description of the store's frames: the response to a fence, a join or a backfill."""
 
     member: Member
     joins: int
     end: Name
     committed: int
-    lacks: Name | None  # the topmost frame that its chain names and that it has not got
-    names: dict[int, int]  # of its chain, from `committed` on
-    frames: tuple[Frame, ...]  # all that it can read from `committed` on, whether they count or not
+    lacks: Name | None  # the highest missing frame that the chain refers to
+    names: dict[int, int]  # {index: CRC} of the chain, from `committed` onward
+    frames: tuple[Frame, ...]  # all readable frames from `committed` onward, in the chain or not
 
 
 class Stored(NamedTuple):
-    """The frame is on my disk, and so is all below it that I was ever given."""
+    """The store has synced this frame and all earlier frames that it was sent."""
 
     member: Member
     name: Name
 
 
 class Found(NamedTuple):
-    """Here is the frame that you asked for."""
+    """The response to `Get` if the store has the frame."""
 
     frame: Frame
 
 
 class Missing(NamedTuple):
-    """I have not got the frame `name`. The highest one that I have below its index is `below`."""
+    """The response to `Get` if the store lacks the frame `name`. `below` is its highest frame at a lower index."""
 
     place: int
     round: int
@@ -215,71 +217,72 @@ Answer = Refused | Holding | Stored | Found | Missing
 
 
 class World(Protocol):
-    """What stores and writers need from outside."""
+    """The environment that stores and writers run in."""
 
     left_out: str
     places: set[int]
 
     def new_number(self) -> int:
-        """One that nobody ever had."""
+        """Return a number that has never been used."""
 
     def identity(self, place: int) -> Member:
-        """Who answers at this place now."""
+        """Return the current identity of the store at `place`."""
 
     def send(self, writer: Writer, place: int, order: Order) -> None:
-        """It may come late, often, or never."""
+        """Send a request to a store. It may be delayed, duplicated or dropped."""
 
     def reply(self, place: int, epoch: int, answer: Answer) -> None:
-        """To the writer of this epoch. It may come late, often, or never."""
+        """Send a response to the writer of `epoch`. It may be delayed, duplicated or dropped."""
 
     def compare_and_set(self, writer: Writer, version: int, record: Record) -> None:
-        """Answered by `Writer.settled`, perhaps."""
+        """Send a compare-and-set to the register. The response, if any, goes to `Writer.settled`."""
 
     def choose_members(self, writer: Writer) -> tuple[Member, ...] | None:
-        """Who should hold the log from now on; nothing: no change."""
+        """Return the desired new replicas, or None for no change."""
 
     def read_sessions(self, member: Member) -> set[str] | None:
-        """The messages that the member's log has, also those of lost frames (its index knows them); nothing: it has holes."""
+        """Return the messages in the replica's log, including lost ones (its index knows them), or None if the log has
+        holes."""
 
     def took_over(self, writer: Writer) -> None:
-        """For the judge."""
+        """Report a completed takeover to the checker."""
 
     def committed(self, writer: Writer, frame: Frame) -> None:
-        """For the judge."""
+        """Report a commit to the checker."""
 
     def gave_up(self, writer: Writer, hole: Hole) -> None:
-        """For the judge."""
+        """Report frames that were declared lost to the checker."""
 
 
 class Chain(NamedTuple):
-    """What is reached from the end of a store's log."""
+    """The frames that are reachable from the end of a store's log."""
 
     names: dict[int, int]
-    frames: dict[int, Frame | None]  # nothing stands for a lost frame
+    frames: dict[int, Frame | None]  # None marks a lost frame.
     lacks: Name | None
 
 
 class Store:
-    """One copy of the log: a disk, and what was read from it."""
+    """One copy of the log: a disk and the in-memory state read from it."""
 
     def __init__(self, place: int, world: World) -> None:
         self.place, self.world = place, world
-        self.disk: list[Frame | Copied | State | None] = []  # in the order of writing; nothing stands for what is unreadable
+        self.disk: list[Frame | Copied | State | None] = []  # records in write order; None marks an unreadable record
         self.synced = 0
-        self.answers: list[tuple[int, Answer]] = []  # that wait for the next sync, and for which epoch
-        self.frames: dict[Name, Frame] = {}  # the bag
+        self.answers: list[tuple[int, Answer]] = []  # (epoch, response) pairs that wait for the next sync
+        self.frames: dict[Name, Frame] = {}  # all readable frames
         self.state = State(0, 0, 0, START, 0)
-        self.seen: Chain | None = None  # until something changes
+        self.seen: Chain | None = None  # the cached result of `walk`
         self.open()
 
     def obeys(self, rule: str) -> bool:
-        """Whether the rule was not left out."""
+        """Return whether the rule is enabled."""
         return rule != self.world.left_out
 
     # ------------------------------------------------------------------ the disk
 
     def open(self) -> None:
-        """Read the disk. What was unreadable before the last STATE can only have been frames."""
+        """Replay the disk. Unreadable records before the last STATE can only have cost frames."""
         self.frames, self.state, self.answers = {}, State(0, 0, 0, START, 0), []
         cannot_tell = True
         for record in self.disk:
@@ -293,18 +296,18 @@ class Store:
         self.synced = len(self.disk)
 
     def begin_anew(self) -> None:
-        """Become another member, which has promised nothing. Its disk is synced before it answers anybody."""
+        """Take a new identity without any promises. The disk is synced before the store responds again."""
         number = self.world.new_number() if self.obeys("never_again") else self.state.number + 1
         committed = max((frame.committed for frame in self.frames.values()), default=0)
         self.write(State(number, 0, 0, START, committed))
 
     def broke_its_word(self) -> bool:
-        """Whether it lacks a frame that it said it had, and that may not be committed."""
+        """Return whether the store lacks a frame that it confirmed and that may still be uncommitted."""
         lacks = self.chain().lacks
         return lacks is not None and lacks[0] > self.state.committed and self.obeys("keeps_promises")
 
     def scrub(self) -> None:
-        """Find what went bad while it was running. If that was committed, it is just a hole."""
+        """Detect corruption while running. A corrupted committed frame merely becomes a hole."""
         readable = [record.frame if isinstance(record, Copied) else record for record in self.disk]
         self.frames = {frame.name: frame for frame in readable if isinstance(frame, Frame)}
         self.seen = None
@@ -314,12 +317,12 @@ class Store:
             self.write(self.state)
 
     def write(self, record: Frame | Copied | State) -> None:
-        """Put it behind what was written before."""
+        """Append a record to the disk and apply it."""
         self.disk.append(record)
         self.take(record)
 
     def take(self, record: Frame | Copied | State) -> None:
-        """What a record means, when it is written and when it is read again."""
+        """Apply a record to the in-memory state, both when it is written and when it is replayed."""
         self.seen = None
         if isinstance(record, State):
             self.state = record
@@ -329,10 +332,10 @@ class Store:
             self.frames[record.name] = record
             self.state = self.state._replace(end=record.name, committed=max(self.state.committed, record.committed))
 
-    # ------------------------------------------------------------------ what counts
+    # ------------------------------------------------------------------ the chain
 
     def chain(self) -> Chain:
-        """Walk down from the end, as far as each frame is there."""
+        """Return the chain, found by walking down from the end to the first missing frame."""
         if self.seen is None:
             self.seen = self.walk()
         return self.seen
@@ -361,13 +364,13 @@ class Store:
                 holes[frame.hole.lost] = frame.hole.below
             name = (index - 1, frame.prev)
 
-    # ------------------------------------------------------------------ orders
+    # ------------------------------------------------------------------ requests
 
     def handle(self, order: Order) -> None:
-        """Obey a writer, if no later one has come."""
+        """Execute a writer's request, unless a newer writer has fenced the store."""
         state = self.state
         if isinstance(order, Join | Append | Fill) and order.to != state.number:
-            return  # meant for the member that this store was
+            return  # The request is for an earlier identity of this store.
         if order.epoch < state.epoch:
             self.answer(order.epoch, Refused())
             return
@@ -390,21 +393,21 @@ class Store:
         self.answer(order.epoch, self.holding(), self.obeys("fence_synced"))
 
     def answer(self, epoch: int, answer: Answer, after_sync: bool = True) -> None:
-        """Answer the writer of this epoch."""
+        """Respond to the writer of `epoch`, by default after the next sync."""
         if after_sync:
             self.answers.append((epoch, answer))
         else:
             self.world.reply(self.place, epoch, answer)
 
     def holding(self) -> Holding:
-        """What it has."""
+        """Describe the store's frames."""
         state, chain = self.state, self.chain()
         names = {index: crc for index, crc in chain.names.items() if index >= state.committed}
         frames = tuple(frame for frame in self.frames.values() if frame.index >= state.committed)
         return Holding(Member(self.place, state.number), state.joins, state.end, state.committed, chain.lacks, names, frames)
 
     def join(self, order: Join) -> None:
-        """Move the end, unless the chain has it."""
+        """Move the end of the log, unless the chain already contains the new end."""
         if order.number <= self.state.joins and self.obeys("joins_in_order"):
             return
         state = self.state._replace(joins=order.number, committed=min(self.state.committed, self.state.end[0]))
@@ -417,7 +420,7 @@ class Store:
         self.write(state)
 
     def append(self, epoch: int, frame: Frame) -> None:
-        """Take the frame if it is there already, or names one of the chain."""
+        """Confirm the frame if the chain already contains it, or append it if its predecessor is in the chain."""
         names = self.chain().names
         if names.get(frame.index) != frame.crc:
             if names.get(frame.index - 1) != frame.prev:
@@ -430,7 +433,7 @@ class Store:
         self.answer(epoch, Stored(Member(self.place, self.state.number), frame.name), self.obeys("stored_synced"))
 
     def look_for(self, order: Get) -> Found | Missing:
-        """The frame, whether it counts or not."""
+        """Return the requested frame, even if it is outside the chain."""
         name = order.name
         if name in self.frames:
             return Found(self.frames[name])
@@ -439,24 +442,24 @@ class Store:
 
 
 def height(frame: Frame) -> tuple[int, int]:
-    """The order of ends: whatever is higher than a committed frame has it below."""
+    """Return the sort key for log ends. Any frame that sorts after a committed frame has that frame as an ancestor."""
     return (frame.epoch, frame.index)
 
 
 def highest(frames: Iterable[Frame]) -> Frame | None:
-    """The highest of them."""
+    """Return the frame with the greatest `height`, or None if there are no frames."""
     return max(frames, key=height, default=None)
 
 
 class Tail(NamedTuple):
-    """What a taker finds above the committed frame `before`."""
+    """The frames that a new writer finds after the committed frame `before`."""
 
     before: Name
     frames: list[Frame]
 
 
 class Change:
-    """A change of the members under way: join the fresh ones, copy, declare."""
+    """An ensemble change in progress: the new stores join, catch up, and are then declared."""
 
     def __init__(self, number: int, members: tuple[Member, ...], fresh: set[Member], end: Name) -> None:
         self.number, self.members, self.fresh, self.end = number, members, fresh, end
@@ -464,9 +467,9 @@ class Change:
 
 
 class Writer:
-    """One epoch: claim it in the register, fence the stores, decide where the log ends, and write on.
+    """The writer of one epoch: it claims the epoch in the register, fences the stores, chooses the log's end, and appends.
 
-    Each step can be taken at any time and repeated; it does nothing when there is nothing to do.
+    Every step can be taken at any time and repeated. A step does nothing if it does not apply.
     """
 
     def __init__(self, number: int, world: World, version: int, record: Record) -> None:
@@ -474,48 +477,48 @@ class Writer:
         self.version, self.record = version, record
         self.epoch = 0
         self.over = self.writing = self.opened = False
-        self.wanted: Record | None = None  # by a compare-and-set without an answer yet
+        self.wanted: Record | None = None  # the record of a pending compare-and-set
         self.answers: dict[int, Holding] = {}
-        self.names: dict[int, int] = {}  # of its log, from what was committed when it took over
-        self.log: dict[int, Frame] = {}  # above that
+        self.names: dict[int, int] = {}  # {index: CRC}, from the last frame committed before the takeover
+        self.log: dict[int, Frame] = {}  # the frames after that committed frame
         self.last = self.committed = self.told = self.own = 0
         self.stored: dict[Member, int] = {}
         self.lacks: dict[Member, Name | None] = {}
-        self.joined: dict[Member, int] = {}  # the newest join that each was sent
+        self.joined: dict[Member, int] = {}  # the latest join sent to each replica
         self.change: Change | None = None
         self.joins = 0
-        self.found: dict[Name, Frame] = {}  # until no member lacks them
-        self.round = 0  # of questions: all are asked again when something was found
+        self.found: dict[Name, Frame] = {}  # fetched frames, kept until no replica lacks them
+        self.round = 0  # The query round. All queries are repeated when any frame is found.
         self.denied: dict[Name, dict[int, Frame | None]] = {}
-        self.given_up: dict[Name, int] = {}  # and which frame says so
+        self.given_up: dict[Name, int] = {}  # {lost frame: index of the frame that records the loss}
         self.sessions: set[str] = set()
         self.change_register(record._replace(epoch=record.epoch + 1, writer=number))
 
     def obeys(self, rule: str) -> bool:
-        """Whether the rule was not left out."""
+        """Return whether the rule is enabled."""
         return rule != self.world.left_out
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """Who must confirm a frame."""
+        """The replicas that must confirm a frame."""
         return self.record.ranges[-1].members
 
     # ------------------------------------------------------------------ the register
 
     def change_register(self, record: Record) -> None:
-        """Change the register. Nothing else changes it meanwhile, or this writer is over."""
+        """Start a compare-and-set. If another writer changes the register first, this writer stops."""
         self.wanted = record
         self.world.compare_and_set(self, self.version, record)
 
     def ask_register(self) -> None:
-        """The answer is overdue."""
+        """Resend a compare-and-set whose response is overdue."""
         if self.wanted is not None:
             self.world.compare_and_set(self, self.version, self.wanted)
             if self.writing and not self.obeys("no_answer_is_no_no"):
                 self.wanted = self.change = None
 
     def settled(self, version: int, record: Record, success: bool) -> None:
-        """The register has answered."""
+        """Handle the register's response."""
         if record != self.wanted or version != self.version:
             return
         if not success:
@@ -533,13 +536,13 @@ class Writer:
     # ------------------------------------------------------------------ taking over
 
     def fence(self) -> None:
-        """Ask the stores of the last range what they have, again and again: they may have lost something."""
+        """Fence the stores of the last range. This is repeated, because they may have lost data since."""
         if self.epoch:
             for member in self.members:
                 self.world.send(self, member.place, Fence(self.epoch))
 
     def decide(self) -> None:
-        """Choose the end of the log, once. One certain member is enough: it has all that is committed."""
+        """Choose the end of the log, once. One certain replica is enough, because it holds all committed frames."""
         if self.writing or not self.answers:
             return
         last = self.record.ranges[-1]
@@ -563,7 +566,7 @@ class Writer:
             self.begin(*tail)
 
     def highest_tail(self, committed: int, frames: dict[Name, Frame]) -> Tail | None:
-        """The highest end that can be had whole, from stores of which none can tell where its log ended."""
+        """Return the highest tail without holes, for when no store is certain where its log ended."""
         last = self.record.ranges[-1]
         before = (last.first - 1, last.prev)
         for frame in sorted(frames.values(), key=height, reverse=True):
@@ -575,7 +578,7 @@ class Writer:
         return Tail(before, []) if committed < last.first else None
 
     def begin(self, before: Name, frames: list[Frame]) -> None:
-        """From here on it is an ordinary writer, whose first frames are those that it found."""
+        """Become an ordinary writer whose first frames are the inherited tail."""
         self.writing = True
         self.names = dict([before])
         self.committed = self.last = before[0]
@@ -587,10 +590,10 @@ class Writer:
         for answer in self.answers.values():
             self.on_holding(answer)
 
-    # ------------------------------------------------------------------ answers of stores
+    # ------------------------------------------------------------------ responses of stores
 
     def handle(self, answer: Answer) -> None:
-        """A store has answered."""
+        """Handle a store's response."""
         match answer:
             case Refused():
                 self.over = True
@@ -611,13 +614,13 @@ class Writer:
                 self.denied.setdefault(name, {})[place] = below
 
     def on_holding(self, answer: Holding) -> None:
-        """A store says what it has: it gets what it lacks."""
+        """Record which frames a store holds, so that it is sent the missing ones."""
         member, change = answer.member, self.change
         if answer.joins < self.joined.get(member, 0):
-            return  # what it had before it joined
+            return  # This response predates the store's join.
         self.lacks[member] = answer.lacks
         if answer.lacks is not None and answer.committed >= self.given_up.get(answer.lacks, self.last + 1):
-            del self.given_up[answer.lacks]  # what said so is lost, too
+            del self.given_up[answer.lacks]  # The frame that recorded the loss is lost too.
         joining = change is not None and member in change.fresh and answer.joins == change.number
         if (member not in self.members and not joining) or member in self.stored:
             return
@@ -632,35 +635,35 @@ class Writer:
     # ------------------------------------------------------------------ frames
 
     def add(self, frame: Frame) -> None:
-        """Put it behind the last one."""
+        """Append a frame to the writer's log."""
         self.log[frame.index], self.names[frame.index], self.last = frame, frame.crc, frame.index
 
     def make(self, body: str, hole: Hole | None = None) -> None:
-        """Make the next frame."""
+        """Create the next frame and append it."""
         crc = self.world.new_number()
         self.add(Frame(self.last + 1, crc, self.epoch, self.names[self.last], self.committed, body, hole))
         self.told = self.committed
 
     def propose(self, body: str) -> None:
-        """A client sends a message, perhaps again."""
+        """Accept a client's message, which may be a retry."""
         if self.opened and body not in self.sessions and self.last - self.committed < WINDOW:
             self.sessions.add(body)
             self.make(body)
 
     def tell_committed(self) -> None:
-        """When nothing else is to be said: an empty frame tells the stores what is committed."""
+        """Append an empty frame when idle, to notify the stores of the last commit."""
         if self.writing and self.last == self.committed != self.told:
             self.make("")
             self.told = self.last
 
     def send(self) -> None:
-        """Send each store what it has not confirmed."""
+        """Send each store the frames that it has not confirmed."""
         for member, upto in self.stored.items():
             for index in range(max(upto + 1, min(self.log)), self.last + 1):
                 self.world.send(self, member.place, Append(self.epoch, member.number, self.log[index]))
 
     def commit(self) -> None:
-        """What all members have confirmed is committed."""
+        """Commit the frames that all replicas have confirmed."""
         if not self.writing:
             return
         needed = set(self.members)
@@ -675,7 +678,7 @@ class Writer:
                 self.world.committed(self, self.log[self.committed])
 
     def open(self) -> None:
-        """Read the sessions; from then on it takes messages."""
+        """Read the sessions and start accepting messages."""
         if self.opened or not self.writing or self.committed < self.own:
             return
         for member in self.members:
@@ -685,10 +688,10 @@ class Writer:
                     self.sessions, self.opened = sessions, True
                     return
 
-    # ------------------------------------------------------------------ changes of the members
+    # ------------------------------------------------------------------ ensemble changes
 
     def change_members(self) -> None:
-        """Begin to replace members."""
+        """Start an ensemble change."""
         if not self.writing or self.change is not None or self.wanted is not None:
             return
         members = self.world.choose_members(self)
@@ -702,7 +705,7 @@ class Writer:
         self.change = Change(self.joins, members, fresh, (self.committed, self.names[self.committed]))
 
     def go_on_changing(self) -> None:
-        """Let the fresh ones join, and declare them when they have all that may be committed."""
+        """Send joins to the new stores, and declare them once they hold all frames that may be committed."""
         change = self.change
         if change is None or change.declared or self.wanted is not None:
             return
@@ -723,7 +726,7 @@ class Writer:
         self.change_register(self.record._replace(ranges=(*(part for part in ranges if part.first < first), fresh)))
 
     def merge(self) -> None:
-        """Declare the last two ranges one."""
+        """Merge the last two ranges in the register."""
         if not self.writing or self.change is not None or self.wanted is not None or len(self.record.ranges) < 2:
             return
         *others, older, last = self.record.ranges
@@ -732,7 +735,7 @@ class Writer:
             self.change_register(self.record._replace(ranges=(*others, older._replace(members=last.members))))
 
     def think_again(self) -> None:
-        """A store that should become a member is too slow: drop the change, if it was not declared yet."""
+        """Abandon an undeclared ensemble change, as if a joining store were too slow."""
         if self.change is not None and not self.change.declared:
             self.change = None
             self.stored = {member: upto for member, upto in self.stored.items() if member in self.members}
@@ -740,7 +743,7 @@ class Writer:
     # ------------------------------------------------------------------ holes
 
     def refill(self) -> None:
-        """Find what members lack, the topmost frame first, at any store; give up what nobody has."""
+        """Backfill the replicas from any store, highest missing frame first. Declare a frame lost if no store has it."""
         if not self.writing or self.committed < self.own:
             return
         lacks = {self.lacks.get(member) for member in self.members}
@@ -762,7 +765,7 @@ class Writer:
                 self.give_up(name, [frame for frame in denied.values() if frame is not None])
 
     def give_up(self, name: Name, below: list[Frame]) -> None:
-        """Nobody has the frame: say so in the log."""
+        """Record in the log that no store has this frame."""
         if name in self.given_up:
             return
         next_one = highest(below if self.obeys("highest_below") else below[:1])
@@ -773,7 +776,7 @@ class Writer:
 
 
 def tail_of(end: Name, committed: int, frames: dict[Name, Frame]) -> Tail | None:
-    """The frames from `committed` up to `end`; nothing if one is missing."""
+    """Return the frames after `committed` up to `end`, or None if any is missing."""
     tail: list[Frame] = []
     while end[0] > committed:
         frame = frames.get(end)

@@ -1,4 +1,4 @@
-"""The log's model holds whatever the disks lose, and needs each of its rules. In large: `python tests/model/explore.py`."""
+"""The log model survives any disk loss, and needs each of its rules. For long runs, use `python tests/model/explore.py`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from log_model import RULES, Append, Broken, Copied, Frame, Join, Member, Order,
 SCHEDULES = 400
 
 
-def test_every_committed_frame_comes_back_or_is_named_as_lost() -> None:
+def test_every_committed_frame_is_recovered_or_reported_as_lost() -> None:
     played = explore(0, SCHEDULES)
     assert played.seed is None, f"{played.what}; python tests/model/explore.py --replay {played.seed}"
     happened = played.happened
@@ -22,16 +22,16 @@ def test_every_committed_frame_comes_back_or_is_named_as_lost() -> None:
 
 @pytest.mark.parametrize("rule", FOUND)
 def test_each_rule_is_needed(rule: str) -> None:
-    """The schedule that broke something first without the rule does so again: else `explore.py --all` finds another one."""
+    """The recorded seed still fails without the rule. If it stops failing, `explore.py --all` finds a new seed."""
     with pytest.raises(Broken):
         Schedule(FOUND[rule], left_out=rule).play()
 
 
 class Story(Schedule):
-    """A schedule that is told, not drawn."""
+    """A scripted schedule instead of a random one."""
 
-    upto = 1_000_000  # no frame above this reaches a store
-    wanted: tuple[int, ...] = ()  # where the members should be
+    upto = 1_000_000  # Frames above this index are dropped in transit.
+    wanted: tuple[int, ...] = ()  # the locations of the desired replicas
 
     def send(self, writer: Writer, place: int, order: Order) -> None:
         if not isinstance(order, Append) or order.frame.index <= self.upto:
@@ -44,12 +44,12 @@ class Story(Schedule):
         return tuple(self.identity(place) for place in wanted)
 
     def lose_frames(self, place: int, *indexes: int) -> None:
-        """The disk there loses these frames."""
+        """Make the disk at `place` lose the frames with these indexes."""
         disk = self.stores[place].disk
         disk[:] = [None if isinstance(one, Frame | Copied) and next(frames_in([one])).index in indexes else one for one in disk]
 
     def let_take_over(self, *places: int) -> None:
-        """The last writer ends, and one begins that reaches only these stores."""
+        """Stop the last writer, and start a new writer that can reach only these stores."""
         self.writers[-1].over = True
         self.cut_off = self.places - set(places)
         self.take_over()
@@ -58,7 +58,7 @@ class Story(Schedule):
 
 
 def play_a_frame_that_was_taken_over(left_out: str) -> None:
-    """Epoch 3 finds a frame of epoch 1 and writes it over one of epoch 2. Then no store can tell what it had."""
+    """Epoch 3 inherits a frame of epoch 1 and overwrites a frame of epoch 2 with it. Then all stores become uncertain."""
     story = Story(0, left_out)
     story.calm_down()
     story.writers[0].propose("a")
@@ -75,7 +75,7 @@ def play_a_frame_that_was_taken_over(left_out: str) -> None:
     assert all(name in story.judge.on_disk(place) for place in range(COPIES))
     story.writers[-1].over = True
     for store in story.stores[:COPIES]:
-        store.disk[-1] = None  # the frame at store 0, the last fence at the others
+        store.disk[-1] = None  # This loses the frame on store 0, and the last fence on the others.
         story.crash(store)
     assert [name in story.judge.on_disk(place) for place in range(COPIES)] == [False, True, True]
     story.upto = Story.upto
@@ -83,7 +83,7 @@ def play_a_frame_that_was_taken_over(left_out: str) -> None:
 
 
 def play_a_power_cut(left_out: str) -> None:
-    """Two frames were being written. Of the first nothing is left, of the second one copy."""
+    """The power fails while two frames are being written. No copy of the first survives, and one copy of the second."""
     story = Story(0, left_out)
     story.calm_down()
     writer = story.writers[0]
@@ -98,7 +98,7 @@ def play_a_power_cut(left_out: str) -> None:
 
 
 def play_a_frame_that_moves(left_out: str) -> None:
-    """Store 0 lacks a frame, and gets it from the others; then they lack it."""
+    """Store 0 loses a frame and is backfilled from the others, which then lose the same frame."""
     story = Story(0, left_out)
     story.calm_down()
     for places in ((0,), (1, 2)):
@@ -112,7 +112,7 @@ def play_a_frame_that_moves(left_out: str) -> None:
 
 
 def play_a_change_without_an_answer(left_out: str) -> None:
-    """The register has store 3 in the place of store 2, and the writer does not know it. The next one reaches store 3 only."""
+    """The register replaces store 2 with store 3, but the writer gets no response. The next writer reaches only store 3."""
     story = Story(0, left_out)
     story.calm_down()
     writer = story.writers[0]
@@ -128,7 +128,7 @@ def play_a_change_without_an_answer(left_out: str) -> None:
 
 
 def play_a_new_member_that_lacks_the_older_frames(left_out: str) -> None:
-    """Store 3 takes the place of store 2, which still has all, but cannot be reached. The other two lose a frame."""
+    """Store 3 replaces store 2, which still holds all frames but is unreachable. The other two stores lose a frame."""
     story = Story(0, left_out)
     story.calm_down()
     story.wanted = (0, 1, 3)
@@ -142,11 +142,11 @@ def play_a_new_member_that_lacks_the_older_frames(left_out: str) -> None:
         story.exchange()
     story.calm_down()
     if story.judge.lost:
-        raise Broken("a frame was given up, although a store that had left has it")
+        raise Broken("a frame was declared lost, although a former replica has it")
 
 
 def play_a_late_join(left_out: str) -> None:
-    """A store has joined at frame 2, again at frame 4, and has got frame 5. Then the first join comes once more."""
+    """A store joins at frame 2 and again at frame 4, and receives frame 5. Then a duplicate of the first join arrives."""
     story = Story(0, left_out)
     story.calm_down()
     story.writers[0].propose("a")
@@ -168,15 +168,15 @@ STORIES: dict[str, Callable[[str], None]] = {
     "whole_first": play_a_new_member_that_lacks_the_older_frames,
     "joins_in_order": play_a_late_join,
 }
-"""Of the rules that random schedules seldom need."""
+"""Scripted scenarios for the rules that random schedules rarely exercise."""
 
 
 @pytest.mark.parametrize("rule", STORIES)
-def test_a_story_ends_well_only_with_its_rule(rule: str) -> None:
+def test_scripted_scenario_passes_only_with_its_rule(rule: str) -> None:
     STORIES[rule]("")
     with pytest.raises(Broken):
         STORIES[rule](rule)
 
 
-def test_every_rule_has_a_schedule_or_a_story() -> None:
+def test_every_rule_has_a_seed_or_a_scripted_scenario() -> None:
     assert FOUND.keys() | STORIES.keys() == RULES.keys()

@@ -1,4 +1,4 @@
-"""The ladders' steps."""
+"""Retry delays and the bound on connection attempts."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ def test_an_unanswered_message_is_sent_again_after_1_3_5_then_every_5_seconds() 
 
 
 @given(st.integers(0, 1000), st.floats(0, 1, exclude_max=True))
-def test_jitter_makes_a_retry_later_by_a_fifth_at_most_and_never_earlier(tries: int, jitter: float) -> None:
+def test_jitter_delays_a_retry_by_at_most_a_fifth_and_never_advances_it(tries: int, jitter: float) -> None:
     assert retry_after_s(tries) <= retry_after_s(tries, jitter) <= 1.2 * retry_after_s(tries)
 
 
-def test_the_first_reconnection_is_made_at_once() -> None:
+def test_the_first_reconnection_is_immediate() -> None:
     assert reconnect_after_s(0, 0.0) == 0
 
 
-def test_after_a_loss_one_looks_in_quick_succession_and_after_a_second_no_more_than_once_a_second() -> None:
+def test_reconnection_attempts_start_fast_and_slow_to_one_per_second() -> None:
     looks = [ms / 1000 for ms in itertools.accumulate(RECONNECT_MS)]
     gaps = [later - earlier for earlier, later in itertools.pairwise(looks)]
     assert all(gap <= 0.02 + 1e-9 for look, gap in zip(looks, gaps, strict=False) if look < 0.09), "a spare needs 30 to 60 ms"
     assert all(gap <= 0.1 for look, gap in zip(looks, gaps, strict=False) if look < 0.25)
-    assert len([look for look in looks if look < 1.0]) <= 15, "no storm"
+    assert len([look for look in looks if look < 1.0]) <= 15, "the attempts must not become a storm"
     assert RECONNECT_MS[-1] == 1_000
 
 
 @given(st.integers(0, 1000), st.floats(0, 1, exclude_max=True))
-def test_reconnecting_never_waits_longer_than_a_second_nor_shorter_than_half_its_step(attempt: int, jitter: float) -> None:
+def test_reconnect_delay_is_at_most_a_second_and_at_least_half_its_step(attempt: int, jitter: float) -> None:
     step = reconnect_after_s(attempt, 0.0)
     assert step == RECONNECT_MS[min(attempt, len(RECONNECT_MS) - 1)] / 1000 <= 1.0
     assert step / 2 <= reconnect_after_s(attempt, jitter) <= step
 
 
 def begun_within(pace: Pace, began: float, seconds: float, jitters: list[float]) -> int:
-    """How many connections begin until `began + seconds` if somebody always wants one."""
+    """Count the attempts that start before `began + seconds` if the client always wants to connect."""
     now = began
     for count, jitter in enumerate(itertools.cycle(jitters)):
         now += max(pace.wait_s(now), 0.0)
@@ -55,11 +55,11 @@ JITTERS = st.lists(st.floats(0, 1, exclude_max=True), min_size=1, max_size=30)
 
 
 @given(st.floats(0, 60), JITTERS)
-def test_without_an_answer_no_more_connections_begin_than_the_bound_says(seconds: float, jitters: list[float]) -> None:
+def test_unanswered_connection_attempts_stay_within_the_bound(seconds: float, jitters: list[float]) -> None:
     assert 1 <= begun_within(Pace(), 100.0, seconds, jitters) <= attempts_max(seconds)
 
 
-def test_the_bound_is_what_the_docstring_says() -> None:
+def test_the_bound_matches_the_documented_formula() -> None:
     assert [attempts_max(seconds) for seconds in (0.0, 0.73, 5.0, 60.0)] == [1, 15, 23, 133]
     for tenths in range(8, 600):
         assert attempts_max(tenths / 10) <= 15 + 2 * (tenths / 10 - 0.73) + 1e-9
@@ -67,7 +67,7 @@ def test_the_bound_is_what_the_docstring_says() -> None:
 
 
 @given(st.integers(1, 43), JITTERS)
-def test_a_network_that_is_up_2_s_and_down_5_s_costs_the_bound_of_5_s_each_time(flaps: int, jitters: list[float]) -> None:
+def test_each_5_s_outage_of_a_flapping_network_costs_at_most_the_bound_for_5_s(flaps: int, jitters: list[float]) -> None:
     pace = Pace()
     for flap in range(flaps):
         began = begun_within(pace, 7.0 * flap, 5.0, jitters)
@@ -75,7 +75,7 @@ def test_a_network_that_is_up_2_s_and_down_5_s_costs_the_bound_of_5_s_each_time(
         pace.answered()
 
 
-def test_an_answer_lets_the_next_connection_begin_at_once() -> None:
+def test_a_response_allows_the_next_connection_immediately() -> None:
     pace = Pace()
     for now in range(100):
         pace.began(float(now), 0.0)

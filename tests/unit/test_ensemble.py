@@ -1,4 +1,4 @@
-"""Who should hold a partition's log next, rule by rule: pure choices."""
+"""The choice of a partition's replicas, rule by rule."""
 
 from __future__ import annotations
 
@@ -28,115 +28,115 @@ def wanted(
     *,
     wish: Wish = STRICT,
 ) -> set[Member] | None:
-    """`replacement`, said with members, without their order."""
+    """Call `replacement` with replicas in place of keys, and return the result as a set."""
     keys = {member.key for member in failed}, {member.key for member in slow}
     found = replacement(wish, members, {member.key: member for member in up}, *keys, {}, ())
     return None if found is None else set(found)
 
 
-# ---------------------------------------------------------------------- who is replaced, and by whom
+# ---------------------------------------------------------------------- replacing lost replicas
 
 
-def test_ensemble_that_is_whole_stays_as_it_is() -> None:
+def test_healthy_ensemble_is_not_changed() -> None:
     assert wanted(ABC, up=(A, B, C, D, E)) is None
 
 
-def test_failed_member_is_replaced_by_a_store_that_is_there_G11() -> None:
+def test_failed_replica_is_replaced_by_a_connected_store_G11() -> None:
     assert wanted(ABC, up=(A, B, D), failed=[C]) == {A, B, D}
 
 
-def test_member_that_is_merely_not_here_yet_is_waited_for() -> None:
+def test_replica_that_has_not_connected_yet_is_not_replaced() -> None:
     assert wanted(ABC, up=(A, B, D)) is None
 
 
-def test_full_member_is_replaced_though_it_is_connected() -> None:
+def test_full_replica_is_replaced_although_it_is_connected() -> None:
     assert wanted(ABC, up=(A, B, C, D), failed=[C]) == {A, B, D}
 
 
-def test_spare_that_failed_itself_is_not_taken() -> None:
+def test_failed_spare_is_not_chosen() -> None:
     assert wanted(ABC, up=(A, B, D), failed=[C, D]) is None
     assert wanted(ABC, up=(A, B, D, E), failed=[C, D]) == {A, B, E}
 
 
-def test_spares_are_taken_in_the_order_of_the_wish_whatever_the_order_in_which_they_came() -> None:
+def test_spares_are_chosen_in_the_configured_order_not_in_connection_order() -> None:
     assert wanted(ABC, up=(E, B, D, A), failed=[C]) == {A, B, D}
     assert wanted(ABC, up=(A, D, B, E), failed=[C], wish=STRICT._replace(order=tuple(reversed(ORDER)))) == {A, B, E}
 
 
-def test_store_that_the_wish_does_not_name_comes_last() -> None:
+def test_store_missing_from_the_configured_order_is_chosen_last() -> None:
     stranger = Member("store-x", "uuid-x", 1)
     assert wanted(ABC, up=(stranger, B, E, A), failed=[C]) == {A, B, E}
     assert wanted(ABC, up=(stranger, B, A), failed=[C]) == {A, B, stranger}
 
 
-def test_member_that_cut_a_damaged_tail_comes_before_other_spares_for_its_own_place() -> None:
+def test_replica_that_truncated_a_damaged_tail_is_preferred_over_other_spares() -> None:
     wish = STRICT._replace(order=tuple(reversed(ORDER)))
     assert wanted(ABC, up=(A, B, damaged(C), D), failed=[C], wish=wish) == {A, B, damaged(C)}
 
 
-def test_order_of_kept_members_does_not_change() -> None:
+def test_remaining_replicas_keep_their_order() -> None:
     up = {member.key: member for member in (C, A, D)}
     assert replacement(STRICT, ABC, up, {B.key}, set(), {}, ()) == (A, C, D)
 
 
-# ---------------------------------------------------------------------- slow ones
+# ---------------------------------------------------------------------- slow replicas
 
 
-def test_slow_member_is_replaced_only_if_a_spare_is_there() -> None:
+def test_slow_replica_is_replaced_only_if_a_spare_is_available() -> None:
     assert wanted(ABC, up=(A, B, C), slow=[C]) is None
-    assert wanted(ABC, up=(A, B, C), slow=[C], wish=REDUCED) is None, "slow is not a reason to hold fewer copies"
+    assert wanted(ABC, up=(A, B, C), slow=[C], wish=REDUCED) is None, "a slow replica must not reduce the copies"
     assert wanted(ABC, up=(A, B, C, D), slow=[C]) == {A, B, D}
 
 
-def test_slow_member_is_not_replaced_by_a_slow_spare() -> None:
+def test_slow_replica_is_not_replaced_by_a_slow_spare() -> None:
     assert wanted(ABC, up=(A, B, C, D), slow=[C, D]) is None
 
 
-def test_slow_spare_is_taken_when_there_is_no_other() -> None:
+def test_slow_spare_is_chosen_if_there_is_no_other() -> None:
     assert wanted(ABC, up=(A, B, D, E), failed=[C], slow=[D]) == {A, B, E}
     assert wanted(ABC, up=(A, B, D), failed=[C], slow=[D]) == {A, B, D}
 
 
-def test_failed_member_goes_before_a_slow_one() -> None:
+def test_failed_replica_is_replaced_before_a_slow_replica() -> None:
     assert wanted(ABC, up=(A, B, D), failed=[C], slow=[B]) == {A, B, D}
 
 
 @pytest.mark.parametrize("wish", [STRICT, REDUCED], ids=["strict", "reduced"])
-def test_one_spare_takes_the_place_of_one_slow_member_and_the_other_slow_one_stays_G1(wish: Wish) -> None:
+def test_single_spare_replaces_only_one_of_two_slow_replicas_G1(wish: Wish) -> None:
     found = wanted(ABC, up=(A, B, C, D), slow=[B, C], wish=wish)
     assert found is not None
     assert len(found) == 3
     assert {A, D} < found
 
 
-def test_spare_makes_a_reduced_ensemble_whole_before_it_replaces_a_slow_member() -> None:
+def test_spare_restores_a_reduced_ensemble_before_it_replaces_a_slow_replica() -> None:
     assert wanted((A, B), up=(A, B, D), slow=[B], wish=REDUCED) == {A, B, D}
     assert wanted((A, B), up=(A, B, D, E), slow=[B], wish=REDUCED) == {A, D, E}
 
 
-# ---------------------------------------------------------------------- who is cut off
+# ---------------------------------------------------------------------- an isolated writer
 
 
-def test_writer_that_reaches_one_member_only_changes_nothing() -> None:
+def test_writer_that_reaches_only_one_replica_changes_nothing() -> None:
     assert wanted(ABC, up=(A, D, E), failed=[B, C]) is None
     assert wanted(ABC, up=(D, E), failed=ABC) is None
 
 
-def test_member_that_can_never_be_back_does_not_count_there_G11() -> None:
+def test_permanently_replaced_replica_does_not_count_as_unreachable_G11() -> None:
     assert wanted(ABC, up=(A, emptied(B), D, E), failed=[B, C]) == {A, emptied(B), D}
     assert wanted(ABC, up=(A, emptied(B), emptied(C)), failed=[B, C]) == {A, emptied(B), emptied(C)}
 
 
-def test_full_members_count_as_reached() -> None:
+def test_full_replicas_count_as_reachable() -> None:
     assert wanted(ABC, up=(A, B, C, D, E), failed=[B, C]) == {A, D, E}
 
 
-def test_whole_ensemble_that_lost_its_memory_is_declared_anew_G11() -> None:
+def test_ensemble_is_declared_again_after_all_replicas_lost_their_data_G11() -> None:
     anew = (damaged(A), damaged(B), damaged(C))
     assert wanted(ABC, up=anew, failed=ABC) == set(anew)
 
 
-def test_store_is_replaced_when_another_one_answers_at_its_place() -> None:
+def test_store_counts_as_replaced_when_another_store_has_its_name() -> None:
     def up(*members: Member) -> dict[str, Member]:
         return {member.key: member for member in members}
 
@@ -153,7 +153,7 @@ def test_store_is_replaced_when_another_one_answers_at_its_place() -> None:
 def spread(
     members: tuple[Member, ...], up: dict[Member, str], settled: Collection[Member] = (), **out: Any
 ) -> set[Member] | None:
-    """`replacement`, of stores that are on these machines."""
+    """Call `replacement` for stores on the given machines."""
     keys = {kind: {member.key for member in out.get(kind, ())} for kind in ("failed", "slow")}
     machines = {member.key: machine for member, machine in up.items()}
     there = {member.key: member for member in up}
@@ -161,34 +161,34 @@ def spread(
     return None if found is None else set(found)
 
 
-def test_lost_member_is_replaced_by_a_store_on_a_machine_without_a_copy_g2() -> None:
+def test_lost_replica_is_replaced_by_a_store_on_a_machine_without_a_copy_g2() -> None:
     assert spread(ABC, {A: "1", B: "2", D: "1", E: "4"}, failed=[C]) == {A, B, E}
     assert spread(ABC, {A: "1", B: "2", D: "1"}, failed=[C]) == {A, B, D}, "two copies on one machine are better than no third"
     assert spread(ABC, {A: "1", B: "2", D: "1", E: "4"}, failed=[C], slow=[E]) == {A, B, D}
 
 
-def test_silent_member_is_not_replaced_by_a_store_that_may_have_lost_its_power_with_it_g11() -> None:
-    """Seen: another second went by until that one was known to be silent, too."""
+def test_unresponsive_replica_is_not_replaced_by_a_store_on_the_same_machine_g11() -> None:
+    """That store may have lost power too, and detecting this would take another second."""
     assert spread(ABC, {A: "1", B: "2", C: "3", D: "3", E: "1"}, slow=[C]) == {A, B, E}
 
 
-def test_copies_spread_again_when_a_store_on_a_third_machine_has_been_there_for_a_while_g2() -> None:
+def test_copies_spread_again_once_a_store_on_a_third_machine_has_stayed_connected_g2() -> None:
     up = {A: "1", B: "2", D: "1", E: "3"}
-    assert spread((A, B, D), up) is None, "it may be gone again in a moment"
+    assert spread((A, B, D), up) is None, "a new store may disconnect again soon"
     assert spread((A, B, D), up, settled=[E]) == {A, B, E}
     assert spread((A, B, D), up, settled=[E], slow=[E]) is None
-    assert spread((A, B, D), {**up, E: "2"}, settled=[E]) is None, "it would share a machine, too"
+    assert spread((A, B, D), {**up, E: "2"}, settled=[E]) is None, "the spare would share a machine too"
     assert spread((A, B, E), {**up, C: "4"}, settled=[C, D]) is None, "all are on different machines"
 
 
 # ---------------------------------------------------------------------- fewer copies
 
 
-def test_partition_waits_when_there_is_no_spare() -> None:
+def test_partition_waits_if_no_spare_is_available() -> None:
     assert wanted(ABC, up=(A, B), failed=[C]) is None
 
 
-def test_smaller_ensemble_is_declared_where_the_operator_allows_it() -> None:
+def test_smaller_ensemble_is_declared_if_min_copies_allows_it() -> None:
     assert wanted(ABC, up=(A, B), failed=[C], wish=REDUCED) == {A, B}
 
 
@@ -197,42 +197,42 @@ def test_smaller_ensemble_is_never_below_min_copies() -> None:
     assert wanted((A, B), up=(A, D), failed=[B], wish=REDUCED) == {A, D}
 
 
-def test_smaller_ensemble_is_made_whole_as_soon_as_a_store_is_there() -> None:
+def test_smaller_ensemble_grows_back_as_soon_as_a_store_is_available() -> None:
     assert wanted((A, B), up=(A, B), wish=REDUCED) is None
     assert wanted((A, B), up=(A, B, C), wish=REDUCED) == {A, B, C}
     assert wanted((A, B), up=(A, B, C), slow=[C], wish=REDUCED) == {A, B, C}, "a slow copy is better than none"
 
 
-def test_a_store_that_is_to_be_emptied_gives_its_place_to_a_spare_one_and_gets_none() -> None:
+def test_draining_store_is_replaced_by_a_spare_and_is_never_chosen() -> None:
     leaving = STRICT._replace(leaving=frozenset({"store-a"}))
     assert wanted((A, B, C), up=(A, B, C, D), wish=leaving) == {B, C, D}
-    assert wanted((A, B, C), up=(A, B, C), wish=leaving) is None, "it serves until there is another one"
+    assert wanted((A, B, C), up=(A, B, C), wish=leaving) is None, "a draining store stays until a spare exists"
     assert wanted((B, C, D), up=(A, B, C, D), wish=leaving) is None
-    assert wanted((B, C, D), up=(A, B, C), wish=leaving) is None, "not even for a lost one"
+    assert wanted((B, C, D), up=(A, B, C), wish=leaving) is None, "a draining store does not replace a lost replica"
 
 
-# ---------------------------------------------------------------------- another number of copies
+# ---------------------------------------------------------------------- changing the number of copies
 
 
-def test_more_copies_are_made_on_spare_stores_and_the_members_stay_g2() -> None:
+def test_extra_copies_are_added_on_spare_stores_and_existing_replicas_stay_g2() -> None:
     five = Wish(5, 3, ORDER)
     assert wanted(ABC, up=(A, B, C, D, E), wish=five) == {A, B, C, D, E}
-    assert wanted(ABC, up=(A, B, C, D), wish=five) == {A, B, C, D}, "one more is better than none"
+    assert wanted(ABC, up=(A, B, C, D), wish=five) == {A, B, C, D}, "one extra copy is better than none"
     assert wanted((A, B, C, D), up=(A, B, C, D), wish=five) is None
 
 
-def test_of_too_many_copies_the_least_useful_ones_go() -> None:
+def test_least_useful_replicas_are_removed_if_there_are_too_many() -> None:
     all_five = (E, D, C, B, A)
-    assert wanted(all_five, up=all_five) == {A, B, C}, "in the order of the wish"
+    assert wanted(all_five, up=all_five) == {A, B, C}, "the configured order decides"
     assert wanted(all_five, up=all_five, slow=[A]) == {B, C, D}
     assert wanted(all_five, up=all_five, wish=STRICT._replace(leaving=frozenset({"store-b"}))) == {A, C, D}
-    assert wanted(all_five, up=(B, C, D, E)) == {B, C, D}, "nobody waits for one that is away"
+    assert wanted(all_five, up=(B, C, D, E)) == {B, C, D}, "a disconnected replica is removed first"
     assert wanted(all_five, up=(A, B, D, E), failed=[C]) == {A, B, D}
     assert spread(all_five, {A: "1", B: "1", C: "1", D: "2", E: "3"}) == {A, D, E}
 
 
-def test_of_five_copies_two_may_be_away_and_are_replaced_g11() -> None:
-    """Two of them may share a machine."""
+def test_two_lost_replicas_of_five_are_replaced_g11() -> None:
+    """Two of five replicas may share a machine and fail together."""
     members, (x, y) = (A, B, C, D, E), (Member(name, name, 1) for name in "xy")
     five = Wish(5, 5, ORDER)
     assert wanted(members, up=(A, B, C, x, y), failed=[D, E], wish=five) == {A, B, C, x, y}
@@ -246,7 +246,8 @@ STORES = (A, B, C, D, E)
 
 @st.composite
 def situations(draw: Any) -> dict[str, Any]:
-    """An ensemble, and at each of five places: nobody, the store that was there, the same without its tail, or another one."""
+    """Generate an ensemble and five store names, each with no store, the original store, a new incarnation, or another
+    store."""
     min_copies = draw(st.integers(2, 3))
     copies = draw(st.integers(min_copies, 5))
     members = tuple(draw(st.lists(st.sampled_from(STORES), min_size=min_copies, max_size=5, unique=True)))
@@ -265,7 +266,7 @@ def situations(draw: Any) -> dict[str, Any]:
 
 @settings(max_examples=400)
 @given(situations())
-def test_every_choice_obeys_every_rule(it: dict[str, Any]) -> None:
+def test_every_choice_of_replicas_obeys_all_rules(it: dict[str, Any]) -> None:
     members, up, failed = set(it["members"]), set(it["up"]), set(it["failed"])
     leaving = {member for member in (*members, *up) if member.name in it["wish"].leaving}
     slow = set(it["slow"]) | leaving
@@ -273,30 +274,30 @@ def test_every_choice_obeys_every_rule(it: dict[str, Any]) -> None:
     if found is None:
         return
     replaced = {member for member in members if any(other.name == member.name and other != member for other in up)}
-    assert found <= up, "everybody in it is there"
+    assert found <= up, "all chosen stores are connected"
     assert not found & failed
     assert not (found - members) & leaving
     assert it["wish"].min_copies <= len(found) <= it["wish"].copies
     assert len({member.store for member in found}) == len({member.name for member in found}) == len(found)
     assert found != members
-    assert len(members - up - replaced) <= may_miss(len(members)), "who is cut off changes nothing"
+    assert len(members - up - replaced) <= may_miss(len(members)), "an isolated writer changes nothing"
     gone_slow = (members - found) - failed
     if len(members) > it["wish"].copies:
         useful = members - failed - slow & up
-        assert useful <= found or found <= useful, "the least useful ones go"
+        assert useful <= found or found <= useful, "the least useful replicas are removed"
         return
-    assert gone_slow <= slow, "nobody else is dropped"
+    assert gone_slow <= slow, "no other replica is dropped"
     if gone_slow:
-        assert len(found) >= len(members), "slow is not a reason to hold fewer copies"
-        assert not (found - members) & slow, "a slow one is replaced by one that is not"
+        assert len(found) >= len(members), "a slow replica must not reduce the copies"
+        assert not (found - members) & slow, "a slow store must not replace a slow replica"
     if len(found) < it["wish"].copies:
-        assert up - failed - members - leaving <= found, "whoever is there was taken"
+        assert up - failed - members - leaving <= found, "every usable store was chosen"
 
 
 @settings(max_examples=300)
 @given(situations())
-def test_changes_come_to_an_end_when_nothing_else_happens(it: dict[str, Any]) -> None:
-    """First a failed member is replaced, then slow ones; nobody goes in and out for ever."""
+def test_ensemble_changes_converge_without_further_events(it: dict[str, Any]) -> None:
+    """A failed replica is replaced first, then slow replicas. No store is added and removed forever."""
     for _ in range(len(STORES)):
         found = wanted(**it)
         if found is None:
@@ -308,17 +309,17 @@ def test_changes_come_to_an_end_when_nothing_else_happens(it: dict[str, Any]) ->
 # ---------------------------------------------------------------------- ranges
 
 
-def test_new_range_is_put_behind_a_last_one_that_has_committed_frames() -> None:
+def test_new_range_is_appended_after_a_last_range_with_committed_frames() -> None:
     assert with_range((Range(1, ABC),), 11, (A, B, D)) == (Range(1, ABC), Range(11, (A, B, D)))
 
 
-def test_new_range_replaces_a_last_one_that_starts_there_or_later() -> None:
+def test_new_range_replaces_a_last_range_that_starts_at_or_after_it() -> None:
     ranges = (Range(1, ABC), Range(11, (A, B, D)))
     assert with_range(ranges, 11, (A, B, E)) == (Range(1, ABC), Range(11, (A, B, E)))
     assert with_range((Range(1, ABC),), 1, (A, B, D)) == (Range(1, (A, B, D)),)
 
 
-def test_merged_range_starts_where_the_older_one_did_and_is_on_the_members_of_the_newer() -> None:
+def test_merged_range_has_the_start_of_the_older_and_the_replicas_of_the_newer() -> None:
     ranges = (Range(1, ABC), Range(11, (A, B, D)), Range(21, (A, D, E)))
     assert merged(ranges) == (Range(1, ABC), Range(11, (A, D, E)))
     assert merged(merged(ranges)) == (Range(1, (A, D, E)),)
@@ -338,7 +339,7 @@ def test_ranges_stay_in_order_through_all_changes_and_merges(steps: list[tuple[i
             ranges = merged(ranges)
 
 
-# ---------------------------------------------------------------------- who lags
+# ---------------------------------------------------------------------- lagging replicas
 
 
 @pytest.mark.parametrize(
@@ -356,5 +357,5 @@ def test_ranges_stay_in_order_through_all_changes_and_merges(steps: list[tuple[i
         ({"a": 5, "b": 4, "c": 4, "d": 4, "e": 6}, ""),
     ],
 )
-def test_laggards_are_the_few_for_which_all_others_wait(stored: dict[str, int], who: str) -> None:
+def test_laggards_are_the_minority_that_all_other_replicas_wait_for(stored: dict[str, int], who: str) -> None:
     assert laggards(stored) == set(who)

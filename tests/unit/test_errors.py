@@ -1,4 +1,4 @@
-"""Every error survives pickling (Ray carries it between processes), says what to do, and stands in the tree that is drawn."""
+"""Every error survives pickling (Ray carries it between processes) and appears in the module docstring's class tree."""
 
 from __future__ import annotations
 
@@ -46,20 +46,20 @@ def test_count_of_unsent_messages_survives_pickling() -> None:
     assert "outbox=FILE" in str(twin)
 
 
-def test_all_sessions_of_which_something_is_gone_survive_pickling() -> None:
+def test_sessions_of_history_trimmed_survive_pickling() -> None:
     twin = pickle.loads(pickle.dumps(HistoryTrimmed("room", 5, 7, {"room": 7, "hall": 3})))  # noqa: S301
     assert (twin.session, twin.first_available, twin.gone) == ("room", 7, {"room": 7, "hall": 3})
     assert "after=6; so are messages of 1 other session" in str(twin)
     assert HistoryTrimmed("room", 5, 7).gone == {"room": 7}
 
 
-def test_refusal_of_a_request_and_a_broken_invariant_survive_pickling() -> None:
+def test_request_refusal_and_broken_invariant_survive_pickling() -> None:
     refused = pickle.loads(pickle.dumps(wire.Refused(Code.NOT_HERE, "ask WHERE")))  # noqa: S301
     assert (refused.code, refused.text, str(refused)) == (Code.NOT_HERE, "ask WHERE", "ask WHERE")
     assert str(pickle.loads(pickle.dumps(invariants.InvariantBroken("x")))) == "x"  # noqa: S301
 
 
-def test_tree_in_the_docstring_is_the_tree_of_the_classes() -> None:
+def test_tree_in_the_docstring_matches_the_class_hierarchy() -> None:
     assert errors.__doc__ is not None
     drawn: dict[str, str] = {}
     path: dict[int, str] = {0: "TrilogueError"}

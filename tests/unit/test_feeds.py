@@ -1,4 +1,4 @@
-"""Whose turn it is, and what it is fed."""
+"""Which worker owns a partition's feed, and which runs it receives."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def ask(feeds: Feeds, name: str, above: int | None = None, committed: int = 0, n
     return feeds.ask(name, 1, SEATS[name], above, committed, now_ms)
 
 
-def test_the_turn_goes_to_the_neighbour_when_a_connection_ends_and_back_when_the_worker_returns() -> None:
+def test_ownership_moves_to_the_next_worker_on_disconnect_and_back_on_reconnect() -> None:
     feeds = Feeds(1, DEFAULT_LIMITS)
     assert [turns(ask(feeds, name)) for name in "bac"] == [{"b": Turn.ON}, {}, {}]
     assert turns(feeds.lost("b", 0)) == {"c": Turn.ON}
@@ -32,7 +32,7 @@ def test_the_turn_goes_to_the_neighbour_when_a_connection_ends_and_back_when_the
     assert turns(ask(feeds, "b")) == {"b": Turn.ON, "c": Turn.OFF}
 
 
-def test_workers_with_the_same_place_share_the_partitions() -> None:
+def test_workers_in_the_same_slot_share_the_partitions() -> None:
     def first_of(partition: int) -> str:
         feeds = Feeds(partition, DEFAULT_LIMITS)
         for name in "xy":
@@ -42,7 +42,7 @@ def test_workers_with_the_same_place_share_the_partitions() -> None:
     assert [*map(first_of, range(4))] == [*"xyxy"]
 
 
-def test_a_silent_worker_is_passed_over_and_hears_of_it_before_it_gets_the_turn_back() -> None:
+def test_unresponsive_worker_loses_ownership_and_is_notified_before_regaining_it() -> None:
     feeds, silent_ms = Feeds(0, DEFAULT_LIMITS), DEFAULT_LIMITS.feed_silent_ms
     ask(feeds, "a")
     ask(feeds, "b")
@@ -51,7 +51,7 @@ def test_a_silent_worker_is_passed_over_and_hears_of_it_before_it_gets_the_turn_
     assert [turns(ask(feeds, "a", now_ms=silent_ms)) for _ in range(2)] == [{"a": Turn.OFF}, {"a": Turn.ON}]
 
 
-def test_commits_are_no_news_and_alarms_are() -> None:
+def test_feed_includes_alarms_but_not_commits() -> None:
     feeds = Feeds(0, DEFAULT_LIMITS)
     ask(feeds, "a")
     ask(feeds, "a", 0)
@@ -61,7 +61,7 @@ def test_commits_are_no_news_and_alarms_are() -> None:
     assert (fed.upto, [*map(msgpack.unpackb, fed.pages)]) == (2, [news])
 
 
-def test_what_is_old_or_too_large_for_an_answer_is_left_to_the_stores() -> None:
+def test_old_or_oversized_runs_must_be_read_from_the_stores() -> None:
     feeds = Feeds(0, Limits(feed_bytes_max=12 * MIB))
     ask(feeds, "a")
     for upto, size in enumerate((3, 3, 3, 5), 1):

@@ -1,4 +1,4 @@
-"""The frame codec: its layout never drifts, and no damaged byte passes."""
+"""The frame codec: its layout is stable, and every damaged byte is detected."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def example(payload: bytes = b"hello") -> bytes:
     return frame
 
 
-def test_layout_is_that_of_the_test_vector() -> None:
+def test_layout_matches_the_test_vector() -> None:
     assert crc32(b"hello") == 0x3610A686
     head = VECTOR + crc32(VECTOR).to_bytes(4, "little")
     assert len(head) == HEADER_BYTES
@@ -64,7 +64,7 @@ def test_layout_is_that_of_the_test_vector() -> None:
     payload=st.binary(max_size=200),
     flags=st.integers(0, 2**16 - 1),
 )
-def test_what_is_encoded_decodes_to_the_same(payload: bytes, **fields: int) -> None:
+def test_frame_round_trips(payload: bytes, **fields: int) -> None:
     frame, crc = encode_frame(payload=payload, **fields)
     header = decode_frame(memoryview(frame), ROOMY_BYTES)
     assert {name: getattr(header, name) for name in fields} == fields
@@ -74,7 +74,7 @@ def test_what_is_encoded_decodes_to_the_same(payload: bytes, **fields: int) -> N
     assert len(frame) % 8 == 0
 
 
-def test_every_flipped_bit_is_found() -> None:
+def test_every_flipped_bit_is_detected() -> None:
     good = example()
     for bit in range(len(good) * 8):
         bad = bytearray(good)
@@ -83,7 +83,7 @@ def test_every_flipped_bit_is_found() -> None:
             decode_frame(bytes(bad), ROOMY_BYTES)
 
 
-def test_every_cut_and_every_addition_is_found() -> None:
+def test_every_truncation_and_extension_is_detected() -> None:
     good = example()
     for size in range(len(good)):
         with pytest.raises(ProtocolError):
@@ -92,7 +92,7 @@ def test_every_cut_and_every_addition_is_found() -> None:
         decode_frame(good + bytes(8), ROOMY_BYTES)
 
 
-def test_frame_beyond_the_bound_is_refused_before_its_payload_is_looked_at() -> None:
+def test_oversized_frame_is_refused_before_its_payload_is_checked() -> None:
     good = example(bytes(100))
     with pytest.raises(ProtocolError, match="168 bytes: 160 at most"):
         decode_header(good[:HEADER_BYTES], 0, 160)
@@ -100,7 +100,7 @@ def test_frame_beyond_the_bound_is_refused_before_its_payload_is_looked_at() -> 
 
 
 def resealed(at: int, value: int) -> bytes:
-    """The example with one byte of its header changed and a header CRC that fits."""
+    """Return the example frame with one header byte changed and the header CRC recomputed."""
     frame = bytearray(example())
     frame[at] = value
     frame[60:64] = crc32(frame[:60]).to_bytes(4, "little")
@@ -115,7 +115,7 @@ def test_unknown_magic_version_and_codec_are_refused_with_a_reason(at: int, valu
         decode_frame(resealed(at, value), ROOMY_BYTES)
 
 
-def test_frame_is_found_at_an_offset_of_a_larger_buffer() -> None:
+def test_frame_is_decoded_at_an_offset_in_a_larger_buffer() -> None:
     buffer = memoryview(bytes(24) + example() + b"\xff" * 16)
     header = decode_header(buffer, 24, ROOMY_BYTES)
     check_payload(header, buffer, 24)

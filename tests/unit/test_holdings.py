@@ -1,4 +1,4 @@
-"""What a store holds of a partition and where, against the plainest model of it: joins, holes, fills, what may follow what."""
+"""A store's state of one partition, checked against a simple model: joins, holes, backfills and superseded frames."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def header(index: int, epoch: int = 1, before: Header | int = 0, committed_upto:
 
 
 def chain_of(length: int, epoch: int = 1, committed: int = 1) -> list[Header]:
-    """Frames 1 … length; each says that the one `committed` before it is committed."""
+    """Return frames 1 … length. Each frame's `committed_upto` lags its index by `committed`."""
     frames: list[Header] = []
     for index in range(1, length + 1):
         frames.append(header(index, epoch, frames[-1] if frames else 0, max(0, index - committed)))
@@ -53,13 +53,13 @@ def held(state: PartitionState) -> list[int]:
 
 
 class Plain:
-    """The model: a list, a dictionary, and the rules word by word."""
+    """A reference model that implements the rules literally, with a list and a dictionary."""
 
     def __init__(self) -> None:
         self.base, self.prev = 1, 0
         self.tail: list[Header] = []
         self.older: dict[int, Header] = {}
-        self.places: dict[tuple[int, int], Position] = {}  # (index, CRC) -> where the frame was put last
+        self.places: dict[tuple[int, int], Position] = {}  # {(index, CRC): the location where the frame was last written}
         self.committed_upto = 0
 
     @property
@@ -107,7 +107,7 @@ class Plain:
             self.base, self.prev = frame.index, frame.prev_crc
 
 
-# Two histories that part after frame 8: what is common, and what each of two epochs made of the rest.
+# Two histories that diverge after frame 8: the common prefix, and the suffix that each of two epochs wrote.
 COMMON = chain_of(8)
 
 
@@ -137,7 +137,7 @@ STEPS = st.lists(
 
 @settings(max_examples=400)
 @given(STEPS)
-def test_g2_any_history_of_appends_fences_joins_damage_and_fills_holds_what_the_plain_model_holds(steps: list[Any]) -> None:
+def test_g2_any_sequence_of_appends_fences_joins_damage_and_backfills_matches_the_model(steps: list[Any]) -> None:
     held, plain = StoreContents(7, DEFAULT_LIMITS), Plain()
     held.replay(FenceRecord(3, 1, "w", ""))
     state = held.state.partition(3)
@@ -146,7 +146,7 @@ def test_g2_any_history_of_appends_fences_joins_damage_and_fills_holds_what_the_
         match step:
             case ("take" | "lost", branch, index):
                 frame = BRANCHES[branch][index - 1]
-                if step[0] == "lost" and state.problem(frame):  # it was written, and so was what it continues
+                if step[0] == "lost" and state.problem(frame):  # The frame was written, and so was its predecessor.
                     held.replay(ChainBroken(3, index, frame.prev_crc))
                     plain.begin_at(index, frame.prev_crc, [(1, index)])
                 if not state.problem(frame):
@@ -186,7 +186,7 @@ def test_g2_any_history_of_appends_fences_joins_damage_and_fills_holds_what_the_
 
 
 @given(st.lists(st.tuples(st.sampled_from(["append", "before", "behind", "cut", "part"]), st.integers(0, 9)), max_size=30))
-def test_row_is_a_list_that_grows_at_both_ends(steps: list[tuple[str, int]]) -> None:
+def test_row_behaves_like_a_list_that_grows_at_both_ends(steps: list[tuple[str, int]]) -> None:
     row, plain = Row(array("I")), list[int]()
     for number, (what, size) in enumerate(steps):
         other = list(range(number, number + size))
@@ -210,10 +210,10 @@ def test_row_is_a_list_that_grows_at_both_ends(steps: list[tuple[str, int]]) -> 
         assert not plain or row.last == plain[-1]
 
 
-# ---------------------------------------------------------------------- joins, one by one
+# ---------------------------------------------------------------------- joins
 
 
-def test_g2_join_at_a_place_of_the_chain_cuts_nothing() -> None:
+def test_g2_join_within_the_chain_truncates_nothing() -> None:
     state = holding(*LOG[:10])
     for number, first in enumerate((1, 5, 10, 11), 1):
         before = LOG[first - 2].header_crc if first > 1 else 0
@@ -221,7 +221,7 @@ def test_g2_join_at_a_place_of_the_chain_cuts_nothing() -> None:
         assert (state.base, state.last_index) == (1, 10)
 
 
-def test_g2_join_that_does_not_chain_keeps_what_is_committed_or_vouched_for_and_nothing_else() -> None:
+def test_g2_join_outside_the_chain_keeps_only_committed_frames_and_those_in_the_record() -> None:
     state = holding(*chain_of(10, committed=8))
     assert state.committed_upto == 2
     assert state.join(1, 20, 99, [(5, 7), (9, 9)]) == [(1, 2), (5, 7), (9, 9)]
@@ -238,19 +238,19 @@ def test_g9_uncommitted_frames_of_an_old_epoch_are_dropped_by_a_join() -> None:
     assert (state.base, held(state)) == (1, [1, 2, 3, 4, 5, 6])
 
 
-def test_each_join_is_obeyed_once_and_a_late_one_never() -> None:
+def test_each_join_is_applied_once_and_a_stale_join_is_rejected() -> None:
     state = holding(*LOG[:5])
     state.join(3, 20, 99, [])
     for number in (1, 2, 3):
         with pytest.raises(InvariantBroken, match=f"join {number} of epoch 1 comes after join 3"):
             state.join(number, 6, LOG[4].header_crc, [])
     state.obey(Fence(1, "w", "elsewhere"))
-    assert state.joins == 3, "the same writer's fence again does not begin a new count"
+    assert state.joins == 3, "repeating a fence does not reset the join number"
     state.obey(Fence(2, "v", ""))
     assert state.joins == 0
 
 
-def test_joined_store_takes_the_frames_from_its_base_on() -> None:
+def test_joined_store_accepts_frames_from_its_base_onward() -> None:
     state = PartitionState(certain=True)
     state.obey(Fence(4, "w", ""))
     state.join(1, 10, LOG[8].header_crc, [])
@@ -264,11 +264,11 @@ def test_joined_store_takes_the_frames_from_its_base_on() -> None:
     )
 
 
-# ---------------------------------------------------------------------- fills
+# ---------------------------------------------------------------------- backfills
 
 
 @pytest.mark.parametrize("order", ["rising", "falling", "odd ones first"])
-def test_g2_filled_frames_become_part_of_the_chain_as_soon_as_they_connect(order: str) -> None:
+def test_g2_backfilled_frames_join_the_chain_as_soon_as_they_connect(order: str) -> None:
     state = PartitionState(certain=True)
     state.obey(Fence(4, "w", ""))
     state.join(1, 21, LOG[19].header_crc, [])
@@ -282,7 +282,7 @@ def test_g2_filled_frames_become_part_of_the_chain_as_soon_as_they_connect(order
     assert (state.base, state.base_prev, state.last_index, state.older) == (1, 0, 21, [])
 
 
-def test_another_frame_at_or_above_the_base_is_not_filled_in() -> None:
+def test_different_frame_at_or_above_the_base_is_not_backfilled() -> None:
     state = holding(*LOG[:5])
     assert not state.fill(header(3, 1, LOG[1], 2, b"another"))
     assert not state.fill(LOG[5])
@@ -290,7 +290,7 @@ def test_another_frame_at_or_above_the_base_is_not_filled_in() -> None:
 
 
 def damaged(*lost: int, bad: tuple[int, ...] = (), candidates: tuple[Header, ...] = ()) -> PartitionState:
-    """Twelve frames, after damage: some are lost, the bytes of others are bad, and below a hole another one may lie."""
+    """Return a state of twelve frames, of which some are `lost` or `bad`. `candidates` are wrong frames below a hole."""
     state = PartitionState(certain=True)
     for frame in LOG[:12]:
         if frame.index in lost:
@@ -303,7 +303,7 @@ def damaged(*lost: int, bad: tuple[int, ...] = (), candidates: tuple[Header, ...
 
 
 def filled_in(state: PartitionState) -> list[int]:
-    """What it takes while it is offered the whole log again and again."""
+    """Offer the whole log repeatedly, and return the indexes of the frames that the state accepts, in order."""
     taken: list[int] = []
     while (lacked := state.lacks) is not None:
         wanted = [frame for frame in LOG if state.wants(frame)]
@@ -313,15 +313,15 @@ def filled_in(state: PartitionState) -> list[int]:
     return taken
 
 
-def test_g2_what_is_missing_is_named_the_newest_first_and_then_what_went_bad() -> None:
+def test_g2_missing_frames_are_requested_newest_first_and_then_corrupted_frames() -> None:
     state = damaged(4, 5, 9, bad=(2, 11))
     assert (state.base, held(state)) == (10, [1, 2, 3, 6, 7, 8, 10, 11, 12])
     assert filled_in(state) == [9, 5, 4, 11, 2]
     assert (state.base, state.older, held(state)) == (1, [], [*range(1, 13)])
 
 
-def test_g2_wrong_frame_below_a_hole_never_counts_and_is_replaced() -> None:
-    """What is lost may have superseded it: an uncommitted frame 6 of epoch 1, say, which stands again."""
+def test_g2_wrong_frame_below_a_hole_is_ignored_and_replaced() -> None:
+    """A lost frame may have superseded it: for example, an uncommitted frame 6 of epoch 1 becomes visible again."""
     wrong = header(6, 1, LOG[4], 0, b"superseded")
     state = damaged(7, candidates=(wrong,))
     assert state.fill(LOG[6])
@@ -331,14 +331,14 @@ def test_g2_wrong_frame_below_a_hole_never_counts_and_is_replaced() -> None:
     assert state.crc_at(6) == LOG[5].header_crc
 
 
-def test_frame_that_takes_the_place_of_a_bad_one_is_not_bad() -> None:
+def test_frame_that_supersedes_a_corrupted_frame_is_not_marked_corrupted() -> None:
     state = damaged(bad=(3, 12))
     state.obey(Fence(2, "v", ""))
     state.take(header(12, 2, LOG[10], 11))
     assert filled_in(state) == [3]
 
 
-def test_bad_frame_that_a_join_drops_is_not_bad_any_more() -> None:
+def test_corrupted_frame_is_forgotten_when_a_join_drops_it() -> None:
     state = damaged(bad=(12,))
     state.obey(Fence(2, "v", ""))
     state.join(1, 12, 99, [])
@@ -346,11 +346,11 @@ def test_bad_frame_that_a_join_drops_is_not_bad_any_more() -> None:
     assert filled_in(state) == []
 
 
-# ---------------------------------------------------------------------- what may supersede
+# ---------------------------------------------------------------------- superseding frames
 
 
 def test_g2_frame_of_an_older_epoch_supersedes_a_newer_one_after_a_higher_fence() -> None:
-    # Epoch 3 put its frame 6 on this store alone; epoch 4 took over from a store that still had frame 6 of epoch 2.
+    # Epoch 3 wrote its frame 6 only to this store. Epoch 4 took over from a store that still had frame 6 of epoch 2.
     old = header(6, 2, LOG[4], 4)
     state = holding(*LOG[:5], header(6, 3, LOG[4], 5), fence=Fence(3, "w3", ""))
     assert state.problem(old) == "frame 6 supersedes one of the same writer"
@@ -368,24 +368,24 @@ def test_g2_nothing_supersedes_a_committed_frame() -> None:
         state.take(header(4, 2, LOG[2], 3))
 
 
-def test_two_frames_of_one_epoch_never_take_each_others_place() -> None:
+def test_frame_never_supersedes_another_of_the_same_epoch() -> None:
     state = holding(*LOG[:5])
     state.obey(Fence(2, "v", ""))
     with pytest.raises(InvariantBroken, match="supersedes another one of that epoch"):
         state.take(header(5, 1, LOG[3], 3, b"another"))
 
 
-def test_frame_below_what_is_known_committed_may_come_again_after_a_cut() -> None:
+def test_frame_below_committed_upto_is_accepted_again_after_a_truncation() -> None:
     state = holding(*LOG[:10])
     state.obey(Fence(2, "v", ""))
     state.join(1, 15, LOG[13].header_crc, [])
     state.join(2, 6, 99, [])
     assert (state.base, state.last_index, state.committed_upto) == (6, 5, 9)
     state.take(header(6, 2, 99, 5))
-    assert state.answer().tail[-1].frame_index == 6, "the last frame is told even below what is known committed"
+    assert state.answer().tail[-1].frame_index == 6, "the last frame is reported even below committed_upto"
 
 
-# ---------------------------------------------------------------------- cannot tell
+# ---------------------------------------------------------------------- uncertainty after damage
 
 
 def test_after_a_damaged_tail_only_a_join_makes_a_store_certain_again() -> None:
@@ -393,6 +393,6 @@ def test_after_a_damaged_tail_only_a_join_makes_a_store_certain_again() -> None:
     state.doubt()
     state.obey(Fence(9, "v", ""))
     state.take(header(6, 9, LOG[4], 5))
-    assert not state.answer().certain, "a frame proves nothing of those that were lost"
+    assert not state.answer().certain, "a new frame proves nothing about the lost frames"
     state.join(1, 7, state.crc_before(7), [])
     assert state.answer().certain

@@ -1,4 +1,4 @@
-"""Names and where they lead: vectors that never change, and every name that must be refused."""
+"""Name validation and the mapping of sessions to partitions, with fixed test vectors."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NAMES = st.text(st.characters(exclude_categories=["Cs", "Cc"]), min_size=1, max_
 
 
 @pytest.mark.parametrize(("session", "slot"), SLOT_VECTORS.items())
-def test_slot_is_that_of_the_test_vector(session: str, slot: int) -> None:
+def test_slot_matches_the_test_vector(session: str, slot: int) -> None:
     assert slot_of(session) == slot
 
 
@@ -50,7 +50,7 @@ def test_partitions_are_contiguous_ranges_of_slots_and_none_is_empty(partitions:
 
 
 @given(NAMES)
-def test_valid_session_comes_back_as_it_is(session: str) -> None:
+def test_valid_session_is_returned_unchanged(session: str) -> None:
     assert check_session(session) is session
 
 
@@ -66,7 +66,7 @@ def test_valid_session_comes_back_as_it_is(session: str) -> None:
         (None, "a str, not NoneType"),
     ],
 )
-def test_invalid_session_is_refused_with_what_to_do(session: Any, what: str) -> None:
+def test_invalid_session_is_refused_with_advice(session: Any, what: str) -> None:
     with pytest.raises(InvalidSession, match=what):
         check_session(session)
 
@@ -88,13 +88,13 @@ def test_session_of_255_bytes_is_valid() -> None:
         (b"alice", "a str, not bytes"),
     ],
 )
-def test_invalid_sender_is_refused_with_what_to_do(sender: Any, what: str) -> None:
+def test_invalid_sender_is_refused_with_advice(sender: Any, what: str) -> None:
     with pytest.raises(InvalidSender, match=what):
         check_sender(sender)
 
 
 @given(NAMES)
-def test_sender_id_splits_back_into_the_name_it_was_made_from(name: str) -> None:
+def test_sender_name_is_recovered_from_its_sender_id(name: str) -> None:
     sender_id = sender_id_of(name, OUTBOX_ID)
     assert sender_of(sender_id) == name
     assert check_sender_id(sender_id) is sender_id

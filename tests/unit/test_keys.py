@@ -1,4 +1,4 @@
-"""Idempotency keys in a partition: what is a repetition, what becomes of its number, for how long (G4, G5, G8)."""
+"""Idempotency keys in a partition: duplicate detection, aliased numbers and key lifetime (G4, G5, G8)."""
 
 from __future__ import annotations
 
@@ -37,18 +37,18 @@ FEW = replace(
 
 
 class Partition:
-    """A sequencer, and what a store that has all committed frames would tell it."""
+    """A sequencer with a fake store that holds all committed frames."""
 
     def __init__(self, limits: Limits = DEFAULT_LIMITS, tells_all: bool = True) -> None:
         self.limits, self.tells_all = limits, tells_all
         self.now_us = 1_000
         self.log: list[Any] = []  # records, as arrays
         self.frames = 0
-        self.asked: list[list[str]] = []  # the keys of each question
+        self.asked: list[list[str]] = []  # the keys in each store query
         self.writer = Sequencer(0, 1, limits)
 
     def take_over(self) -> None:
-        """Another writer goes on from the log."""
+        """Replace the sequencer with a new writer that continues from the log."""
         self.writer = Sequencer(0, 1, self.limits, self.frames, max((item_time(item) for item in self.log), default=0))
 
     def submit(self, sender_id: str, first_n: int, *messages: tuple[bytes, str | None], session: str = "s") -> list[Any]:
@@ -58,7 +58,7 @@ class Partition:
         return self.settle(self.writer.submit_any("c", [run], self.now_us))
 
     def settle(self, effects: list[Any]) -> list[Any]:
-        """Answer what stores are asked, commit everything, and return what the client hears."""
+        """Respond to all store queries, commit everything, and return the responses to the client."""
         heard: list[Any] = []
         while effects or self.writer.waiting:
             more: list[Any] = []
@@ -104,14 +104,14 @@ def partition(request: pytest.FixtureRequest) -> Partition:
     return Partition(tells_all=request.param)
 
 
-# ---------------------------------------------------------------------- repetitions
+# ---------------------------------------------------------------------- duplicates
 
 
 def test_repeated_key_is_logged_as_an_alias_and_the_next_number_follows_G4_G5(partition: Partition) -> None:
     assert partition.submit(ANN, 1, (b"pay", "k")) == [("s", ANN, 1, 1, 1, False)]
     heard = partition.submit(ANN, 2, (b"pay", "k"), (b"next", None))
     assert heard == [("s", ANN, 2, 1, 1, REPEATED_KEY), ("s", ANN, 3, 1, 2, False)]
-    assert partition.submit(BOB, 1, (b"pay", "k")) == [("s", BOB, 1, 1, 1, REPEATED_KEY)], "whoever repeats it"
+    assert partition.submit(BOB, 1, (b"pay", "k")) == [("s", BOB, 1, 1, 1, REPEATED_KEY)], "the sender does not matter"
     assert [item[0] for item in partition.log] == [KEYED, ALIAS, RUN, ALIAS]
     assert partition.log[1][3:5] == [2, 1]
 
@@ -121,12 +121,12 @@ def test_scope_of_a_key_is_its_session(partition: Partition) -> None:
     assert partition.submit(ANN, 1, (b"pay", "k"), session="t") == [("t", ANN, 1, 1, 1, False)]
 
 
-def test_key_that_is_twice_in_one_run_is_stored_once(partition: Partition) -> None:
+def test_key_repeated_within_one_run_is_stored_once(partition: Partition) -> None:
     heard = partition.submit(ANN, 1, (b"a", "k"), (b"b", None), (b"a", "k"), (b"c", "l"), (b"c", "l"))
     assert [ack[2:] for ack in heard] == [(1, 2, 1, False), (3, 1, 1, REPEATED_KEY), (4, 1, 3, False), (5, 1, 3, REPEATED_KEY)]
 
 
-def test_key_of_a_message_that_is_not_committed_yet_counts_and_its_alias_is_committed_after_it(partition: Partition) -> None:
+def test_key_of_an_uncommitted_message_is_honoured_and_its_alias_commits_after_it(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"0", None))
     partition.submit(BOB, 1, (b"0", None))
     for sender_id in (ANN, BOB):
@@ -135,11 +135,11 @@ def test_key_of_a_message_that_is_not_committed_yet_counts_and_its_alias_is_comm
             assert isinstance(effect, LookUp)
             told = [partition.told(*question) for question in effect.asked]
             assert not partition.writer.handle(LookedUp(effect.asked, told, partition.now_us))
-    assert partition.writer.waiting == 2, "nothing is answered yet"
+    assert partition.writer.waiting == 2, "nothing is acked yet"
     assert partition.settle([]) == [("s", ANN, 2, 1, 3, False), ("s", BOB, 2, 1, 3, REPEATED_KEY)]
 
 
-def test_another_body_under_a_key_is_refused_for_good_and_what_follows_is_sent_back_G8(partition: Partition) -> None:
+def test_conflicting_key_is_refused_permanently_and_later_messages_are_out_of_order_G8(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     heard = partition.submit(ANN, 2, (b"a", None), (b"other", "k"), (b"b", None), (b"c", "l"))
     assert heard[0][2:5] == (3, 1, Code.CONFLICTING_KEY)
@@ -150,7 +150,7 @@ def test_another_body_under_a_key_is_refused_for_good_and_what_follows_is_sent_b
     assert partition.submit(ANN, 4, (b"b", None), (b"c", "l")) == [("s", ANN, 4, 2, 3, False)]
 
 
-def test_retry_of_an_alias_gets_the_same_seq_and_another_body_under_its_number_is_a_conflict_G5(partition: Partition) -> None:
+def test_retry_of_an_alias_gets_the_same_seq_and_a_different_body_is_a_conflict_G5(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     partition.submit(ANN, 2, (b"pay", "k"))
     partition.take_over()
@@ -160,14 +160,14 @@ def test_retry_of_an_alias_gets_the_same_seq_and_another_body_under_its_number_i
     assert len(partition.log) == 2
 
 
-def test_run_with_keys_out_of_order_is_refused_whole(partition: Partition) -> None:
+def test_out_of_order_run_with_keys_is_refused_entirely(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     (refusal,) = partition.submit(ANN, 3, (b"pay", "k"), (b"next", None))
     assert (refusal.code, refusal.first_n, refusal.messages, refusal.expected_n) == (Code.OUT_OF_ORDER, 3, 2, 2)
     assert len(partition.log) == 1
 
 
-def test_too_large_message_among_keys_leaves_no_hole_and_its_key_is_free_G8() -> None:
+def test_oversized_keyed_message_leaves_no_gap_and_does_not_use_its_key_G8() -> None:
     partition = Partition()
     large = bytes(partition.limits.body_bytes_max + 1)
     heard = partition.submit(ANN, 1, (b"a", "a"), (large, "k"), (b"b", "b"))
@@ -179,7 +179,7 @@ def test_too_large_message_among_keys_leaves_no_hole_and_its_key_is_free_G8() ->
 # ---------------------------------------------------------------------- time
 
 
-def test_key_is_honoured_for_its_time_and_not_a_microsecond_longer_whoever_writes_G5(partition: Partition) -> None:
+def test_key_expires_exactly_after_its_lifetime_under_any_writer_G5(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     began = partition.now_us
     partition.now_us = began + HONOURED_US - 1
@@ -187,12 +187,12 @@ def test_key_is_honoured_for_its_time_and_not_a_microsecond_longer_whoever_write
     assert partition.submit(ANN, 2, (b"pay", "k")) == [("s", ANN, 2, 1, 1, REPEATED_KEY)]
     partition.now_us = began + HONOURED_US
     partition.take_over()
-    assert partition.submit(ANN, 3, (b"pay", "k")) == [("s", ANN, 3, 1, 2, False)], "a repetition does not prolong it"
+    assert partition.submit(ANN, 3, (b"pay", "k")) == [("s", ANN, 3, 1, 2, False)], "a duplicate does not extend it"
     assert partition.submit(ANN, 4, (b"pay", "k")) == [("s", ANN, 4, 1, 2, REPEATED_KEY)], "the newest message counts"
     assert partition.submit(ANN, 5, (b"other", "k"))[0].code == Code.CONFLICTING_KEY
 
 
-def test_clock_that_goes_back_prolongs_no_key(partition: Partition) -> None:
+def test_backward_clock_jump_does_not_extend_a_key(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     partition.now_us += HONOURED_US
     partition.submit(ANN, 2, (b"later", None))
@@ -202,7 +202,7 @@ def test_clock_that_goes_back_prolongs_no_key(partition: Partition) -> None:
 
 
 @given(st.lists(st.sampled_from([None, "a", "b", "c"]), max_size=8), st.integers(0, 7), st.integers(0, 30))
-def test_what_is_new_ends_before_the_first_repetition(keys: list[str | None], at: int, now_us: int) -> None:
+def test_new_upto_stops_before_the_first_duplicate(keys: list[str | None], at: int, now_us: int) -> None:
     known = {"a": KnownKey(1, 5, b""), "b": KnownKey(0, 0, b"")}
     end = new_upto(keys, at, known, now_us - 10)
     new = [key for key in keys[at:end] if key is not None]
@@ -215,7 +215,7 @@ def test_what_is_new_ends_before_the_first_repetition(keys: list[str | None], at
 # ---------------------------------------------------------------------- memory
 
 
-def test_store_is_asked_once_for_a_session_with_few_keys_and_for_each_new_key_of_one_with_many() -> None:
+def test_store_is_queried_once_for_a_session_with_few_keys_and_per_new_key_for_one_with_many() -> None:
     few, many = Partition(tells_all=True), Partition(tells_all=False)
     for partition in (few, many):
         for n in range(1, 6):
@@ -225,7 +225,7 @@ def test_store_is_asked_once_for_a_session_with_few_keys_and_for_each_new_key_of
 
 
 @pytest.mark.parametrize("tells_all", [True, False])
-def test_keys_in_memory_are_bounded_and_those_that_went_are_looked_up_again_G5(tells_all: bool) -> None:
+def test_key_cache_is_bounded_and_evicted_keys_are_looked_up_again_G5(tells_all: bool) -> None:
     partition = Partition(FEW, tells_all)
     for session in ("s1", "s2", "s3"):
         partition.submit(ANN, 1, (b"1", "k1"), session=session)
@@ -240,7 +240,7 @@ def test_keys_in_memory_are_bounded_and_those_that_went_are_looked_up_again_G5(t
 # ---------------------------------------------------------------------- shapes
 
 
-def test_readers_see_a_run_with_keys_as_the_run_that_it_is() -> None:
+def test_readers_see_a_keyed_run_as_an_ordinary_run() -> None:
     item = [KEYED, "s", ANN, 1, 1, 5, [7, 7], [b"a", b"b"], ["k", None]]
     assert unpack_record(item) == Run(RUN, "s", ANN, 1, 1, 5, [7, 7], [b"a", b"b"])
     assert keys_of(item) == ["k", None]
@@ -255,13 +255,13 @@ def test_readers_see_a_run_with_keys_as_the_run_that_it_is() -> None:
         [ALIAS, "s", ANN, 3, 0, 9, b"d"], [ALIAS, "s", ANN, 0, 1, 9, b"d"], [ALIAS, "s", ANN, 3, 1, 9],
     ],
 )  # fmt: skip
-def test_record_of_another_shape_is_a_protocol_error(item: list[Any]) -> None:
+def test_malformed_keyed_record_is_a_protocol_error(item: list[Any]) -> None:
     with pytest.raises(ProtocolError, match="unknown shape"):
         unpack_record(item)
 
 
 @pytest.mark.parametrize("keys", [[], ["k", "k"], [7], [""], ["x" * 256], "k"])
-def test_submitted_keys_are_short_and_one_for_each_message(keys: Any) -> None:
+def test_submitted_keys_must_be_short_and_one_per_message(keys: Any) -> None:
     with pytest.raises(ProtocolError):
         check_runs([["s", ANN, 1, [5], [b"a"], keys]], DEFAULT_LIMITS)
     with pytest.raises(ProtocolError):

@@ -1,4 +1,4 @@
-"""Log time, whatever the clocks of the machines say: it never goes back, and nothing gets older than it is."""
+"""Log time never goes backwards and never overstates an age, whatever the machines' clocks show."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_a_wall_clock_that_is_wrong_for_seconds_changes_nothing() -> None:
     assert clock.jump_us == 0
 
 
-def test_a_jump_that_stands_for_ten_minutes_counts_and_not_a_moment_before() -> None:
+def test_a_clock_jump_is_accepted_after_exactly_ten_minutes() -> None:
     for jump in (YEAR, -HOUR):
         clock = SteadyClock(TODAY, 0, LIMITS)
         clock.read(TODAY + jump, 0)
@@ -38,13 +38,13 @@ def test_a_jump_that_stands_for_ten_minutes_counts_and_not_a_moment_before() -> 
         assert clock.read(TODAY + jump + STANDS, STANDS).clock_us == TODAY + jump + STANDS
 
 
-def test_a_clock_that_jumps_to_and_fro_never_counts() -> None:
+def test_a_clock_that_jumps_back_and_forth_is_never_accepted() -> None:
     clock = SteadyClock(TODAY, 0, LIMITS)
     for minute in range(1, 100):
         assert clock.read(TODAY + minute * MINUTE + (minute % 3) * HOUR, minute * MINUTE).clock_us == TODAY + minute * MINUTE
 
 
-def test_a_clock_that_nobody_had_set_is_believed_as_soon_as_it_is_set() -> None:
+def test_an_unset_clock_is_accepted_as_soon_as_it_is_set() -> None:
     clock = SteadyClock(UNSET, 0, LIMITS)
     assert clock.read(UNSET + S, S).clock_us == UNSET + S
     assert clock.read(TODAY, 2 * S).clock_us == TODAY
@@ -53,13 +53,13 @@ def test_a_clock_that_nobody_had_set_is_believed_as_soon_as_it_is_set() -> None:
 def test_one_wrong_clock_of_three_is_outvoted() -> None:
     right, wrong = Reading(TODAY), Reading(TODAY + YEAR)
     assert agreed([right, wrong, Reading(TODAY + 1)]) == Reading(TODAY + 1)
-    assert agreed([wrong, right]) == right, "of two, the one that makes nothing old"
+    assert agreed([wrong, right]) == right, "the earlier of two readings wins"
 
 
 # ---------------------------------------------------------------------- the log's clock
 
 
-def test_a_new_writer_begins_with_what_its_stores_say() -> None:
+def test_a_new_writer_starts_from_the_time_of_its_stores() -> None:
     clock = LogClock(TODAY - DAY, (), Reading(TODAY), 7, LIMITS)
     assert clock.now_us(7) == TODAY
     assert clock.now_us(7 + HOUR) == TODAY + HOUR, "a machine that slept for an hour"
@@ -67,7 +67,7 @@ def test_a_new_writer_begins_with_what_its_stores_say() -> None:
     assert clock.look(TODAY + HOUR, 7 + HOUR) is None
 
 
-def test_log_that_a_wrong_clock_has_written_ahead_makes_nothing_old_and_goes_on() -> None:
+def test_log_written_by_a_clock_that_was_ahead_expires_nothing_early_and_keeps_advancing() -> None:
     last = TODAY + YEAR
     clock = LogClock(last, (), Reading(TODAY), 0, LIMITS)
     told = clock.look(TODAY, 0)
@@ -76,17 +76,17 @@ def test_log_that_a_wrong_clock_has_written_ahead_makes_nothing_old_and_goes_on(
     assert clock.ahead_us(0) == YEAR
     passed = 10 * MINUTE
     assert clock.now_us(passed) == last + passed - passed // AHEAD_SLOWER
-    assert last < clock.ago(9 * MINUTE, passed) < clock.now_us(passed), "what lay there is older than nine minutes now"
+    assert last < clock.ago(9 * MINUTE, passed) < clock.now_us(passed), "the old records are over nine minutes old now"
 
 
-def test_store_forgets_nothing_young_of_such_a_log_before_a_writer_has_explained_it() -> None:
+def test_store_expires_nothing_early_from_a_future_log_before_a_writer_logs_the_clock_jump() -> None:
     last = TODAY + YEAR
     assert surely_ago((), last, TODAY, DAY) == TODAY - DAY
     assert surely_ago(((TODAY, last),), last + 2 * DAY, TODAY + 2 * DAY, DAY) == last + DAY
-    assert surely_ago((), TODAY, last, DAY) == TODAY - DAY, "its own clock is wrong"
+    assert surely_ago((), TODAY, last, DAY) == TODAY - DAY, "the store's own clock is wrong"
 
 
-def test_the_next_writer_of_such_a_log_adds_nothing_and_finds_the_same_ages() -> None:
+def test_next_writer_of_a_future_log_adds_no_clock_jump_and_computes_the_same_ages() -> None:
     first = LogClock(TODAY + YEAR, (), Reading(TODAY), 0, LIMITS)
     leaps = first.look(TODAY, 0)
     assert leaps is not None
@@ -97,8 +97,8 @@ def test_the_next_writer_of_such_a_log_adds_nothing_and_finds_the_same_ages() ->
     assert second.ago(3 * DAY, 0) == first.ago(3 * DAY, DAY) < TODAY
 
 
-def test_clock_that_was_behind_and_is_put_right_makes_nothing_older() -> None:
-    """A machine without a battery: it comes up on the time of its last shutdown, and NTP adds the weekend."""
+def test_correcting_a_clock_that_was_behind_ages_nothing() -> None:
+    """A machine without a clock battery boots with the time of its last shutdown, and NTP then adds the weekend."""
     clock = LogClock(TODAY, (), Reading(TODAY), 0, LIMITS)
     told = clock.look(TODAY + 3 * DAY + HOUR, HOUR)
     assert told == Leaps(LEAPS, ((TODAY + HOUR, TODAY + 3 * DAY + HOUR),), TODAY + 3 * DAY + HOUR)
@@ -106,8 +106,8 @@ def test_clock_that_was_behind_and_is_put_right_makes_nothing_older() -> None:
     assert clock.ago(DAY, HOUR) == TODAY + HOUR - DAY
 
 
-def test_jump_that_came_to_count_while_there_was_no_writer_makes_nothing_older() -> None:
-    """A writer dies; the stores' clocks go on three days ahead; the next writer opens a minute later."""
+def test_clock_jump_accepted_while_there_was_no_writer_ages_nothing() -> None:
+    """A writer dies, the stores' clocks jump three days ahead, and the next writer opens a minute later."""
     store = SteadyClock(TODAY, 0, LIMITS)
     store.read(TODAY + 3 * DAY, 0)
     reading = store.read(TODAY + 3 * DAY + STANDS, STANDS)
@@ -118,14 +118,14 @@ def test_jump_that_came_to_count_while_there_was_no_writer_makes_nothing_older()
     assert after.look(reading.clock_us, STANDS) is None, "the former writer had logged it"
 
 
-def test_clock_that_was_never_set_does_not_hold_the_log_back_nor_make_it_younger() -> None:
+def test_unset_clock_neither_stalls_log_time_nor_makes_records_younger() -> None:
     clock = LogClock(TODAY, (), Reading(UNSET), 0, LIMITS)
     assert clock.look(UNSET + S, S) is None
     assert clock.now_us(HOUR) == TODAY + HOUR
     assert clock.ago(DAY, HOUR) == TODAY + HOUR - DAY
 
 
-def test_clock_that_is_put_back_an_hour_is_caught_up_in_a_day() -> None:
+def test_clock_set_back_by_an_hour_catches_up_with_log_time_within_a_day() -> None:
     clock = LogClock(0, (), Reading(TODAY), 0, LIMITS)
     clock.look(TODAY - HOUR, 0)
     assert clock.ahead_us(0) == HOUR
@@ -134,7 +134,7 @@ def test_clock_that_is_put_back_an_hour_is_caught_up_in_a_day() -> None:
     assert clock.now_us(30 * HOUR) == TODAY + 29 * HOUR
 
 
-def test_leaps_stay_few_and_joining_them_makes_nothing_older() -> None:
+def test_number_of_clock_jumps_is_bounded_and_merging_them_ages_nothing() -> None:
     clock = LogClock(0, (), Reading(TODAY), 0, LIMITS)
     for hour in range(1, 30):
         told = clock.look(TODAY + hour * (DAY + HOUR), hour * HOUR)
@@ -145,14 +145,14 @@ def test_leaps_stay_few_and_joining_them_makes_nothing_older() -> None:
 
 @st.composite
 def lives(draw: st.DrawFn) -> list[tuple[int, int, bool]]:
-    """What befalls a log: how much time passes, how wrong the stores' clocks are then, whether another writer takes over."""
+    """Generate a log's history as steps of (elapsed time, error of the stores' clocks, whether a new writer takes over)."""
     wrong = st.sampled_from((0, 0, 0, 500_000, -5 * S, 5 * S, -HOUR, HOUR, 30 * DAY, YEAR, -YEAR))
     passes = st.sampled_from((0, 1, S, MINUTE, HOUR, 5 * HOUR, 3 * DAY))
     return draw(st.lists(st.tuples(passes, wrong, st.booleans()), max_size=20))
 
 
 @given(lives())
-def test_within_a_writers_life_nothing_looks_older_than_it_is_and_log_time_never_goes_back(
+def test_under_one_writer_ages_are_never_overstated_and_log_time_never_goes_backwards(
     life: list[tuple[int, int, bool]],
 ) -> None:
     clock, began, real, leaps = LogClock(0, (), Reading(TODAY), 0, LIMITS), 0, 0, ()
@@ -169,11 +169,11 @@ def test_within_a_writers_life_nothing_looks_older_than_it_is_and_log_time_never
         assert now >= last
         stored.append((real, now))
         for at, stored_us in stored[began:]:
-            assert stored_us > ago(leaps, now, real - at + 1), "it is not older than it is"
+            assert stored_us > ago(leaps, now, real - at + 1), "the age must not be overstated"
 
 
 @given(st.lists(st.tuples(st.integers(1, 50), st.integers(1, 50)), max_size=8), st.integers(0, 900), st.integers(0, 900))
-def test_ago_counts_what_lies_between_the_leaps(steps: list[tuple[int, int]], age: int, more: int) -> None:
+def test_ago_counts_only_the_time_between_clock_jumps(steps: list[tuple[int, int]], age: int, more: int) -> None:
     leaps, at = [], 0
     for before, leap in steps:
         leaps.append((at + before, at + before + leap))

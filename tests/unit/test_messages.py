@@ -1,4 +1,4 @@
-"""Records go round, and nothing that `pack_records` did not make gets in."""
+"""Records round-trip, and only the output of `pack_records` is accepted."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ SKIPS = st.builds(Skip, st.just(SKIP), TEXT, TEXT, COUNT, st.integers(0, 2**63))
 
 
 @given(st.lists(st.one_of(runs(), SKIPS), max_size=6))
-def test_records_that_were_packed_unpack_to_the_same(records: list[Record]) -> None:
+def test_records_round_trip(records: list[Record]) -> None:
     assert unpack_records(pack_records(records)) == records
     assert unpack_records(memoryview(pack_records(list(map(tuple, records))))) == records
 
@@ -67,7 +67,7 @@ RUN_ITEMS: list[Any] = [RUN, "s", SENDER_ID, 1, 1, 0, [5], [b"x"]]
         [*RUN_ITEMS, 1],
     ],
 )  # fmt: skip
-def test_record_of_another_shape_is_refused(record: Any) -> None:
+def test_malformed_record_is_refused(record: Any) -> None:
     with pytest.raises(ProtocolError, match="unknown shape"):
         unpack_record(record)
     with pytest.raises(ProtocolError):
@@ -75,7 +75,7 @@ def test_record_of_another_shape_is_refused(record: Any) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_records_or_a_protocol_error(payload: bytes) -> None:
+def test_arbitrary_bytes_decode_to_records_or_raise_a_protocol_error(payload: bytes) -> None:
     try:
         records = unpack_records(payload)
     except ProtocolError:
@@ -83,7 +83,7 @@ def test_any_bytes_are_records_or_a_protocol_error(payload: bytes) -> None:
     assert all(isinstance(record, Run | Skip) for record in records)
 
 
-def test_cut_payload_is_refused_at_every_byte() -> None:
+def test_truncated_payload_is_refused_at_every_length() -> None:
     payload = pack_records([RUN_ITEMS])
     for size in range(len(payload)):
         with pytest.raises(ProtocolError):
@@ -100,7 +100,7 @@ def test_part_of_a_run_holds_the_same_messages_at_the_same_seqs(run: Run, data: 
     assert messages_of(part) == messages_of(run)[skip : skip + count]
 
 
-def test_messages_of_a_run_are_numbered_densely() -> None:
+def test_messages_of_a_run_have_consecutive_seqs() -> None:
     run = Run(RUN, "room", SENDER_ID, 7, 21, 99, [1, 2], [b"a", b"b"])
     assert messages_of(run) == [
         Message("room", 21, "alice", SENDER_ID, 7, b"a", 1, 99),
@@ -109,7 +109,7 @@ def test_messages_of_a_run_are_numbered_densely() -> None:
     assert messages_of(run)[1].unique_key == "room_22"
 
 
-def test_page_is_decoded_with_each_message_s_own_sender_and_a_hole_is_noticed() -> None:
+def test_decoded_page_keeps_the_sender_of_each_message_and_detects_a_gap() -> None:
     alice, bob = "alice/" + "0" * 32, "bob/" + "1" * 32
     page = [[1, "s", alice, 7, 3, 90, [80], [b"a"]], [1, "s", bob, 1, 4, 91, [81, 82], [b"b", b"c"]]]
     page.append([12, "s", bob, 3, 6, 92, [83], [b""]])

@@ -1,6 +1,6 @@
-"""One writer from the order to its end: which machine has the word, how a partition begins, and when sessions may be read.
+"""The life cycle of a partition writer: its stages, the creation of a partition, and when sessions may be read.
 
-Takeovers and the log have tests of their own. What many writers, stores and faults do together, the simulations play.
+Takeovers and the log have their own tests. The simulations cover the interaction of many writers, stores and faults.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ORDER = (A.name, B.name, C.name, D.name)
 
 
 class Calm:
-    """A writer whose register and stores answer at once. `mute` is a store, or a kind of question, that waits until `speak`."""
+    """A writer whose register and stores respond immediately. `mute` names a store or request type that waits for `speak`."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Calm:
         self._carry_out(self.machine.handle(event))
 
     def speak(self) -> None:
-        """All is answered from now on."""
+        """Deliver the withheld responses, and withhold no more."""
         self._mute = None
         waiting, self._waiting = self._waiting, []
         self._carry_out(waiting)
@@ -105,14 +105,14 @@ class Calm:
 
 
 def record_of(*ranges: tuple[int, tuple[Member, ...]]) -> PartitionRecord:
-    """What a writer of epoch 1 has left in the register."""
+    """Return the register record that a writer of epoch 1 left behind."""
     return PartitionRecord(1, "writer of 1", "", tuple(Range(first, members) for first, members in ranges))
 
 
 # ---------------------------------------------------------------------- a new partition
 
 
-def test_partition_without_a_record_is_founded_on_its_first_stores_and_open_G11() -> None:
+def test_partition_without_a_record_is_created_on_its_initial_stores_and_opens_G11() -> None:
     calm = Calm(Desk(A), Desk(B), Desk(C))
     assert isinstance(calm.effects[0], ReadRecord)
     assert {effect.store for effect in calm.found(Inspect)} == {A.key, B.key, C.key}
@@ -122,7 +122,7 @@ def test_partition_without_a_record_is_founded_on_its_first_stores_and_open_G11(
     assert calm.found(Committed) == [Committed(1)]
 
 
-def test_founding_waits_until_each_of_its_stores_has_said_what_it_has_seen_G8() -> None:
+def test_creation_waits_until_every_initial_store_has_responded_G8() -> None:
     calm = Calm(Desk(A), Desk(B), Desk(C), mute=C)
     assert (calm.machine.why_waiting, calm.register) == (("asking the stores", [C.name]), (0, None))
     calm.speak()
@@ -133,23 +133,23 @@ def test_epoch_of_a_new_partition_is_above_all_that_its_stores_have_seen_G9() ->
     assert Calm(Desk(A), Desk(B, epoch=7), Desk(C)).machine.epoch == 8
 
 
-def test_partition_without_a_record_whose_stores_hold_frames_is_not_begun_anew_G8() -> None:
+def test_partition_without_a_record_is_not_created_if_its_stores_hold_frames_G8() -> None:
     calm = Calm(Desk(A), Desk(B, chain(1, 1), epoch=1), Desk(C))
     assert "store-b had frames" in calm.machine.ended
     assert calm.found(CompareAndSet) == []
 
 
-# ---------------------------------------------------------------------- one that was there before
+# ---------------------------------------------------------------------- an existing partition
 
 
-def test_members_that_the_takeover_has_fenced_are_not_fenced_twice() -> None:
+def test_replicas_fenced_by_the_takeover_are_not_fenced_again() -> None:
     calm = Calm(*(Desk(one, chain(1, 1), epoch=1) for one in (A, B, C)), record=record_of((1, (A, B, C))))
     assert calm.machine.why_waiting == ("", [])
     assert sorted(effect.store for effect in calm.found(AskFence)) == [A.key, B.key, C.key]
     assert calm.found(Inspect) == []
 
 
-def test_a_member_that_was_lost_before_the_takeover_is_replaced_without_a_grace_period_G11() -> None:
+def test_replica_lost_before_the_takeover_is_replaced_without_a_grace_period_G11() -> None:
     def joined(lost: tuple[str, ...]) -> list[str]:
         desks = Desk(A, chain(1), epoch=1), Desk(B, chain(1), epoch=1), Desk(D)
         return [one.store for one in Calm(*desks, record=record_of((1, (A, B, C))), lost=lost).found(AskJoin)]
@@ -158,7 +158,7 @@ def test_a_member_that_was_lost_before_the_takeover_is_replaced_without_a_grace_
     assert joined((C.key,)) == [D.key]
 
 
-def test_sessions_are_read_once_and_only_when_all_that_was_taken_over_is_committed_G2() -> None:
+def test_sessions_are_read_once_and_only_after_the_inherited_tail_is_committed_G2() -> None:
     desks = Desk(A, chain(1, 1), epoch=1), Desk(B, chain(1), epoch=1)
     calm = Calm(*desks, record=record_of((1, (A, B, C))))
     assert calm.found(Recovered) == []
@@ -168,8 +168,8 @@ def test_sessions_are_read_once_and_only_when_all_that_was_taken_over_is_committ
     assert calm.found(Recovered) == [Recovered(3)]
 
 
-def test_sessions_are_not_read_before_a_member_holds_the_whole_log_G3() -> None:
-    """Who is still being filled answers "no such session", and seq would start at 1 again."""
+def test_sessions_are_not_read_before_a_replica_holds_the_whole_log_G3() -> None:
+    """A replica that is still being backfilled would report "no such session", and seqs would restart at 1."""
     frames = chain(1, 1)
     new = Desk(B, epoch=1)
     new.join(1, "writer of 1", AskJoin(B.key, 1, 3, head(frames[-1]).header_crc, ()))
@@ -180,7 +180,7 @@ def test_sessions_are_not_read_before_a_member_holds_the_whole_log_G3() -> None:
     assert len(calm.found(Recovered)) == 1
 
 
-def test_nothing_is_heard_from_a_writer_that_ended_G9() -> None:
+def test_stopped_writer_produces_no_effects_G9() -> None:
     calm = Calm(Desk(A), Desk(B), Desk(C))
     calm.feed(NotStored(A.key, 1, Code.DEPOSED, "epoch 2 does"))
     assert calm.effects[-1] == Ended(f"{A.key} refuses epoch 1: epoch 2 does")

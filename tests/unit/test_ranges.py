@@ -1,4 +1,4 @@
-"""A partition's record: believed whole or not at all, and vouching for closed ranges only."""
+"""A partition's record is decoded completely or rejected, and is authoritative only for closed ranges."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def records(draw: Any) -> PartitionRecord:
 
 
 @given(records())
-def test_record_survives_its_bytes(record: PartitionRecord) -> None:
+def test_partition_record_round_trips(record: PartitionRecord) -> None:
     assert decode_record(encode_record(record)) == record
 
 
-def test_record_has_a_key_of_its_own() -> None:
+def test_each_partition_has_its_own_register_key() -> None:
     assert record_key(7) == "partition/7"
 
 
@@ -60,35 +60,35 @@ M = ["store-1", "uuid", 1]
         [1, "w", "a", [[1, [["s", "u", 1], ["s", "v", 1]]]]],
     ],
 )  # fmt: skip
-def test_record_of_another_shape_is_refused(fields: Any) -> None:
+def test_malformed_partition_record_is_refused(fields: Any) -> None:
     with pytest.raises(ProtocolError):
         decode_record(msgpack.packb(fields))
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", encode_record(GOOD)[:-1], encode_record(GOOD) + b"\x00", b"\x81\x90\x00"])
-def test_bytes_that_are_no_record_are_refused(data: bytes) -> None:
+def test_bytes_that_are_not_a_record_are_refused(data: bytes) -> None:
     with pytest.raises(ProtocolError):
         decode_record(data)
 
 
-def test_record_that_could_not_be_read_again_is_not_written() -> None:
+def test_record_that_could_not_be_decoded_is_not_encoded() -> None:
     with pytest.raises(ProtocolError):
         encode_record(GOOD._replace(ranges=()))
     with pytest.raises(ProtocolError):
         encode_record(GOOD._replace(ranges=(Range(1, (A, A)),)))
 
 
-def test_record_vouches_for_closed_ranges_that_name_the_store() -> None:
+def test_record_credits_a_store_with_the_closed_ranges_that_list_it() -> None:
     assert vouched(GOOD.ranges, *C.identity) == [(1, 4)]
     assert vouched(GOOD.ranges, *D.identity) == [(5, 8)]
     assert vouched(GOOD.ranges[:1], *A.identity) == []
 
 
-def test_neighbouring_intervals_are_one() -> None:
+def test_adjacent_intervals_are_merged() -> None:
     assert vouched(GOOD.ranges, *A.identity) == [(1, 8)]
 
 
-def test_record_vouches_for_nothing_of_another_incarnation() -> None:
+def test_record_credits_another_incarnation_with_no_frames() -> None:
     assert vouched(GOOD.ranges, A.store, 2) == []
     assert is_member(A, (A.store, 1))
     assert not is_member(A, (A.store, 2))

@@ -1,4 +1,4 @@
-"""Tokens with rights, on the ports of real actors: what they may do, and how much of it."""
+"""Authorization and rate limits of restricted tokens, tested on the ports of real actors."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def dial(address: str, token: str, heard: list[Any] | None = None) -> Conn
 
 
 @in_system
-async def test_a_token_does_what_its_patterns_allow_in_every_call(system: System) -> None:
+async def test_a_token_can_use_every_call_on_the_sessions_that_its_patterns_allow(system: System) -> None:
     async with client_of(system, read=["room-*"], write=["room-*"], trim=["room-1"]) as eve:
         await eve.send("room-1", b"a")
         await eve.write("room-1", b"b", n=1)
@@ -67,7 +67,9 @@ async def test_each_call_on_a_session_without_the_right_is_forbidden_and_changes
 
 @pytest.mark.parametrize(("session", "sender"), [("vault", "eve"), ("room", "alice"), ("$trilogue/commits/room", "eve")])
 @in_system
-async def test_a_client_that_checks_nothing_is_refused_by_the_partition_g8(system: System, session: str, sender: str) -> None:
+async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition_g8(
+    system: System, session: str, sender: str
+) -> None:
     await system.client.heads([session])
     heard, run = list[Any](), [session, f"{sender}/{'0' * 32}", 1, [5], [b"forged"]]
     connection = await dial(writer_of(system, session), token_of(write=["*room", "$trilogue/*"]), heard)
@@ -93,7 +95,7 @@ async def test_a_read_token_can_do_nothing_else_on_any_port(system: System) -> N
 
 
 @in_system
-async def test_a_reader_cannot_make_a_store_take_frames_for_committed_g7(system: System) -> None:
+async def test_a_reader_cannot_make_a_store_treat_frames_as_committed_g7(system: System) -> None:
     await system.client.send("room", b"a")
     partition = partition_of("room", PARTITIONS)
     held = (await ask(system.store_address, TOKEN, Say.STATUS))["partitions"][partition]
@@ -110,7 +112,9 @@ async def test_a_reader_cannot_make_a_store_take_frames_for_committed_g7(system:
     "message", [[Say.GIVE_UP, [["room", f"eve/{'0' * 32}", True]]], [Say.PING, 1, {msgpack.Timestamp(1): 1}]]
 )
 @in_system
-async def test_what_would_poison_the_log_or_hang_the_parser_ends_the_connection(system: System, message: list[Any]) -> None:
+async def test_message_that_would_poison_the_log_or_hang_the_parser_closes_the_connection(
+    system: System, message: list[Any]
+) -> None:
     await system.client.heads(["room"])
     connection = await dial(writer_of(system, "room"), token_of(write=["*"]))
     connection.send(message)
@@ -128,7 +132,7 @@ async def test_a_small_retry_of_large_messages_is_answered_in_parts_that_fit_the
 
 
 @in_system
-async def test_nobody_can_give_a_token_more_rights(system: System) -> None:
+async def test_a_token_cannot_be_altered_to_gain_rights(system: System) -> None:
     small, large = token_of(read=["room"]), token_of(read=["*"])
     secret = small.rpartition(".")[2]
     for forged in (f"{large.rpartition('.')[0]}.{secret}", secret, f"trl1..{secret}", new_token(secret, Rights("eve"))):
@@ -139,14 +143,14 @@ async def test_nobody_can_give_a_token_more_rights(system: System) -> None:
 
 
 @pytest.mark.parametrize("rights", [{"read": "room-*"}, {"write": [""]}, {"requests_per_s": 0}, {"read": ["x" * 200] * 20}])
-def test_rights_that_make_no_sense_give_no_token(rights: dict[str, Any]) -> None:
+def test_no_token_is_issued_for_invalid_rights(rights: dict[str, Any]) -> None:
     with pytest.raises(UsageError):
         token_of(**rights)
 
 
 @pytest.mark.parametrize("bound", [{"requests_per_s": 10}, {"bytes_per_s": 100 * KIB}])
 @in_system
-async def test_a_principal_waits_for_its_rates_also_on_new_connections_and_nobody_else_does(
+async def test_rate_limits_delay_only_their_principal_and_persist_across_connections(
     system: System, bound: dict[str, int]
 ) -> None:
     await system.client.send("room", bytes(10 * KIB))
@@ -164,7 +168,7 @@ async def test_a_principal_waits_for_its_rates_also_on_new_connections_and_nobod
 
 
 @in_system
-async def test_connections_and_subscriptions_count_for_all_clients_of_a_name(system: System) -> None:
+async def test_connection_and_subscription_limits_are_shared_by_all_clients_of_a_principal(system: System) -> None:
     token = token_of(connections_max=1)
     first = await dial(system.store_address, token)
     with pytest.raises(Unavailable, match="eve has its 1 connections here"):
@@ -180,7 +184,7 @@ async def test_connections_and_subscriptions_count_for_all_clients_of_a_name(sys
 
 
 @in_system
-async def test_a_client_that_never_reads_is_not_read_either_and_gets_all_answers_when_it_does(system: System) -> None:
+async def test_a_client_that_stops_reading_gets_backpressure_and_later_receives_all_responses(system: System) -> None:
     await system.client.send("room", bytes(256 * KIB))
     address = writer_of(system, "room")
     deaf = await dial(address, token_of(read=["*"], bytes_per_s=1 << 40))

@@ -1,4 +1,4 @@
-"""Who gets which seq, rule by rule: G1, G3, G4, G5, G7, G8."""
+"""The assignment of seqs, rule by rule: G1, G3, G4, G5, G7, G8."""
 
 from __future__ import annotations
 
@@ -50,15 +50,15 @@ SMALL = Limits(
 
 
 class Partition:
-    """A sequencer with a log behind it: frames are cut, committed, and recalled from; states are told as of the frame asked.
+    """A sequencer with a fake log that commits frames, recalls records, and reports session states as of the requested frame.
 
-    With `slow` set, states are told by `tell` only. A session with more than `whole_max` senders is not told as a whole.
+    If `slow` is set, states are reported only by `tell`. A session with more than `whole_max` senders is reported partially.
     """
 
     def __init__(
         self, limits: Limits = SMALL, partitions: int = 1, partition: int = 0, log: list[list[Record]] | None = None
     ) -> None:
-        self.frames = log or []  # that are committed
+        self.frames = log or []  # the committed frames
         self.machine = Sequencer(partition, partitions, limits, len(self.frames))
         self.uncommitted: list[list[Record]] = []
         self.slow = False
@@ -74,7 +74,7 @@ class Partition:
         return self.settle(self.machine.handle(event))
 
     def settle(self, effects: list[Any]) -> list[Any]:
-        """Answer what is asked of stores at once, but for retries."""
+        """Respond immediately to all store queries, except recalls for retries."""
         out: list[Any] = []
         for effect in effects:
             if isinstance(effect, LookUp):
@@ -84,7 +84,7 @@ class Partition:
         return out if self.slow else out + self.tell()
 
     def tell(self, most: int = 1000) -> list[Any]:
-        """Tell the states that were asked for first, `most` of them, as of the frame that was named: nothing newer counts."""
+        """Report up to `most` of the earliest requested states, as of the requested frame, ignoring newer frames."""
         if not self.asked:
             return []
         upto, asked = self.asked.pop(0)
@@ -117,7 +117,7 @@ class Partition:
         self.uncommitted.append(unpack_records(pack_records(self.machine.cut_frame(index))))
 
     def commit(self, frames: int = 1) -> list[Any]:
-        """The oldest frames are committed; what must be recalled is answered from the log."""
+        """Commit the oldest frames, and serve the resulting recalls from the log."""
         self.frames += self.uncommitted[:frames]
         del self.uncommitted[:frames]
         return self.recall(self.do(FrameCommitted(len(self.frames))))
@@ -164,7 +164,7 @@ def test_new_run_gets_the_sessions_next_seqs_and_is_acked_when_it_is_committed_G
     assert [(run[3], run[4], run[7]) for run in readable.runs] == [(1, 1, [b"a", b"b"]), (1, 3, [b"c"])]
 
 
-def test_no_ack_leaves_for_a_frame_that_is_not_committed_G1(partition: Partition) -> None:
+def test_no_ack_is_sent_for_an_uncommitted_frame_G1(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.cut()
     partition.submit(2, b"b")
@@ -196,7 +196,7 @@ def test_each_source_gets_its_own_acks_and_each_session_its_own_seqs_G3(partitio
     }
 
 
-def test_stored_at_never_goes_back_whatever_the_clock_does() -> None:
+def test_stored_at_never_decreases_even_if_the_clock_does() -> None:
     partition = Partition()
     partition.machine = Sequencer(0, 1, SMALL, 0, 500)
     for now_us in (100, 900, 200):
@@ -210,7 +210,7 @@ def test_stored_at_never_goes_back_whatever_the_clock_does() -> None:
 # ---------------------------------------------------------------------- out of order
 
 
-def test_run_above_the_next_number_is_refused_with_what_is_expected_and_nothing_of_it_is_stored_G4(
+def test_run_that_leaves_a_gap_is_refused_with_the_expected_number_and_is_not_stored_G4(
     partition: Partition,
 ) -> None:
     partition.store(1, b"a")
@@ -229,7 +229,7 @@ def test_unknown_sender_must_begin_with_1(partition: Partition) -> None:
 # ---------------------------------------------------------------------- retries
 
 
-def test_retry_is_answered_with_the_original_seq_G5(partition: Partition) -> None:
+def test_retry_is_acked_with_the_original_seq_G5(partition: Partition) -> None:
     partition.store(1, b"a", b"b")
     partition.store(1, b"x", sender=BOB)
     assert partition.recall(partition.submit(1, b"a", b"b", source="other")) == [Acked("other", [("s", ALICE, 1, 2, 1, True)])]
@@ -244,7 +244,7 @@ def test_retry_before_the_commit_waits_for_it_G1_G5(partition: Partition) -> Non
     assert acks(partition.commit()) == [("s", ALICE, 1, 1, 1, False), ("s", ALICE, 1, 1, 1, True), ("s", ALICE, 1, 1, 1, True)]
 
 
-def test_retry_waits_for_its_own_frame_when_what_waits_is_cut_into_several_G1(partition: Partition) -> None:
+def test_retry_waits_for_the_frame_of_its_original_when_the_backlog_spans_several_frames_G1(partition: Partition) -> None:
     for n in range(1, 11):
         partition.submit(n, b"12345678")
     partition.submit(10, b"12345678", source="again")
@@ -257,7 +257,7 @@ def test_retry_waits_for_its_own_frame_when_what_waits_is_cut_into_several_G1(pa
     assert Acked("again", [("s", ALICE, 10, 1, 10, True)]) in last
 
 
-def test_same_retry_twice_from_one_source_is_answered_once(partition: Partition) -> None:
+def test_same_retry_twice_from_one_source_gets_one_response(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.submit(1, b"a", source="again")
     partition.submit(1, b"a", source="again")
@@ -265,7 +265,7 @@ def test_same_retry_twice_from_one_source_is_answered_once(partition: Partition)
     assert len(acks(partition.commit())) == 2
 
 
-def test_an_impatient_source_is_answered_by_the_originals_acks_and_costs_no_store_a_read(partition: Partition) -> None:
+def test_early_retry_from_the_same_source_is_covered_by_the_original_ack_without_a_store_read(partition: Partition) -> None:
     partition.submit(1, b"a", b"b")
     partition.submit(3, b"c")
     partition.submit(1, b"a", b"b", b"c")
@@ -276,7 +276,7 @@ def test_an_impatient_source_is_answered_by_the_originals_acks_and_costs_no_stor
     assert acks(effects) == [("s", ALICE, 1, 2, 1, False), ("s", ALICE, 3, 1, 3, False)]
 
 
-def test_an_impatient_source_with_another_body_is_told_of_the_conflict_G5(partition: Partition) -> None:
+def test_early_retry_from_the_same_source_with_a_different_body_is_a_conflict_G5(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.submit(2, b"b")
     partition.submit(1, b"a", b"B")
@@ -286,7 +286,7 @@ def test_an_impatient_source_with_another_body_is_told_of_the_conflict_G5(partit
     assert [(refusal.code, refusal.first_n) for refusal in refusals(effects)] == [(Code.CONFLICTING_RETRY, 2)]
 
 
-def test_what_of_a_retry_lies_above_the_last_number_is_new_G5(partition: Partition) -> None:
+def test_part_of_a_retry_above_the_last_number_is_stored_as_new_G5(partition: Partition) -> None:
     partition.store(1, b"a", b"b")
     early = partition.recall(partition.submit(2, b"b", b"c", b"d"))
     assert acks(early) == [("s", ALICE, 2, 1, 2, True)]
@@ -294,7 +294,7 @@ def test_what_of_a_retry_lies_above_the_last_number_is_new_G5(partition: Partiti
     assert acks(partition.commit()) == [("s", ALICE, 3, 2, 3, False)]
 
 
-def test_retry_over_runs_that_others_interrupted_gets_each_original_seq_G5(partition: Partition) -> None:
+def test_retry_of_runs_interleaved_with_other_senders_gets_each_original_seq_G5(partition: Partition) -> None:
     partition.store(1, b"a")
     partition.store(1, b"x", sender=BOB)
     partition.store(2, b"b", b"c")
@@ -304,7 +304,7 @@ def test_retry_over_runs_that_others_interrupted_gets_each_original_seq_G5(parti
     ]
 
 
-def test_same_number_with_another_body_is_a_conflict_and_the_rest_is_answered_G5_G8(partition: Partition) -> None:
+def test_same_number_with_a_different_body_is_a_conflict_and_the_rest_is_acked_G5_G8(partition: Partition) -> None:
     partition.store(1, b"a", b"b", b"c")
     effects = partition.recall(partition.submit(1, b"a", b"B", b"c"))
     assert acks(effects) == [("s", ALICE, 1, 1, 1, True), ("s", ALICE, 3, 1, 3, True)]
@@ -313,26 +313,26 @@ def test_same_number_with_another_body_is_a_conflict_and_the_rest_is_answered_G5
     assert "copied or restored: this message was not stored; send it again" in refusal.text
 
 
-def test_conflict_is_told_only_when_the_original_is_committed(partition: Partition) -> None:
+def test_conflict_is_reported_only_after_the_original_is_committed(partition: Partition) -> None:
     partition.submit(1, b"a")
     assert partition.submit(1, b"A", source="copy") == []
     partition.cut()
     assert refusals(partition.commit())[0].code == Code.CONFLICTING_RETRY
 
 
-def test_retry_when_no_store_answers_is_refused_for_now_G8(partition: Partition) -> None:
+def test_retry_is_refused_temporarily_if_no_store_responds_G8(partition: Partition) -> None:
     partition.store(1, b"a")
     (recall,) = partition.submit(1, b"a")
     (refusal,) = refusals(partition.machine.handle(Recalled(recall.retry, None)))
     assert (refusal.code, refusal.code.final) == (Code.UNAVAILABLE, False)
 
 
-def test_number_that_was_given_out_and_is_not_in_the_log_breaks_an_invariant_G2(partition: Partition) -> None:
+def test_assigned_number_missing_from_the_log_breaks_an_invariant_G2(partition: Partition) -> None:
     with pytest.raises(InvariantBroken, match="is not in the log"):
         partition.machine.handle(Recalled(Retry("c", "s", ALICE, 1, [b"a"]), []))
 
 
-def test_dedupe_comes_before_every_other_refusal(partition: Partition) -> None:
+def test_deduplication_takes_precedence_over_other_refusals(partition: Partition) -> None:
     partition.store(1, b"a")
     effects = partition.recall(partition.submit(1, b"beyond the bound"))
     assert [refusal.code for refusal in refusals(effects)] == [Code.CONFLICTING_RETRY]
@@ -341,7 +341,7 @@ def test_dedupe_comes_before_every_other_refusal(partition: Partition) -> None:
 # ---------------------------------------------------------------------- limits and names
 
 
-def test_too_large_message_in_the_middle_is_refused_before_it_gets_a_seq_G8(partition: Partition) -> None:
+def test_oversized_message_within_a_run_is_refused_before_it_gets_a_seq_G8(partition: Partition) -> None:
     too_large, after = refusals(partition.submit(1, b"a", b"b", b"123456789", b"c", b"d"))
     assert (too_large.code, too_large.first_n, too_large.messages) == (Code.MESSAGE_TOO_LARGE, 3, 1)
     assert (after.code, after.first_n, after.messages, after.expected_n) == (Code.OUT_OF_ORDER, 4, 2, 3)
@@ -353,7 +353,7 @@ def test_too_large_message_in_the_middle_is_refused_before_it_gets_a_seq_G8(part
     assert acks(partition.commit()) == [("s", ALICE, 3, 1, 0, False), ("s", ALICE, 4, 1, 3, False)]
 
 
-def test_body_at_the_bound_is_taken_and_a_first_one_above_it_leaves_no_trace(partition: Partition) -> None:
+def test_body_at_the_limit_is_accepted_and_an_oversized_first_body_leaves_no_state(partition: Partition) -> None:
     assert len(refusals(partition.submit(1, b"123456789"))) == 1
     assert partition.machine.waiting == 0
     assert acks(partition.store(1, b"12345678")) == [("s", ALICE, 1, 1, 1, False)]
@@ -369,7 +369,7 @@ def test_body_at_the_bound_is_taken_and_a_first_one_above_it_leaves_no_trace(par
     ],
 )
 @pytest.mark.parametrize("first_n", [1, 7])
-def test_invalid_names_are_refused_and_leave_no_trace(session: str, sender: str, code: Code, first_n: int) -> None:
+def test_invalid_names_are_refused_and_leave_no_state(session: str, sender: str, code: Code, first_n: int) -> None:
     partition = Partition()
     assert [r.code for r in refusals(partition.submit(first_n, b"a", session=session, sender=sender))] == [code]
     assert partition.machine.hot_sessions == 0
@@ -377,7 +377,7 @@ def test_invalid_names_are_refused_and_leave_no_trace(session: str, sender: str,
 
 
 @pytest.mark.parametrize("first_n", [1, 7])
-def test_session_of_another_partition_is_refused_whatever_its_number_is(first_n: int) -> None:
+def test_session_of_another_partition_is_refused_regardless_of_the_number(first_n: int) -> None:
     here = partition_of("s", 8)
     partition = Partition(partitions=8, partition=(here + 1) % 8)
     (refusal,) = refusals(partition.submit(first_n, b"a"))
@@ -386,7 +386,7 @@ def test_session_of_another_partition_is_refused_whatever_its_number_is(first_n:
     assert refusals(Partition(partitions=8, partition=here).submit(1, b"a")) == []
 
 
-def test_run_that_no_frame_could_hold_is_refused() -> None:
+def test_run_too_large_for_any_frame_is_refused() -> None:
     partition = Partition(DEFAULT_LIMITS)
     bodies = [bytes(1 << 20)] * 4
     assert [r.code for r in refusals(partition.submit(1, *bodies))] == [Code.MALFORMED]
@@ -396,7 +396,7 @@ def test_run_that_no_frame_could_hold_is_refused() -> None:
 @pytest.mark.parametrize(
     ("session", "bodies"), [("s" * 255, [b""]), ("s" * 255, [b"x" * 100] * 50), ("é" * 127, [bytes(1 << 19)] * 5)]
 )
-def test_frame_that_is_cut_from_the_largest_runs_stays_within_its_bound(session: str, bodies: list[bytes]) -> None:
+def test_frame_built_from_the_largest_runs_stays_within_the_frame_limit(session: str, bodies: list[bytes]) -> None:
     partition = Partition(DEFAULT_LIMITS)
     for k in range(2000):
         sender = "ß" * 127 + "/" + f"{k:032x}"
@@ -422,7 +422,7 @@ def test_frame_that_is_cut_from_the_largest_runs_stays_within_its_bound(session:
         ["s", ALICE, 1, [1] * 9, [b""] * 9],
     ],
 )  # fmt: skip
-def test_run_of_another_shape_is_a_protocol_error(run: Any) -> None:
+def test_malformed_run_is_a_protocol_error(run: Any) -> None:
     with pytest.raises(ProtocolError, match="unknown shape"):
         check_runs([run], replace(SMALL, run_messages_max=8))
 
@@ -430,7 +430,7 @@ def test_run_of_another_shape_is_a_protocol_error(run: Any) -> None:
 # ---------------------------------------------------------------------- skips
 
 
-def test_number_that_was_given_up_takes_its_n_and_no_seq_G3(partition: Partition) -> None:
+def test_abandoned_number_consumes_its_n_but_no_seq_G3(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.give_up(2)
     partition.submit(3, b"c")
@@ -443,12 +443,12 @@ def test_number_that_was_given_up_takes_its_n_and_no_seq_G3(partition: Partition
     assert partition.log[1][:4] == (SKIP, "s", ALICE, 2)
 
 
-def test_number_that_is_given_up_after_all_answers_with_the_seq_of_its_original(partition: Partition) -> None:
+def test_abandoning_a_stored_number_is_acked_with_the_original_seq(partition: Partition) -> None:
     partition.store(1, b"a")
     assert acks(partition.recall(partition.give_up(1))) == [("s", ALICE, 1, 1, 1, True)]
 
 
-def test_retry_of_a_skipped_number_is_answered_with_the_skip(partition: Partition) -> None:
+def test_retry_of_a_skipped_number_is_acked_as_a_skip(partition: Partition) -> None:
     partition.store(1, b"a")
     partition.give_up(2)
     partition.cut()
@@ -460,7 +460,7 @@ def test_retry_of_a_skipped_number_is_answered_with_the_skip(partition: Partitio
     assert acks(partition.recall(partition.give_up(2))) == [("s", ALICE, 2, 1, 0, True)]
 
 
-def test_number_that_is_given_up_out_of_order_is_refused(partition: Partition) -> None:
+def test_abandoning_a_number_out_of_order_is_refused(partition: Partition) -> None:
     (refusal,) = refusals(partition.give_up(2))
     assert (refusal.code, refusal.expected_n) == (Code.OUT_OF_ORDER, 1)
 
@@ -468,7 +468,7 @@ def test_number_that_is_given_up_out_of_order_is_refused(partition: Partition) -
 # ---------------------------------------------------------------------- frames and rebuilding
 
 
-def test_frames_take_what_waits_in_order_up_to_their_target(partition: Partition) -> None:
+def test_frames_take_waiting_records_in_order_up_to_the_target_size(partition: Partition) -> None:
     for n in range(1, 10):
         partition.submit(n, b"12345678")
     sizes = []
@@ -480,7 +480,7 @@ def test_frames_take_what_waits_in_order_up_to_their_target(partition: Partition
     assert [ack[2] for _ in sizes for ack in acks(partition.commit())] == list(range(1, 10))
 
 
-def test_frame_is_never_cut_from_nothing_or_out_of_order(partition: Partition) -> None:
+def test_frame_cannot_be_cut_without_records_or_out_of_order(partition: Partition) -> None:
     with pytest.raises(InvariantBroken):
         partition.machine.cut_frame(1)
     partition.submit(1, b"a")
@@ -490,7 +490,7 @@ def test_frame_is_never_cut_from_nothing_or_out_of_order(partition: Partition) -
         partition.machine.cut_frame(5)
 
 
-def test_session_of_an_earlier_writer_goes_on_where_it_was_and_knows_its_retries_G5() -> None:
+def test_new_writer_continues_an_existing_session_and_recognizes_its_retries_G5() -> None:
     before = Partition()
     before.store(1, b"a", b"b", b"c")
     before.store(1, b"d", sender=BOB)
@@ -509,11 +509,11 @@ TINY = replace(
     SMALL, sessions_hot_max=1, senders_hot_max=2, session_senders_hot_max=1, states_names_max=2, loads_at_once_max=1,
     subscribe_sessions_max=1,
 )  # fmt: skip
-"""One session with one sender is in memory, and one is asked for at a time: everything goes and comes back all the time."""
+"""Limits that cache one session with one sender and look up one at a time, which forces constant eviction and reloading."""
 
 
 class AgainstAModel(RuleBasedStateMachine):
-    """Any order of submissions, retries, skips, cuts, commits, look-ups and takeovers, beside a model: one list a session."""
+    """Checks any order of submissions, retries, skips, cuts, commits, lookups and takeovers against one list per session."""
 
     @initialize(whole_max=st.sampled_from((0, 1, 2)), tiny=st.booleans())
     def start(self, whole_max: int, tiny: bool) -> None:
@@ -523,10 +523,10 @@ class AgainstAModel(RuleBasedStateMachine):
     def begin(self, log: list[list[Record]]) -> None:
         self.partition = Partition(self.limits, log=log)
         self.partition.slow, self.partition.whole_max = True, self.whole_max
-        self.model: dict[str, list[tuple[str, int, bytes]]] = {name: [] for name in "stu"}  # the session's messages in order
-        self.numbers: dict[tuple[str, str], list[bytes | None]] = {}  # what each number was first used for
+        self.model: dict[str, list[tuple[str, int, bytes]]] = {name: [] for name in "stu"}  # each session's messages, in order
+        self.numbers: dict[tuple[str, str], list[bytes | None]] = {}  # the body that each number was first used for
         self.acked: dict[tuple[str, str, int], int] = {}
-        self.refused: Counter[tuple[str, str, int, int]] = Counter()  # refusals that are due
+        self.refused: Counter[tuple[str, str, int, int]] = Counter()  # expected refusals
 
     def _number(self, session: str, sender: str, body: bytes | None) -> int:
         numbers = self.numbers.setdefault((session, sender), [])
@@ -537,7 +537,7 @@ class AgainstAModel(RuleBasedStateMachine):
 
     @rule(session=st.sampled_from("stu"), sender=st.sampled_from((ALICE, BOB)), back=st.integers(0, 3), new=st.integers(0, 3))
     def submit(self, session: str, sender: str, back: int, new: int) -> None:
-        """A run that overlaps `back` old numbers and brings `new` ones."""
+        """Submit a run that repeats `back` old numbers and adds `new` new ones."""
         numbers = self.numbers.get((session, sender), [])
         old = numbers[max(0, len(numbers) - back) :]
         first_n = len(numbers) - len(old) + 1
@@ -579,7 +579,7 @@ class AgainstAModel(RuleBasedStateMachine):
 
     @rule()
     def take_over(self) -> None:
-        """Everything that was cut is committed by the next writer; what was not cut is forgotten, and was never acked."""
+        """Commit all cut frames under a new writer. Records that were not cut are lost, and were never acked."""
         while self.partition.uncommitted:
             self.commit()
         acked = self.acked
@@ -590,7 +590,7 @@ class AgainstAModel(RuleBasedStateMachine):
                 self._number(record.session, record.sender_id, body)
 
     def teardown(self) -> None:
-        """In the end everything is told, and has its answer."""
+        """Complete all lookups, and check that every submission got its response."""
         if hasattr(self, "partition"):
             while self.partition.asked:
                 self.tell(3)
@@ -607,7 +607,7 @@ class AgainstAModel(RuleBasedStateMachine):
         for refusal in refusals(effects):
             assert refusal.code == Code.OUT_OF_ORDER
             self.refused[refusal.session, refusal.sender_id, refusal.first_n, refusal.expected_n] -= 1
-        assert min(self.refused.values(), default=0) >= 0, "a refusal that was not due"
+        assert min(self.refused.values(), default=0) >= 0, "an unexpected refusal"
         log = self.partition.log
         in_log = {(r.session, r.sender_id, n) for r in log for n in _numbers(r)}
         for session, sender, first_n, count, first_seq, _ in acks(effects):
@@ -615,7 +615,7 @@ class AgainstAModel(RuleBasedStateMachine):
                 number = (session, sender, first_n + k)
                 assert number in in_log, "an ack before the commit (G1)"
                 seq = first_seq and first_seq + k
-                assert self.acked.setdefault(number, seq) == seq, "two answers (G5)"
+                assert self.acked.setdefault(number, seq) == seq, "two different seqs for one number (G5)"
                 body = self.numbers[session, sender][first_n + k - 1]
                 assert (seq == 0) == (body is None)
                 if seq:
@@ -633,7 +633,7 @@ class AgainstAModel(RuleBasedStateMachine):
 
     @invariant()
     def memory_is_bounded(self) -> None:
-        """A state that is above the bound belongs to a session that has uncommitted records, or is waited for."""
+        """Sessions exceed the cache limit only if they have uncommitted records or something is waiting for them."""
         partition = self.partition
         if self.limits is TINY and not partition.asked and not partition.uncommitted and not partition.machine.waiting:
             assert partition.machine.hot_sessions <= 1
@@ -653,7 +653,7 @@ TestAgainstAModel = AgainstAModel.TestCase
 TestAgainstAModel.settings = settings(max_examples=150, stateful_step_count=40)
 
 
-def test_readable_runs_are_those_that_were_committed_G7(partition: Partition) -> None:
+def test_only_committed_runs_become_readable_G7(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.give_up(2)
     partition.cut()

@@ -1,4 +1,4 @@
-"""Which sessions' states a sequencer has in memory, and how the others come back, rule by rule."""
+"""The sequencer's cache of session states: eviction and reloading, rule by rule."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FEW = Limits(sessions_hot_max=2, senders_hot_max=8, session_senders_hot_max=2, l
 
 
 class Writer:
-    """A sequencer that took over a log of ten frames; what it asks of stores is kept here."""
+    """A sequencer that took over a log of ten frames, with a record of its store queries."""
 
     def __init__(self, limits: Limits = FEW) -> None:
         self.machine = Sequencer(0, 1, limits, 10)
@@ -48,7 +48,7 @@ class Writer:
         return self.do(Submitted(source, [[session, sender, n, [5], [b"x"]] for session, sender, n in runs], 7))
 
     def tell(self, *told: Told) -> list[Any]:
-        """The answer to what was asked for first."""
+        """Respond to the oldest outstanding store query."""
         order = self.asked.pop(0)
         if order.asked[len(told) :]:
             self.asked.insert(0, LookUp(order.upto, order.asked[len(told) :]))
@@ -61,7 +61,7 @@ class Writer:
         return self.do(FrameCommitted(self.frame))
 
     def store(self, session: str, sender: str = ALICE, told: Told = NEW) -> None:
-        """A first message in a session that is not in memory."""
+        """Store a first message in an uncached session."""
         assert self.submit((session, sender, told.last_n.get(sender, 0) + 1)) == []
         assert self.tell(told) == []
         self.commit()
@@ -80,42 +80,42 @@ def refused(effects: list[Any]) -> list[tuple[str, int, Code]]:
     return [(r.session, r.first_n, Code(r.code)) for effect in effects if isinstance(effect, Refused) for r in effect.refusals]
 
 
-# ---------------------------------------------------------------------- 1: what is not here is not known
+# ---------------------------------------------------------------------- 1: uncached states are unknown
 
 
-def test_nothing_of_a_cold_session_is_numbered_before_a_store_has_told_its_state_G3_G5(writer: Writer) -> None:
+def test_uncached_session_gets_no_seq_before_a_store_reports_its_state_G3_G5(writer: Writer) -> None:
     assert writer.submit(("s", ALICE, 4), ("t", BOB, 1)) == []
     assert writer.machine.waiting == 0
     assert writer.machine.parked_bytes > 0
     assert writer.asked == [LookUp(10, [("s", [ALICE], []), ("t", [BOB], [])])], (
-        "all that a submission misses is asked for at once"
+        "all states that a submission needs are requested together"
     )
     assert writer.tell(Told(7, {ALICE: 3}, True), NEW) == []
     assert acked(writer.commit()) == [("s", ALICE, 4, 8), ("t", BOB, 1, 1)]
     assert writer.machine.parked_bytes == 0
 
 
-def test_retry_in_a_cold_session_is_answered_from_the_log_however_old_it_is_G5(writer: Writer) -> None:
+def test_retry_in_an_uncached_session_is_resolved_from_the_log_regardless_of_age_G5(writer: Writer) -> None:
     writer.submit(("s", ALICE, 2))
     (recall,) = writer.tell(Told(7, {ALICE: 3}, True))
     assert isinstance(recall, Recall)
     assert (recall.retry.first_n, writer.machine.waiting) == (2, 0)
 
 
-def test_cold_session_refuses_what_comes_too_early_G4(writer: Writer) -> None:
+def test_uncached_session_refuses_a_number_that_leaves_a_gap_G4(writer: Writer) -> None:
     writer.submit(("s", ALICE, 9))
     (effect,) = writer.tell(Told(7, {ALICE: 3}, True))
     assert [(r.code, r.expected_n) for r in effect.refusals] == [(Code.OUT_OF_ORDER, 4)]
 
 
-def test_number_that_is_given_up_in_a_cold_session_waits_for_its_state_too_G3(writer: Writer) -> None:
+def test_abandoned_number_in_an_uncached_session_also_waits_for_the_state_G3(writer: Writer) -> None:
     assert writer.do(GivenUp("c", [["s", ALICE, 4]], 7)) == []
     writer.submit(("s", ALICE, 5))
     assert writer.tell(Told(7, {ALICE: 3}, True)) == []
     assert acked(writer.commit()) == [("s", ALICE, 4, 0), ("s", ALICE, 5, 8)]
 
 
-def test_another_sender_is_new_without_asking_only_where_all_are_known_G5(writer: Writer) -> None:
+def test_new_sender_skips_the_lookup_only_if_all_senders_are_cached_G5(writer: Writer) -> None:
     writer.store("s")
     assert writer.submit(("s", BOB, 1)) == []
     assert (writer.machine.waiting, writer.asked) == (1, []), "all senders of a new session are known"
@@ -124,7 +124,7 @@ def test_another_sender_is_new_without_asking_only_where_all_are_known_G5(writer
     assert writer.asked == [LookUp(10, [("t", [BOB], [])])]
 
 
-def test_sender_that_was_asked_for_and_is_not_named_is_new(writer: Writer) -> None:
+def test_sender_missing_from_the_lookup_result_is_new(writer: Writer) -> None:
     writer.submit(("s", BOB, 1))
     assert writer.tell(Told(7, {}, False)) == []
     assert acked(writer.commit()) == [("s", BOB, 1, 8)]
@@ -132,15 +132,15 @@ def test_sender_that_was_asked_for_and_is_not_named_is_new(writer: Writer) -> No
 
 
 @pytest.mark.parametrize(("session", "sender"), [("", ALICE), ("s", "nobody")])
-def test_no_store_is_asked_for_names_that_nobody_can_have(writer: Writer, session: str, sender: str) -> None:
+def test_invalid_names_are_not_looked_up(writer: Writer, session: str, sender: str) -> None:
     assert len(refused(writer.submit((session, sender, 1)))) == 1
     assert writer.asked == []
 
 
-# ---------------------------------------------------------------------- 2: what may go, and when
+# ---------------------------------------------------------------------- 2: eviction
 
 
-def test_longest_unused_session_goes_and_comes_back_where_it_was_G3_G5(writer: Writer) -> None:
+def test_least_recently_used_session_is_evicted_and_reloaded_unchanged_G3_G5(writer: Writer) -> None:
     for session in "stu":
         writer.store(session)
     assert writer.machine.hot_sessions == 2
@@ -149,7 +149,7 @@ def test_longest_unused_session_goes_and_comes_back_where_it_was_G3_G5(writer: W
     assert acked(writer.commit()) == [("s", ALICE, 2, 2)]
 
 
-def test_session_in_use_stays(writer: Writer) -> None:
+def test_session_in_use_is_not_evicted(writer: Writer) -> None:
     for session in "st":
         writer.store(session)
     writer.submit(("s", ALICE, 2))
@@ -159,7 +159,7 @@ def test_session_in_use_stays(writer: Writer) -> None:
     assert writer.asked == []
 
 
-def test_session_with_uncommitted_records_does_not_go_G1_G3(writer: Writer) -> None:
+def test_session_with_uncommitted_records_is_not_evicted_G1_G3(writer: Writer) -> None:
     writer.submit(*((session, ALICE, 1) for session in "stuv"))
     writer.tell(*[NEW] * 4)
     writer.machine.cut_frame(11)
@@ -169,7 +169,7 @@ def test_session_with_uncommitted_records_does_not_go_G1_G3(writer: Writer) -> N
     assert writer.machine.hot_sessions == 2
 
 
-def test_session_with_a_run_that_waits_does_not_go(writer: Writer) -> None:
+def test_session_with_a_waiting_run_is_not_evicted(writer: Writer) -> None:
     writer.store("s", ALICE, Told(7, {ALICE: 3}, False))
     writer.submit(("s", BOB, 1))
     for session in "tuv":
@@ -180,7 +180,7 @@ def test_session_with_a_run_that_waits_does_not_go(writer: Writer) -> None:
     assert acked(writer.commit()) == [("s", BOB, 1, 9)]
 
 
-def test_many_that_may_not_go_do_not_hold_up_the_others() -> None:
+def test_many_pinned_sessions_do_not_block_the_eviction_of_others() -> None:
     writer = Writer(replace(FEW, sessions_hot_max=2))
     sessions = [f"s{k}" for k in range(200)]
     writer.submit(*((session, ALICE, 1) for session in sessions))
@@ -190,7 +190,7 @@ def test_many_that_may_not_go_do_not_hold_up_the_others() -> None:
     assert writer.machine.hot_sessions == 2
 
 
-def test_longest_known_senders_go_and_are_asked_for_again_G5(writer: Writer) -> None:
+def test_oldest_senders_are_evicted_and_looked_up_again_G5(writer: Writer) -> None:
     writer.store("s")
     for sender in (BOB, CAROL):
         writer.submit(("s", sender, 1))
@@ -198,12 +198,12 @@ def test_longest_known_senders_go_and_are_asked_for_again_G5(writer: Writer) -> 
     assert writer.submit(("s", CAROL, 2)) == []
     writer.commit()
     writer.submit(("s", ALICE, 2))
-    assert writer.asked == [LookUp(13, [("s", [ALICE], [])])], "the last commit before it went was of frame 13"
+    assert writer.asked == [LookUp(13, [("s", [ALICE], [])])], "frame 13 was the last commit before the eviction"
     writer.tell(Told(3, {ALICE: 1}, False))
     assert acked(writer.commit()) == [("s", ALICE, 2, 5)]
 
 
-def test_sender_with_uncommitted_records_does_not_go_G1_G5(writer: Writer) -> None:
+def test_sender_with_uncommitted_records_is_not_evicted_G1_G5(writer: Writer) -> None:
     writer.store("s")
     writer.submit(("s", ALICE, 2), ("s", BOB, 1), ("s", CAROL, 1))
     writer.machine.cut_frame(12)
@@ -214,10 +214,10 @@ def test_sender_with_uncommitted_records_does_not_go_G1_G5(writer: Writer) -> No
     assert writer.asked == []
 
 
-# ---------------------------------------------------------------------- 3: which frames an answer must cover
+# ---------------------------------------------------------------------- 3: the frames that a lookup must cover
 
 
-def test_store_is_asked_for_the_frames_of_the_takeover_until_something_of_this_writer_has_gone(writer: Writer) -> None:
+def test_lookups_cover_only_the_takeover_frames_until_a_modified_state_is_evicted(writer: Writer) -> None:
     for session in "st":
         writer.store(session)
     writer.submit(("u", ALICE, 1))
@@ -225,10 +225,10 @@ def test_store_is_asked_for_the_frames_of_the_takeover_until_something_of_this_w
     writer.tell(NEW)
     writer.commit()
     writer.submit(("s", ALICE, 2))
-    assert writer.asked[-1].upto == 12, "it went when frame 12 was the last one committed"
+    assert writer.asked[-1].upto == 12, "frame 12 was the last commit before the eviction"
 
 
-def test_state_that_was_only_read_goes_without_asking_for_newer_frames(writer: Writer) -> None:
+def test_evicting_an_unmodified_state_does_not_make_lookups_cover_newer_frames(writer: Writer) -> None:
     for session in "stu":
         writer.do(Wanted("reader", [session]))
         writer.tell(Told(3, {ALICE: 3}, True))
@@ -237,10 +237,10 @@ def test_state_that_was_only_read_goes_without_asking_for_newer_frames(writer: W
     assert writer.asked[-1].upto == 10
 
 
-# ---------------------------------------------------------------------- 4 and 5: what waits, and what is believed
+# ---------------------------------------------------------------------- 4 and 5: ordering and stale results
 
 
-def test_what_comes_for_a_session_that_is_looked_up_waits_behind_what_came_before_G4(writer: Writer) -> None:
+def test_submissions_to_a_session_being_looked_up_keep_their_order_G4(writer: Writer) -> None:
     writer.submit(("s", ALICE, 1), source="c1")
     writer.submit(("s", ALICE, 2), source="c1")
     writer.submit(("s", ALICE, 3), source="c2")
@@ -249,23 +249,23 @@ def test_what_comes_for_a_session_that_is_looked_up_waits_behind_what_came_befor
     assert acked(writer.commit()) == [("s", ALICE, n, n) for n in (1, 2, 3)]
 
 
-def test_other_sessions_go_on_while_one_is_looked_up(writer: Writer) -> None:
+def test_other_sessions_continue_while_one_is_looked_up(writer: Writer) -> None:
     writer.store("t")
     writer.submit(("s", ALICE, 1), ("t", ALICE, 2))
     assert acked(writer.commit()) == [("t", ALICE, 2, 2)]
 
 
-def test_same_sender_of_a_hot_session_waits_behind_a_stranger_and_keeps_its_numbers(writer: Writer) -> None:
+def test_cached_sender_waits_behind_an_uncached_sender_and_keeps_its_numbers(writer: Writer) -> None:
     writer.store("s", ALICE, Told(7, {ALICE: 3}, False))
     writer.submit(("s", ALICE, 5))
     writer.submit(("s", BOB, 1))
     writer.submit(("s", ALICE, 6))
     assert writer.machine.waiting == 1
     writer.tell(Told(7, {ALICE: 3, BOB: 0}, True))
-    assert acked(writer.commit()) == [("s", ALICE, 5, 9), ("s", BOB, 1, 10), ("s", ALICE, 6, 11)], "the answer is older"
+    assert acked(writer.commit()) == [("s", ALICE, 5, 9), ("s", BOB, 1, 10), ("s", ALICE, 6, 11)], "the lookup result is stale"
 
 
-def test_failed_look_up_refuses_what_waited_for_now_and_loses_no_order_G8(writer: Writer) -> None:
+def test_failed_lookup_temporarily_refuses_the_waiting_runs_and_preserves_order_G8(writer: Writer) -> None:
     writer.submit(("s", ALICE, 1), ("s", ALICE, 2))
     writer.do(GivenUp("c", [["s", BOB, 1]], 7))
     writer.do(Wanted("reader", ["s"]))
@@ -276,10 +276,10 @@ def test_failed_look_up_refuses_what_waited_for_now_and_loses_no_order_G8(writer
     writer.store("s")
 
 
-# ---------------------------------------------------------------------- 6: how much is asked for at a time
+# ---------------------------------------------------------------------- 6: the size of lookups
 
 
-def test_no_more_names_are_asked_for_than_may_be_and_the_rest_follows() -> None:
+def test_names_per_lookup_are_limited_and_the_rest_follow_later() -> None:
     writer = Writer(replace(FEW, states_names_max=4))
     writer.submit(*((f"s{k}", ALICE, 1) for k in range(5)))
     assert [len(order.asked) for order in writer.asked] == [2]
@@ -291,7 +291,7 @@ def test_no_more_names_are_asked_for_than_may_be_and_the_rest_follows() -> None:
     assert len(acked(writer.commit())) == 7
 
 
-def test_more_senders_than_may_be_asked_for_are_asked_for_in_turns() -> None:
+def test_senders_beyond_the_lookup_limit_are_looked_up_in_batches() -> None:
     writer = Writer(replace(FEW, states_names_max=3))
     senders = [f"a{k}/{k:032d}" for k in range(9)]
     writer.submit(*(("s", sender, 1) for sender in senders))
@@ -306,7 +306,7 @@ def test_more_senders_than_may_be_asked_for_are_asked_for_in_turns() -> None:
 # ---------------------------------------------------------------------- readers
 
 
-def test_readers_are_told_when_the_last_of_their_sessions_is_known_as_it_is_then_G7(writer: Writer) -> None:
+def test_reader_gets_the_current_heads_once_its_last_session_is_loaded_G7(writer: Writer) -> None:
     writer.store("s")
     assert writer.do(Wanted("r", ["s", "t", "u"])) == []
     writer.submit(("s", ALICE, 2))
@@ -315,16 +315,16 @@ def test_readers_are_told_when_the_last_of_their_sessions_is_known_as_it_is_then
     assert writer.tell(Told(6, {}, False)) == [Loaded("r", [2, 5, 6])]
     writer.commit()
     assert writer.machine.hot_sessions == 2
-    assert writer.do(Wanted("r", ["u"])) == [Loaded("r", [6])], "what is here is told at once"
+    assert writer.do(Wanted("r", ["u"])) == [Loaded("r", [6])], "a cached head is returned immediately"
 
 
-def test_reader_of_a_session_that_is_known_does_not_wait_for_a_sender_of_it(writer: Writer) -> None:
+def test_reader_of_a_cached_session_does_not_wait_for_a_sender_lookup(writer: Writer) -> None:
     writer.store("s", ALICE, Told(7, {ALICE: 3}, False))
     writer.submit(("s", BOB, 1))
     assert writer.do(Wanted("r", ["s"])) == [Loaded("r", [8])]
 
 
-def test_reader_whose_other_session_cannot_be_looked_up_is_told_so_once_and_holds_nothing() -> None:
+def test_reader_is_notified_once_of_a_failed_lookup_and_pins_no_session() -> None:
     writer = Writer(replace(FEW, states_names_max=2))
     writer.do(Wanted("r", ["s", "t", "u"]))
     assert writer.do(LookedUp(writer.asked.pop(0).asked, None, 7)) == [Loaded("r", None)]
@@ -339,7 +339,7 @@ def test_reader_whose_other_session_cannot_be_looked_up_is_told_so_once_and_hold
 
 
 @given(st.lists(st.tuples(st.sampled_from("stuv"), st.integers(0, 5), st.booleans()), max_size=60))
-def test_senders_are_counted_right_whatever_comes_and_goes(steps: list[tuple[str, int, bool]]) -> None:
+def test_sender_count_stays_correct_through_any_loads_and_evictions(steps: list[tuple[str, int, bool]]) -> None:
     writer = Writer(replace(FEW, senders_hot_max=4))
     log: dict[str, dict[str, int]] = {}
     for session, k, is_whole in steps:

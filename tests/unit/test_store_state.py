@@ -1,4 +1,4 @@
-"""What a store may say yes to, rule by rule."""
+"""Which requests a store accepts, rule by rule."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LOG_ID, PARTITION = 7, 3
 def frame(
     index: int, epoch: int, before: bytes | None = None, committed_upto: int = 0, body: bytes = b"", **other: Any
 ) -> bytes:
-    """A frame that chains to `before`."""
+    """Return a frame that chains to `before`."""
     prev_crc = int.from_bytes(before[60:64], "little") if before is not None else 0
     fields = {"log_id": LOG_ID, "partition": PARTITION, "prev_crc": prev_crc, "count": 0, **other}
     payload = pack_records([]) + body
@@ -49,7 +49,7 @@ F3 = frame(3, 1, F2, 1)
 
 
 class Book:
-    """A store, and what it decided."""
+    """Drives a store's state machine and returns its effects."""
 
     def __init__(self) -> None:
         self.state = StoreState(LOG_ID, DEFAULT_LIMITS)
@@ -91,7 +91,7 @@ def refusal(effects: list[Any]) -> Code:
 # ---------------------------------------------------------------------- fences
 
 
-def test_fence_is_written_and_its_answer_waits_for_the_disk() -> None:
+def test_fence_is_written_and_its_response_waits_for_the_sync() -> None:
     write, tell = Book().fence(1)
     assert write == WriteFence(PARTITION, Fence(1, "w", "host:1"))
     assert tell == Tell("source", [Say.REPLY, 9, 0, [0, True, 1, []]], after_sync=True)
@@ -106,7 +106,7 @@ def test_fence_with_a_lower_or_equal_epoch_of_another_writer_is_refused_G9() -> 
     assert refusal(store.fence(5, "first")) == Code.DEPOSED
 
 
-def test_identical_fence_again_is_accepted_and_written_again() -> None:
+def test_repeated_identical_fence_is_accepted_and_written_again() -> None:
     store = Book()
     store.fence(5, "first")
     write, tell = store.fence(5, "first")
@@ -120,7 +120,7 @@ def test_refused_fence_changes_nothing(store: Book) -> None:
     assert [type(effect) for effect in store.append(F2)] == [WriteFrame, Tell]
 
 
-def test_epoch_of_a_frame_counts_like_that_of_a_fence() -> None:
+def test_epoch_of_a_frame_blocks_lower_fences_like_the_epoch_of_a_fence() -> None:
     store = Book()
     store.fence(5)
     store.append(frame(1, 5), epoch=5)
@@ -131,7 +131,7 @@ def test_epoch_of_a_frame_counts_like_that_of_a_fence() -> None:
     assert refusal(list(effects)) == Code.DEPOSED
 
 
-def test_answer_of_a_fence_covers_what_was_handed_over_and_starts_at_the_last_committed_frame(store: Book) -> None:
+def test_fence_response_covers_all_accepted_frames_from_the_last_committed_frame(store: Book) -> None:
     store.append(F1, F2, F3)
     assert store.answer(2) == FenceAnswer(
         1, True, 1, [TailEntry(1, 1, crc(F1)), TailEntry(2, 1, crc(F2)), TailEntry(3, 1, crc(F3))]
@@ -148,7 +148,7 @@ def test_partitions_do_not_share_a_fence(store: Book) -> None:
 # ---------------------------------------------------------------------- appends
 
 
-def test_append_is_written_and_its_yes_waits_for_the_disk_G1(store: Book) -> None:
+def test_append_is_written_and_its_confirmation_waits_for_the_sync_G1(store: Book) -> None:
     assert store.append(F1, F2) == [
         WriteFrame(PARTITION, 1, F1),
         WriteFrame(PARTITION, 2, F2),
@@ -162,7 +162,7 @@ def test_only_the_fenced_writer_is_obeyed_G9(store: Book, epoch: int, writer: st
     assert store.state.view(PARTITION).last_index == 0
 
 
-def test_deposed_writer_is_refused_at_once_G9(store: Book) -> None:
+def test_deposed_writer_is_refused_immediately_G9(store: Book) -> None:
     store.append(F1)
     store.fence(2, "next")
     tell = store.append(F2)[0]
@@ -170,25 +170,25 @@ def test_deposed_writer_is_refused_at_once_G9(store: Book) -> None:
     assert "epoch 2 does" in tell.message[4]
 
 
-def test_store_that_was_never_fenced_obeys_nobody() -> None:
+def test_unfenced_store_refuses_every_append() -> None:
     assert refusal(Book().append(frame(1, 0), epoch=0, writer="")) == Code.DEPOSED
 
 
-def test_same_frame_again_is_a_yes_and_is_not_written_again(store: Book) -> None:
+def test_repeated_frame_is_confirmed_without_being_written_again(store: Book) -> None:
     store.append(F1, F2)
     assert store.append(F1) == [Tell("source", [Say.STORED, PARTITION, 1, 1, crc(F1)], after_sync=True)]
     assert store.append(F2, F3)[0] == WriteFrame(PARTITION, 3, F3)
 
 
 @pytest.mark.parametrize("frames", [[F2], [F3], [frame(1, 1), F3], [frame(2, 1, F3)]])
-def test_frame_that_does_not_chain_is_refused_and_not_taken(store: Book, frames: list[bytes]) -> None:
+def test_frame_that_does_not_chain_is_refused_and_not_stored(store: Book, frames: list[bytes]) -> None:
     tell = store.append(*frames)[-1]
     assert tell.message[:4] == [Say.NOT_STORED, PARTITION, 1, Code.NOT_CHAINED]
     assert not tell.after_sync
     assert store.state.view(PARTITION).last_index <= 1
 
 
-def test_frame_at_a_held_index_that_does_not_chain_is_refused(store: Book) -> None:
+def test_frame_at_an_occupied_index_that_does_not_chain_is_refused(store: Book) -> None:
     store.append(F1, F2)
     store.fence(2)
     assert refusal(store.append(frame(2, 2, F2), epoch=2)) == Code.NOT_CHAINED
@@ -216,7 +216,7 @@ def test_committed_frame_is_never_replaced_G2(store: Book) -> None:
         store.append(frame(1, 2), epoch=2)
 
 
-def test_epoch_of_frames_never_goes_back(store: Book) -> None:
+def test_epoch_of_frames_never_decreases(store: Book) -> None:
     store.fence(5)
     first = frame(1, 5)
     store.append(first, epoch=5)
@@ -224,7 +224,7 @@ def test_epoch_of_frames_never_goes_back(store: Book) -> None:
         store.append(frame(2, 4, first), epoch=5)
 
 
-def test_frames_of_earlier_epochs_are_taken_from_a_later_writer(store: Book) -> None:
+def test_frames_of_earlier_epochs_are_accepted_from_a_later_writer(store: Book) -> None:
     store.fence(9, "later")
     effects = store.append(F1, F2, epoch=9, writer="later")
     assert [type(effect) for effect in effects] == [WriteFrame, WriteFrame, Tell]
@@ -259,11 +259,11 @@ def test_malformed_frame_raises_and_changes_nothing(store: Book, bad: bytes) -> 
     assert store.append(F2)[0] == WriteFrame(PARTITION, 2, F2)
 
 
-# ---------------------------------------------------------------------- cannot tell
+# ---------------------------------------------------------------------- replay and uncertainty
 
 
 def replayed(*entries: bytes | Fence | None) -> Book:
-    """A store that was rebuilt from its journal; None is the mark of a damaged tail."""
+    """Rebuild a store from journal entries. None marks a damaged tail."""
     book = Book()
     for entry in entries:
         if entry is None:
@@ -275,45 +275,45 @@ def replayed(*entries: bytes | Fence | None) -> Book:
     return book
 
 
-def test_rebuilt_store_holds_and_refuses_what_it_did_before() -> None:
+def test_rebuilt_store_holds_and_refuses_the_same_as_before() -> None:
     store = replayed(Fence(1, "w", "a"), F1, F2, Fence(4, "x", "b"))
     assert refusal(store.append(F3)) == Code.DEPOSED
     assert refusal(store.fence(4, "w")) == Code.DEPOSED
     assert store.answer(4, "x") == FenceAnswer(1, True, 1, [TailEntry(1, 1, crc(F1)), TailEntry(2, 1, crc(F2))])
 
 
-def test_after_a_damaged_tail_the_store_cannot_tell_until_it_is_joined_anew() -> None:
+def test_store_with_a_damaged_tail_is_uncertain_until_it_is_joined_again() -> None:
     store = replayed(Fence(2, "w", ""), F1, F2, None)
     assert not store.answer(3).certain
     store.append(F3, frame(4, 3, F3), epoch=3)
-    assert not store.answer(3).certain, "frames prove nothing of what was lost"
+    assert not store.answer(3).certain, "new frames prove nothing about the lost frames"
     effects = store.join(1, 5, crc(frame(4, 3, F3)), epoch=3)
     assert effects[1].message[3][1] is True
     assert store.answer(4).certain
 
 
-def test_partition_that_was_lost_as_a_whole_cannot_be_told_of_either() -> None:
+def test_store_is_also_uncertain_about_a_partition_that_it_lost_entirely() -> None:
     store = replayed(None)
     assert not store.answer(1).certain
     store.join(1, 1, 0)
     assert store.answer(1).certain
 
 
-def test_superseding_is_replayed_like_it_was_decided() -> None:
+def test_replay_supersedes_the_same_frames_as_the_running_store() -> None:
     other = frame(2, 2, F1)
     store = replayed(F1, F2, F3, Fence(2, "v", ""), other)
     assert store.state.view(PARTITION) == StoreView(2, 2)
 
 
-def test_journal_whose_fences_go_back_is_a_broken_invariant() -> None:
+def test_decreasing_fences_in_the_journal_break_an_invariant() -> None:
     with pytest.raises(InvariantBroken, match="goes back"):
         replayed(Fence(2, "w", ""), Fence(1, "v", ""))
 
 
-# ---------------------------------------------------------------------- joins and fills
+# ---------------------------------------------------------------------- joins and backfills
 
 
-def test_join_is_written_with_what_it_kept_and_its_answer_waits_for_the_disk_G9() -> None:
+def test_join_is_written_with_the_kept_intervals_and_its_response_waits_for_the_sync_G9() -> None:
     store = Book()
     write, tell = store.join(1, 50, 7, (3, 4), epoch=2)
     fence = Fence(2, "w", "host:1")
@@ -331,28 +331,28 @@ def test_join_of_a_deposed_writer_is_refused_and_changes_nothing_G9(store: Book)
     assert store.answer(5, "later").base == 1
 
 
-def test_join_again_is_answered_again_and_a_late_one_is_refused(store: Book) -> None:
+def test_repeated_join_gets_a_response_again_and_a_stale_join_is_refused(store: Book) -> None:
     store.append(F1, F2)
     store.join(2, 3, crc(F2))
     store.append(F3)
     (tell,) = [effect for effect in store.join(2, 3, 99) if isinstance(effect, Tell)]
     assert (tell.message[2], tell.after_sync) == (0, True)
     assert refusal(store.join(1, 50, 7)) == Code.NOT_CHAINED
-    assert store.answer(1).tail[-1].frame_index == 3, "nothing was cut"
+    assert store.answer(1).tail[-1].frame_index == 3, "nothing was truncated"
 
 
 def lacks(base: int, index: int = 0, wanted: int = 0) -> Tell:
-    """The answer to a fill: from where on all is there, and which frame is to come next."""
+    """Return the expected response to FILL: the chain's base, and the index and CRC of the next missing frame."""
     return Tell("source", [Say.REPLY, 9, 0, [base, index, wanted]], after_sync=True)
 
 
-def test_g2_joined_store_takes_frames_from_the_base_and_is_filled_below() -> None:
+def test_g2_joined_store_accepts_frames_from_its_base_and_is_backfilled_below_it() -> None:
     store = Book()
     store.join(1, 3, crc(F2), epoch=2)
     assert refusal(store.append(F1, epoch=2)) == Code.NOT_CHAINED
     assert store.append(F3, epoch=2)[0] == WriteFrame(PARTITION, 3, F3)
-    assert store.fill(F3, F1, epoch=2) == [lacks(3, 2, crc(F2))], "what does not lie right below the base is not taken"
-    assert store.fill(frame(2, 1, F1, 0, b"superseded"), epoch=2) == [lacks(3, 2, crc(F2))], "nor what does not chain to it"
+    assert store.fill(F3, F1, epoch=2) == [lacks(3, 2, crc(F2))], "the frame must be directly below the base"
+    assert store.fill(frame(2, 1, F1, 0, b"superseded"), epoch=2) == [lacks(3, 2, crc(F2))], "the frame must chain to the base"
     assert store.fill(F1, F2, epoch=2) == [
         WriteFill(PARTITION, 2, F2, base=2),
         WriteFill(PARTITION, 1, F1, base=1),
@@ -361,16 +361,16 @@ def test_g2_joined_store_takes_frames_from_the_base_and_is_filled_below() -> Non
     assert store.answer(3).base == 1
 
 
-def test_g2_frame_whose_bytes_went_bad_is_taken_again_and_no_other_one(store: Book) -> None:
+def test_g2_corrupted_frame_is_repaired_only_by_the_same_frame(store: Book) -> None:
     store.append(F1, F2, F3)
     store.state.partition(PARTITION).bad.add(2)
     for other in (F1, F3, frame(2, 1, F1, 0, b"another")):
         assert store.fill(other) == [lacks(1, 2, crc(F2))]
     assert store.fill(F2) == [WriteFill(PARTITION, 2, F2, base=1), lacks(1)]
-    assert store.append(F3) == [Tell("source", [Say.STORED, PARTITION, 1, 3, crc(F3)], after_sync=True)], "nothing was cut"
+    assert store.append(F3) == [Tell("source", [Say.STORED, PARTITION, 1, 3, crc(F3)], after_sync=True)], "no truncation"
 
 
-def test_only_the_fenced_writer_fills_in_G9() -> None:
+def test_only_the_fenced_writer_may_backfill_G9() -> None:
     store = Book()
     store.join(1, 3, crc(F2), epoch=2)
     assert refusal(store.fill(F1, epoch=1)) == Code.DEPOSED
@@ -380,7 +380,7 @@ def test_only_the_fenced_writer_fills_in_G9() -> None:
 @pytest.mark.parametrize(
     "bad", [F2[:-1], frame(2, 1, F1, partition=4), frame(2, 3, F1)], ids=["cut", "partition", "later epoch"]
 )
-def test_malformed_filled_frame_raises_and_changes_nothing(bad: bytes) -> None:
+def test_malformed_backfill_frame_raises_and_changes_nothing(bad: bytes) -> None:
     store = Book()
     store.join(1, 3, crc(F2), epoch=2)
     with pytest.raises(ProtocolError):

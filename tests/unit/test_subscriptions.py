@@ -1,4 +1,4 @@
-"""Who is told of which committed runs: any interleaving gives each reader each seq once, in order, within its credit (G7)."""
+"""Delivery to subscriptions: in any interleaving, each reader gets each seq once, in order and within its credit (G7)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def run_at(first_seq: int, count: int) -> Run:
 
 
 class Readers:
-    """Subscriptions, committed runs, and what each reader got of each session."""
+    """Drives subscriptions, and records the committed runs and the seqs that each reader received per session."""
 
     def __init__(self, page_messages_max: int = 4, page_bytes_max: int = 100_000) -> None:
         self.page_messages_max = page_messages_max
@@ -69,10 +69,10 @@ class Readers:
                     self.got[number] += [message.seq for message in messages]
                     self.of.setdefault((number, messages[0].session), []).extend(message.seq for message in messages)
                     self.credit[number] -= len(messages)
-                    assert self.credit[number] >= 0, "more than the reader takes"
+                    assert self.credit[number] >= 0, "the message credit was exceeded"
                     largest = max(len(message.body) for message in messages) + MESSAGE_COST_BYTES
                     self.bytes[number] -= sum(map(cost_bytes, effect.runs))
-                    assert self.bytes[number] > -largest, "more bytes than the reader takes, and one message"
+                    assert self.bytes[number] > -largest, "the byte credit was exceeded by more than one message"
 
     def subscribe(
         self, number: int, after: int, credit: int, size_bytes: int = 100_000, sessions: Any = ("s",), source: str = "c"
@@ -99,7 +99,7 @@ class Readers:
         self.take(self.machine.handle(Credited("c", number, messages, size_bytes)))
 
     def read(self, at: int = 0) -> None:
-        """A page that was asked for arrives; a run may be longer than what was asked for."""
+        """Deliver a requested page. Its last run may extend beyond the requested size."""
         page = self.pages.pop(at)
         found = []
         left = page.messages
@@ -152,15 +152,15 @@ def test_each_reader_gets_each_seq_once_in_order_and_within_its_credit_G7(steps:
         assert readers.got[number] == list(range(first + 1, readers.head + 1))
 
 
-def test_run_goes_to_a_reader_that_is_up_to_date_at_once() -> None:
+def test_new_run_is_delivered_immediately_to_a_caught_up_reader() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 10)
     readers.commit(3)
     assert (readers.got[1], readers.pages) == ([1, 2, 3], [])
 
 
-def test_credit_that_comes_before_the_first_session_counts_G7() -> None:
-    """While a store is asked how far the sessions are, the client may give more."""
+def test_credit_granted_before_the_first_session_is_added_counts_G7() -> None:
+    """The client may grant more credit while the sessions' heads are being looked up."""
     readers = Readers()
     readers.commit(5)
     readers.subscribe(1, 0, 1, sessions=())
@@ -170,7 +170,7 @@ def test_credit_that_comes_before_the_first_session_counts_G7() -> None:
     assert readers.got[1] == [1, 2, 3, 4]
 
 
-def test_subscription_that_is_refused_before_it_follows_anything_is_forgotten() -> None:
+def test_subscription_refused_before_it_follows_any_session_is_removed() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 1, sessions=())
     readers.subscribe(2, 0, 1)
@@ -180,7 +180,7 @@ def test_subscription_that_is_refused_before_it_follows_anything_is_forgotten() 
     assert readers.machine.has("c", 2)
 
 
-def test_reader_without_credit_gets_nothing_and_costs_nothing() -> None:
+def test_reader_without_credit_gets_nothing_and_causes_no_reads() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 1)
     readers.commit(1)
@@ -192,7 +192,7 @@ def test_reader_without_credit_gets_nothing_and_costs_nothing() -> None:
     assert readers.got[1] == [1, 2, 3]
 
 
-def test_reader_from_now_on_gets_what_comes_after_the_head() -> None:
+def test_reader_that_starts_at_the_head_gets_only_later_messages() -> None:
     readers = Readers()
     readers.commit(5)
     readers.subscribe(1, 5, 10)
@@ -211,14 +211,14 @@ def test_reader_that_starts_beyond_the_head_gets_nothing_below_its_start() -> No
     assert readers.got[1] == [4, 5]
 
 
-def test_other_sessions_are_not_told() -> None:
+def test_readers_of_other_sessions_get_nothing() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 10)
     assert readers.machine.handle(Committed([run_at(1, 1)._replace(session="t")])) == []
     assert (readers.machine.follows("s"), readers.machine.follows("t")) == (True, False)
 
 
-def test_subscription_that_is_over_is_forgotten_with_its_page() -> None:
+def test_ended_subscription_is_removed_with_its_pending_page() -> None:
     readers = Readers()
     readers.commit(3)
     readers.subscribe(1, 0, 10)
@@ -230,7 +230,7 @@ def test_subscription_that_is_over_is_forgotten_with_its_page() -> None:
     assert (readers.machine.has("c", 1), readers.machine.count("c"), readers.machine.count()) == (False, 0, 0)
 
 
-def test_page_of_an_earlier_subscription_is_not_taken_for_the_same_numbers_next_one() -> None:
+def test_page_of_an_ended_subscription_is_not_given_to_a_new_one_with_the_same_number() -> None:
     readers = Readers()
     readers.commit(3)
     readers.subscribe(1, 0, 10)
@@ -244,7 +244,7 @@ def test_page_of_an_earlier_subscription_is_not_taken_for_the_same_numbers_next_
     assert readers.got[1] == [3]
 
 
-def test_all_subscriptions_of_a_lost_connection_are_forgotten() -> None:
+def test_all_subscriptions_of_a_lost_connection_are_removed() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 10)
     readers.subscribe(2, 0, 10)
@@ -256,7 +256,7 @@ def test_all_subscriptions_of_a_lost_connection_are_forgotten() -> None:
     assert readers.machine.handle(Credited("c", 1, 5, 5)) == []
 
 
-def test_page_with_a_hole_breaks_an_invariant_G7() -> None:
+def test_page_with_a_gap_breaks_an_invariant_G7() -> None:
     readers = Readers()
     readers.commit(3)
     readers.subscribe(1, 0, 10)
@@ -274,7 +274,7 @@ def test_run_for_many_readers_of_one_connection_is_one_delivery() -> None:
     assert all(readers.got[number] == [1, 2, 3] for number in range(5))
 
 
-def test_readers_that_are_behind_at_the_same_place_share_their_page_within_each_ones_credit() -> None:
+def test_readers_lagging_at_the_same_seq_share_a_page_within_their_own_credit() -> None:
     readers = Readers()
     readers.commit(3, 1)
     readers.subscribe(1, 0, 10)
@@ -288,12 +288,12 @@ def test_readers_that_are_behind_at_the_same_place_share_their_page_within_each_
     assert readers.got == {1: [1, 2, 3, 4], 2: [1, 2, 3, 4], 3: [1, 2, 3, 4]}
 
 
-def test_bytes_are_a_bound_of_their_own_and_one_large_message_passes_all_the_same() -> None:
+def test_byte_credit_is_a_separate_limit_but_admits_one_large_message() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 100, size_bytes=1000)
     readers.commit(5, body_bytes=400)
     readers.read_all()
-    assert readers.got[1] == [1, 2], "the second may cost more than what is left, the third has to wait"
+    assert readers.got[1] == [1, 2], "the second message may exceed the credit, but the third must wait"
     readers.commit(1, body_bytes=50_000)
     readers.give_credit(1, 0, 1600)
     readers.read_all()
@@ -304,7 +304,7 @@ def test_bytes_are_a_bound_of_their_own_and_one_large_message_passes_all_the_sam
     assert readers.got[1] == [1, 2, 3, 4, 5, 6]
 
 
-def test_one_credit_is_for_all_sessions_of_a_subscription_and_they_take_turns() -> None:
+def test_sessions_of_a_subscription_share_its_credit_round_robin() -> None:
     readers = Readers()
     names = [f"room-{k}" for k in range(20)]
     for name in names:
@@ -318,7 +318,7 @@ def test_one_credit_is_for_all_sessions_of_a_subscription_and_they_take_turns() 
         assert len(readers.pages) <= PAGES_AT_ONCE
         readers.read_all()
         told = [len(readers.of.get((1, name), [])) for name in names]
-        assert max(told) - min(told) <= 4, "none is left behind while another goes on"
+        assert max(told) - min(told) <= 4, "no session is starved"
     assert all(readers.of[1, name] == list(range(1, 11)) for name in names)
     readers.commit(1, session=names[3])
     readers.give_credit(1, 1)
@@ -326,7 +326,7 @@ def test_one_credit_is_for_all_sessions_of_a_subscription_and_they_take_turns() 
     assert readers.of[1, names[3]][-1] == 11
 
 
-def test_sessions_are_added_to_a_subscription_that_is_there() -> None:
+def test_sessions_can_be_added_to_an_existing_subscription() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 10, sessions=("s",))
     readers.subscribe(1, 0, 0, size_bytes=0, sessions=("t", "u"))

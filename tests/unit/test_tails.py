@@ -28,19 +28,19 @@ def run_of(session, first_seq, bodies, kind=PLAIN, at_us=NOW_US):
 
 
 def contents(hit):
-    """(seq, n, time of sending, kind, body) for each message of a hit."""
+    """Return (seq, n, send time, kind, body) for each message of a cache hit."""
     runs = [msgpack.unpackb(run) for run in hit.runs]
     return [(run[4] + k, run[3] + k, run[6][k], run[0], body) for run in runs for k, body in enumerate(run[7])]
 
 
 class Partition:
-    """A sequencer with its cache. `log` has (kind, body) for each committed message, or None if it is gone."""
+    """A sequencer with its cache. `log` has (kind, body) for each committed message, or None if the message was removed."""
 
     def __init__(self, tails):
         self.tails = tails
         self.sequencer = Sequencer(0, 1, DEFAULT_LIMITS, tails=tails)
         self.log = {session: [] for session in "abc"}
-        self.pages = []  # that a store has read, and that have not arrived yet
+        self.pages = []  # pages that a store has read and that are still in flight
         self.frames = self.relays = 0
 
     def commit(self, effects=()):
@@ -92,7 +92,7 @@ class Partition:
             self.tails.fill(*self.pages.pop(which % len(self.pages)))
 
     def read(self, session, depth, _):
-        """A read that misses: a store reads the page now, and it arrives later."""
+        """Simulate a cache miss: a store reads the page now, and the page arrives later."""
         log = self.log[session]
         tail = self.tails.admit(session, len(log), depth)
         page = []
@@ -132,7 +132,7 @@ STEPS = st.one_of(
 
 @settings(max_examples=200)
 @given(st.lists(STEPS, min_size=15, max_size=40), st.integers(1, 8), st.sampled_from([NO_LIMIT, 100]), st.booleans())
-def test_every_hit_has_what_the_log_has_whatever_happens_while_a_page_is_on_its_way_G7(story, limit, size_bytes, is_small):
+def test_every_hit_matches_the_log_whatever_happens_while_a_page_is_in_flight_G7(story, limit, size_bytes, is_small):
     bytes_max, sessions_max = (3_000, 2) if is_small else (NO_LIMIT, 3)
     partition = Partition(Tails(bytes_max, 900 if is_small else NO_LIMIT, sessions_max, messages_min=2))
     for name, *arguments in story:
@@ -145,7 +145,7 @@ def test_every_hit_has_what_the_log_has_whatever_happens_while_a_page_is_on_its_
     assert partition.tails.size_bytes == 0
 
 
-def test_session_that_was_read_once_is_answered_from_memory_from_then_on():
+def test_session_is_served_from_the_cache_after_its_first_read():
     partition = Partition(Tails())
     partition.send("a", 50, 0)
     assert partition.tails.read("a", None, 20, NO_LIMIT, NOW_US) is None
@@ -161,7 +161,7 @@ def test_session_that_was_read_once_is_answered_from_memory_from_then_on():
 
 
 @pytest.mark.parametrize("commits", [False, True])
-def test_writer_that_may_have_been_replaced_does_not_answer_from_memory_G8(commits):
+def test_writer_that_may_have_been_replaced_does_not_serve_from_the_cache_G8(commits):
     tails = Tails()
     tails.admit("a", 0, 5)
     tails.extend([run_of("a", 1, [b"secret"])])
@@ -171,7 +171,7 @@ def test_writer_that_may_have_been_replaced_does_not_answer_from_memory_G8(commi
     assert (tails.read("a", None, 5, NO_LIMIT, NOW_US + LEASE_US + 1) is not None) == commits
 
 
-def test_memory_stays_within_the_bound_and_the_session_read_last_stays():
+def test_cache_stays_within_its_limit_and_keeps_the_most_recently_read_session():
     tracemalloc.start()
     try:
         tails = Tails(bytes_max=500_000)

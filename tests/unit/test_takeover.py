@@ -1,4 +1,4 @@
-"""How a writer takes a partition that has a record, rule by rule."""
+"""The takeover of an existing partition, rule by rule."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ LOG = chain(1, 1, 2, 4)
 
 
 class Attempt:
-    """A takeover of a partition whose last writer had epoch 4; its process has been up for a while."""
+    """Drives the takeover of a partition whose last writer had epoch 4, in a process that has been running for a while."""
 
     def __init__(self, record: PartitionRecord = RECORD) -> None:
         self.record = record
@@ -75,7 +75,7 @@ class Attempt:
         return self.machine.handle(Tick(self.now_ms))
 
     def claimed(self, *members: Member) -> list[Any]:
-        """All members that are there have lost the old writer, and the record is this one's now."""
+        """Report the old writer as lost on all connected replicas, and let the claim in the register succeed."""
         self.up(*members)
         self.read()
         effects: list[Any] = [effect for member in members for effect in self.heard(member)]
@@ -100,19 +100,19 @@ def ended(effects: list[Any]) -> str:
     return end.text
 
 
-# ---------------------------------------------------------------------- rules 1 and 2: may it begin?
+# ---------------------------------------------------------------------- rules 1 and 2: preconditions
 
 
-def test_partition_without_a_record_is_founded() -> None:
+def test_partition_without_a_record_is_reported_as_new() -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     assert attempt.machine.handle(RecordRead(0, None)) == [NoRecord()]
     assert attempt.read() == []
 
 
-def test_stores_of_the_last_range_are_asked_whether_they_hear_the_writer() -> None:
+def test_stores_of_the_last_range_are_queried_for_the_writers_heartbeat() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(3, ABC))))
-    assert attempt.up(A, D) == [], "what to ask is not known yet"
+    assert attempt.up(A, D) == [], "the record has not been read yet"
     assert attempt.read() == [AskHeard(A.key)]
     assert attempt.up(B) == [AskHeard(B.key)]
     assert attempt.machine.phase == "asking the stores whether its writer is gone"
@@ -130,7 +130,7 @@ def test_epoch_is_above_the_record_and_all_that_the_stores_have_seen_G9() -> Non
     assert attempt.machine.epoch == 12
 
 
-def test_claim_waits_for_every_store_that_can_be_reached() -> None:
+def test_claim_waits_for_every_reachable_store() -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -139,8 +139,8 @@ def test_claim_waits_for_every_store_that_can_be_reached() -> None:
     assert [type(effect) for effect in attempt.ticked(10)] == [CompareAndSet]
 
 
-def test_claim_waits_as_long_as_a_writer_may_be_silent_for_a_member_that_says_nothing_g11() -> None:
-    """Seen: a machine without power closes no connection, and held up the takeover for ten seconds."""
+def test_claim_waits_one_heartbeat_timeout_for_an_unresponsive_replica_g11() -> None:
+    """A machine that loses power closes no connections, and must not delay the takeover until TCP times out."""
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -150,7 +150,7 @@ def test_claim_waits_as_long_as_a_writer_may_be_silent_for_a_member_that_says_no
 
 
 @pytest.mark.parametrize(("machines", "claims"), [("abh", True), ("abc", False), ("hhh", False)])
-def test_claim_does_not_wait_a_second_time_for_the_silent_machine_of_the_writer_g11(machines: str, claims: bool) -> None:
+def test_claim_does_not_wait_again_for_a_store_on_the_dead_writers_machine_g11(machines: str, claims: bool) -> None:
     attempt = Attempt()
     for member, machine in zip(ABC, machines, strict=True):
         attempt.machine.handle(StoreUp(member, machine))
@@ -159,17 +159,17 @@ def test_claim_does_not_wait_a_second_time_for_the_silent_machine_of_the_writer_
     assert [type(effect) for effect in attempt.heard(B, SILENT_MS)] == [CompareAndSet] * claims
 
 
-def test_claim_waits_a_while_for_most_members_to_be_there() -> None:
+def test_claim_waits_a_limited_time_for_a_majority_of_replicas_to_connect() -> None:
     attempt = Attempt()
     attempt.up(A)
     attempt.read()
     assert attempt.heard(A) == []
     assert attempt.ticked(SILENT_MS - 1) == [AskHeard(A.key)]
     (claim,) = attempt.ticked(1)
-    assert isinstance(claim, CompareAndSet), "one certain member is enough (G11)"
+    assert isinstance(claim, CompareAndSet), "one certain replica is enough (G11)"
 
 
-def test_writer_that_one_store_hears_is_not_pushed_out() -> None:
+def test_writer_with_a_recent_heartbeat_at_one_store_is_not_replaced() -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -181,7 +181,7 @@ def test_writer_that_one_store_hears_is_not_pushed_out() -> None:
 
 
 @pytest.mark.parametrize("silent_ms", [-1, SILENT_MS, 10 * SILENT_MS])
-def test_writer_that_falls_silent_while_it_is_asked_for_is_replaced_G11(silent_ms: int) -> None:
+def test_writer_that_times_out_during_the_check_is_replaced_G11(silent_ms: int) -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -192,7 +192,7 @@ def test_writer_that_falls_silent_while_it_is_asked_for_is_replaced_G11(silent_m
     assert isinstance(attempt.heard(C, silent_ms)[0], CompareAndSet)
 
 
-def test_store_that_was_never_fenced_hears_nobody() -> None:
+def test_store_that_was_never_fenced_does_not_count_as_hearing_a_writer() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -200,7 +200,7 @@ def test_store_that_was_never_fenced_hears_nobody() -> None:
     assert isinstance(attempt.heard(B, silent_ms=0, epoch=0)[0], CompareAndSet)
 
 
-def test_what_a_lost_store_heard_is_forgotten() -> None:
+def test_heartbeat_report_of_a_lost_store_is_discarded() -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -210,14 +210,14 @@ def test_what_a_lost_store_heard_is_forgotten() -> None:
     assert isinstance(attempt.heard(C)[0], CompareAndSet)
 
 
-def test_spare_stores_have_no_say() -> None:
+def test_spare_stores_are_not_consulted() -> None:
     attempt = Attempt()
     attempt.up(D)
     assert attempt.read() == []
     assert attempt.ticked(10 * SILENT_MS) == []
 
 
-def test_member_that_raised_its_incarnation_has_a_say_and_a_new_store_at_its_place_has_none() -> None:
+def test_new_incarnation_of_a_replica_is_consulted_but_a_new_store_with_its_name_is_not() -> None:
     attempt = Attempt()
     attempt.up(damaged(A), emptied(B))
     assert attempt.read() == [AskHeard(damaged(A).key)]
@@ -226,7 +226,7 @@ def test_member_that_raised_its_incarnation_has_a_say_and_a_new_store_at_its_pla
 # ---------------------------------------------------------------------- rule 3: the claim, then the fences
 
 
-def test_fences_follow_the_compare_and_set_and_go_to_the_last_ranges_members() -> None:
+def test_fences_follow_the_compare_and_set_and_go_to_the_replicas_of_the_last_range() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(3, ABC))))
     attempt.up(D)
     assert attempt.claimed(A, B) == [AskFence(A.key, 5), AskFence(B.key, 5)]
@@ -234,7 +234,7 @@ def test_fences_follow_the_compare_and_set_and_go_to_the_last_ranges_members() -
     assert attempt.up(C) == [AskFence(C.key, 5)]
 
 
-def test_nothing_is_asked_while_the_outcome_is_not_known() -> None:
+def test_no_request_is_sent_while_the_claim_is_pending() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -244,7 +244,7 @@ def test_nothing_is_asked_while_the_outcome_is_not_known() -> None:
     assert attempt.machine.handle(Settled(VERSION + 1)) == [AskFence(member.key, 5) for member in ABC]
 
 
-def test_lost_compare_and_set_ends_the_attempt_G9() -> None:
+def test_failed_compare_and_set_aborts_the_attempt_G9() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -253,7 +253,7 @@ def test_lost_compare_and_set_ends_the_attempt_G9() -> None:
     assert ended(attempt.machine.handle(Settled(VERSION + 3, "another writer's"))) == "another writer's"
 
 
-def test_refused_fence_ends_the_attempt_G9() -> None:
+def test_refused_fence_aborts_the_attempt_G9() -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
     assert "epoch 7 was seen" in ended(attempt.machine.handle(FenceRefused(B.key, "epoch 7 was seen here")))
@@ -266,7 +266,7 @@ LONGER = chain(1, before=BASE)
 LATER = chain(3, before=BASE)
 
 
-def test_takeover_waits_a_little_for_the_members_that_are_there() -> None:
+def test_takeover_waits_briefly_for_all_connected_replicas() -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
     assert attempt.fenced(A, BASE) == attempt.fenced(B, BASE) == []
@@ -274,7 +274,7 @@ def test_takeover_waits_a_little_for_the_members_that_are_there() -> None:
     assert attempt.ticked(1) == [Fetch(A.key, 1, 2)]
 
 
-def test_one_certain_answer_is_enough_G11() -> None:
+def test_one_certain_response_is_enough_G11() -> None:
     attempt = Attempt()
     attempt.claimed(B)
     assert attempt.fenced(B, BASE) == [Fetch(B.key, 1, 2)]
@@ -291,7 +291,7 @@ def test_one_certain_answer_is_enough_G11() -> None:
     ],
     ids=["longer", "later epoch", "later epoch beats longer", "two are empty"],
 )
-def test_tail_is_that_of_the_highest_epoch_and_index_G2(logs: tuple[list[bytes], ...], source: Member) -> None:
+def test_tail_with_the_highest_epoch_and_index_is_chosen_G2(logs: tuple[list[bytes], ...], source: Member) -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
     effects = [effect for member, frames in zip(ABC, logs, strict=True) for effect in attempt.fenced(member, frames)]
@@ -299,7 +299,7 @@ def test_tail_is_that_of_the_highest_epoch_and_index_G2(logs: tuple[list[bytes],
     assert fetch.store == source.key
 
 
-def test_what_a_member_knows_committed_is_not_fetched() -> None:
+def test_frames_that_a_replica_knows_to_be_committed_are_not_fetched() -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
     attempt.fenced(A, LOG, committed_upto=2)
@@ -309,7 +309,7 @@ def test_what_a_member_knows_committed_is_not_fetched() -> None:
     assert (log.committed, log.last_index, log.open_at) == (2, 5, 5)
 
 
-def test_what_earlier_ranges_vouch_for_is_not_fetched() -> None:
+def test_frames_in_earlier_ranges_are_not_fetched() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(4, ABC))))
     attempt.claimed(A)
     assert attempt.fenced(A, LOG, base=4) == [Fetch(A.key, 4, 4)]
@@ -331,24 +331,24 @@ def test_empty_log_is_taken_over() -> None:
     assert took_over(attempt.fenced(A, [])).log.open_at == 0
 
 
-def test_member_that_raised_its_incarnation_is_no_certain_answer_G2() -> None:
+def test_response_of_a_replica_with_a_raised_incarnation_is_not_certain_G2() -> None:
     attempt = Attempt()
     attempt.claimed(damaged(A), B)
     assert attempt.fenced(damaged(A), LONGER, certain=False) == []
     assert attempt.fenced(B, BASE) == [Fetch(B.key, 1, 2)]
 
 
-def test_members_that_cannot_tell_are_believed_only_when_all_have_answered_G2() -> None:
+def test_uncertain_replicas_are_used_only_when_all_have_responded_G2() -> None:
     attempt = Attempt()
     attempt.claimed(damaged(A), damaged(B))
     assert attempt.fenced(damaged(A), LONGER, certain=False) == attempt.fenced(damaged(B), BASE, certain=False) == []
     assert attempt.ticked(60_000) == []
     assert attempt.up(damaged(C)) == [AskFence(damaged(C).key, 5)]
     assert attempt.fenced(damaged(C), LATER, certain=False) == [Fetch(damaged(C).key, 1, 3)]
-    assert took_over(attempt.machine.handle(Fetched(LATER))).log.members == ABC, "until they are joined anew"
+    assert took_over(attempt.machine.handle(Fetched(LATER))).log.members == ABC, "until they rejoin"
 
 
-def test_members_that_cannot_tell_fill_each_others_holes_before_the_tail_is_chosen_G2() -> None:
+def test_uncertain_replicas_backfill_each_other_before_the_tail_is_chosen_G2() -> None:
     a, b, c = (damaged(member) for member in ABC)
     log = chain(1, 2, 4, 4, 4)
     attempt = Attempt()
@@ -360,11 +360,13 @@ def test_members_that_cannot_tell_fill_each_others_holes_before_the_tail_is_chos
     for number, store in enumerate((a, b), 1):
         assert attempt.machine.handle(Filled(number, store.key, 2)) == [AskFence(store.key, 5)]
     attempt.fenced(b, log, certain=False, base=5)
-    assert attempt.fenced(a, log[:4], committed_upto=1, certain=False) == [Fetch(a.key, 2, 4)], "nobody has what b lacks"
+    assert attempt.fenced(a, log[:4], committed_upto=1, certain=False) == [Fetch(a.key, 2, 4)], (
+        "no store has b's missing frames"
+    )
 
 
-def test_new_store_at_a_members_place_does_not_speak_for_it_G2() -> None:
-    """BookKeeper #4812: an empty directory under an old name would have been believed to hold nothing."""
+def test_new_store_with_a_replicas_name_does_not_count_as_that_replica_G2() -> None:
+    """BookKeeper #4812: an empty directory under an old name must not be taken as proof that the replica held nothing."""
     attempt = Attempt()
     attempt.claimed(damaged(A), damaged(B))
     assert attempt.up(emptied(C)) == []
@@ -373,8 +375,8 @@ def test_new_store_at_a_members_place_does_not_speak_for_it_G2() -> None:
     assert attempt.ticked(60_000) == []
 
 
-def test_member_that_the_record_names_is_certain_whatever_it_says_of_its_past() -> None:
-    """Who founded the partition believed it, with all others: the record names this incarnation."""
+def test_replica_in_the_record_is_certain_even_if_it_reports_uncertainty() -> None:
+    """The partition's creator accepted this replica along with all others, and the record names this incarnation."""
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (damaged(A), B, C)),)))
     attempt.claimed(damaged(A))
     assert attempt.fenced(damaged(A), BASE, certain=False) == [Fetch(damaged(A).key, 1, 2)]
@@ -410,7 +412,7 @@ def test_log_that_ends_below_the_last_range_is_reported_as_proof_of_loss_G8() ->
 
 
 def fetching() -> Attempt:
-    """A holds LOG, and knows 1 committed: frames 2 to 4 are being read from it."""
+    """Return an attempt that is fetching frames 2 to 4 from A, which holds LOG and knows that frame 1 is committed."""
     attempt = Attempt()
     attempt.claimed(A)
     assert attempt.fenced(A, LOG, committed_upto=1) == [Fetch(A.key, 2, 4)]
@@ -425,7 +427,7 @@ def test_tail_is_read_page_by_page() -> None:
 
 
 def foreign(**other: int) -> bytes:
-    """The frame that should come first, of another log or partition."""
+    """Return the expected first frame, but from another log or partition."""
     fields = {"log_id": LOG_ID, "partition": PARTITION, **other}
     prev_crc = head(LOG[0]).header_crc
     frame, _ = encode_frame(epoch=1, index=2, prev_crc=prev_crc, count=0, committed_upto=0, payload=b"\x90", **fields)
@@ -440,7 +442,7 @@ def foreign(**other: int) -> bytes:
     ],
     ids=["hole", "before", "gap", "twice", "page", "chain", "cut", "junk", "log", "partition"],
 )  # fmt: skip
-def test_frames_that_were_not_asked_for_or_do_not_chain_are_refused(frames: list[bytes]) -> None:
+def test_frames_that_were_not_requested_or_do_not_chain_are_refused(frames: list[bytes]) -> None:
     with pytest.raises(ProtocolError):
         fetching().machine.handle(Fetched(frames))
 
@@ -452,27 +454,27 @@ def test_pages_that_do_not_chain_to_each_other_are_refused() -> None:
         attempt.machine.handle(Fetched(chain(1, 1, 2, salt=b"other")[2:]))
 
 
-def test_frames_that_chain_but_are_not_those_of_the_chosen_tail_are_refused_G9() -> None:
-    """A writer of a higher epoch may have superseded them since: 'choose once' means these CRCs."""
+def test_frames_that_chain_but_differ_from_the_chosen_tail_are_refused_G9() -> None:
+    """A writer of a higher epoch may have superseded the frames since. Choosing the tail once fixes their CRCs."""
     with pytest.raises(ProtocolError):
         fetching().machine.handle(Fetched(chain(7, 7, 7, before=LOG[:1])[1:]))
 
 
-def test_source_that_gives_nothing_ends_the_attempt() -> None:
+def test_source_that_returns_no_frames_aborts_the_attempt() -> None:
     assert "cannot be read" in ended(fetching().machine.handle(Fetched([])))
 
 
-def test_source_that_is_lost_while_it_is_read_ends_the_attempt() -> None:
+def test_losing_the_source_during_the_fetch_aborts_the_attempt() -> None:
     assert "lost" in ended(fetching().lost(A))
 
 
-def test_others_may_be_lost_while_the_source_is_read() -> None:
+def test_losing_other_stores_during_the_fetch_is_harmless() -> None:
     attempt = fetching()
     attempt.up(B)
     assert attempt.lost(B) == []
 
 
-def test_page_that_nobody_asked_for_is_nothing() -> None:
+def test_unrequested_page_is_ignored() -> None:
     attempt = Attempt()
     attempt.claimed(A)
     assert attempt.machine.handle(Fetched(LOG)) == []
@@ -481,7 +483,7 @@ def test_page_that_nobody_asked_for_is_nothing() -> None:
 # ---------------------------------------------------------------------- rule 5: then an ordinary writer
 
 
-def test_writer_has_the_tail_as_its_uncommitted_frames_and_sends_them_as_they_are() -> None:
+def test_writer_treats_the_tail_as_its_uncommitted_frames_and_sends_them_unchanged() -> None:
     attempt = fetching()
     log = took_over(attempt.machine.handle(Fetched(LOG[1:]))).log
     assert (log.epoch, log.version, log.record.ranges) == (5, VERSION + 1, RECORD.ranges)
@@ -490,7 +492,7 @@ def test_writer_has_the_tail_as_its_uncommitted_frames_and_sends_them_as_they_ar
     assert (sent.stores, sent.frames[:-1]) == ((B.key,), LOG[1:])
 
 
-def test_longest_tail_that_a_writer_can_leave_is_no_reason_to_give_up() -> None:
+def test_takeover_succeeds_with_the_longest_possible_tail() -> None:
     frames = chain(*[4] * (LIMITS.frames_in_flight_max + 3))
     attempt = Attempt()
     attempt.claimed(A)

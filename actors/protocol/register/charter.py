@@ -1,16 +1,13 @@
-"""The charter: which stores keep the register.
+"""The voter set (`Charter`): the stores that maintain the register. Rules:
 
-Rules:
-
-1. A charter names its acceptors by ids that they made together with their files. An emptied directory has another id, and does
-   not vote.
-2. A majority of *one* charter decides; votes under two charters are never added.
-3. Charter 1 is founded when all founders agree. Charter v + 1 is the value of the key `CHARTER_KEY` under charter v: it is set
-   once, and nobody is told of it before it is decided.
-4. A charter of a given number never changes.
-5. Numbers belong to eras. Within an era, each charter was decided under the one before. The first charter of a later era comes
-   from an operator who has stated that the majority of the one before is gone for good (`rescued`). An acceptor that knows a
-   charter of a later era does not vote under an earlier one any more: if lost stores come back, they find no majority.
+1. A voter set lists acceptors by ids that are created with their files. A wiped directory has a new id and does not vote.
+2. A decision needs a majority of *one* voter set; votes from two voter sets are never combined.
+3. Voter set 1 is established when all founders agree. Voter set v + 1 is the value of `CHARTER_KEY` under voter set v. It is
+   written once, and is not announced before it is decided.
+4. The voter set with a given number never changes.
+5. Numbers are grouped into eras. Within an era, each voter set was decided under its predecessor. A later era starts when an
+   operator declares the previous majority permanently lost (`rescued`). An acceptor that knows a voter set of a later era no
+   longer votes under an earlier one, so lost stores that return cannot form a majority.
 """
 
 from __future__ import annotations
@@ -25,106 +22,106 @@ from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.register.votes import NUMBER_MAX
 
 CHARTER_KEY = "charter"
-"""The key that holds the next charter. Unlike other keys, it is never moved to that one."""
+"""The key that holds the next voter set. Unlike other keys, it is never moved to that voter set."""
 FOUNDERS = 3
 ACCEPTORS_MAX = 9
 ERA = 1 << 20
-"""How many numbers an era has: more than there will ever be charters in it."""
+"""The count of voter set numbers per era, which is more than will ever be used."""
 
 
 class Charter(NamedTuple):
-    """Its number, from 1 on, and each acceptor's id by the name of its store."""
+    """A voter set: its number (starting at 1) and a map from store name to acceptor id."""
 
     number: int
     acceptors: dict[str, str]
 
     @property
     def majority(self) -> int:
-        """How many acceptors must agree."""
+        """The number of acceptors that must agree."""
         return len(self.acceptors) // 2 + 1
 
 
 class Charters:
-    """The charters that a process knows, by number."""
+    """The voter sets that a process knows, by number."""
 
     def __init__(self) -> None:
         self._known: dict[int, Charter] = {}
 
     @property
     def newest(self) -> Charter | None:
-        """The one with the highest number."""
+        """The known voter set with the highest number, or None if none is known."""
         return self._known[max(self._known)] if self._known else None
 
     def get(self, number: int) -> Charter | None:
-        """The charter of this number, if it is known."""
+        """Return the voter set with this number, or None if it is unknown."""
         return self._known.get(number)
 
     def learn(self, charter: Charter) -> bool:
-        """Remember a charter that was decided. False: another one of this number is known already, and stays (rule 4)."""
+        """Remember a decided voter set. Return False, and keep the known one, if its number is taken by another (rule 4)."""
         return self._known.setdefault(charter.number, charter) == charter
 
 
 def founders_of(stores: Sequence[str]) -> tuple[str, ...]:
-    """The stores that found the register: the first three, or all when there are fewer."""
+    """Return the register's initial voters: the first three stores, or all of them if there are fewer."""
     return tuple(stores[:FOUNDERS])
 
 
 def takes_part(charter: Charter | None, acceptor: str) -> bool:
-    """Whether the acceptor of this id votes under the charter as its store knows it (rule 1)."""
+    """Return whether this acceptor id belongs to the voter set (rule 1)."""
     return charter is not None and acceptor in charter.acceptors.values()
 
 
 def is_first(number: int) -> bool:
-    """Whether this is the first charter of an era: then values cannot be looked up under the one before (rule 5)."""
+    """Return whether this voter set starts an era, so that values cannot be looked up under its predecessor (rule 5)."""
     return number == 1 or number % ERA == 0
 
 
 def is_given_up(number: int, newest: Charter | None) -> bool:
-    """Whether the charter of this number belongs to an earlier era than `newest` (rule 5)."""
+    """Return whether the voter set with this number belongs to an earlier era than `newest` (rule 5)."""
     return newest is not None and number // ERA < newest.number // ERA
 
 
 def rescued(number: int, acceptors: Mapping[str, str]) -> Charter:
-    """The first charter of the era after that of `number`, with these acceptors (rule 5)."""
+    """Return the first voter set of the era after that of `number`, with the given acceptors (rule 5)."""
     return following(Charter((number // ERA + 1) * ERA - 1, {}), acceptors)
 
 
 def following(charter: Charter, acceptors: Mapping[str, str]) -> Charter:
-    """The charter after `charter`, with these acceptors."""
-    require(0 < len(acceptors) <= ACCEPTORS_MAX, "a charter has 1 to {} acceptors", ACCEPTORS_MAX)
-    require(len(set(acceptors.values())) == len(acceptors), "two stores of a charter share one acceptor's id")
+    """Return the successor of a voter set, with the given acceptors."""
+    require(0 < len(acceptors) <= ACCEPTORS_MAX, "a voter set has 1 to {} acceptors", ACCEPTORS_MAX)
+    require(len(set(acceptors.values())) == len(acceptors), "two stores of a voter set share one acceptor id")
     return Charter(charter.number + 1, dict(acceptors))
 
 
 def encode_charter(charter: Charter) -> bytes:
-    """The charter's bytes."""
+    """Encode a voter set as msgpack."""
     data: bytes = msgpack.packb([charter.number, dict(sorted(charter.acceptors.items()))], use_bin_type=True)
     return data
 
 
 def decode_charter(data: bytes) -> Charter:
-    """The inverse of `encode_charter`. Raises `ProtocolError`."""
+    """Decode the output of `encode_charter`. Raises `ProtocolError`."""
     try:
         fields = msgpack.unpackb(data, use_list=True, raw=False)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
-        raise ProtocolError(f"a charter is not msgpack: {type(error).__name__}") from None
+        raise ProtocolError(f"a voter set is not msgpack: {type(error).__name__}") from None
     match fields:
         case [number, acceptors]:
             return charter_from(number, acceptors)
-    raise ProtocolError("a charter of unknown shape")
+    raise ProtocolError("a voter set of unknown shape")
 
 
 def check_number(number: Any) -> int:
-    """Return `number` if a request may name it (0: the newest charter); raise `ProtocolError` otherwise."""
+    """Return `number` if it is a valid voter set number in a request (0 means the newest); raise `ProtocolError` otherwise."""
     if type(number) is int and 0 <= number < NUMBER_MAX:
         return number
-    raise ProtocolError("a charter's number of unknown shape")
+    raise ProtocolError("a voter set number of unknown shape")
 
 
 def charter_from(number: Any, acceptors: Any) -> Charter:
-    """The charter in a message. Raises `ProtocolError`."""
+    """Parse a voter set from message fields. Raises `ProtocolError`."""
     if type(number) is int and 0 < number < NUMBER_MAX and type(acceptors) is dict and 0 < len(acceptors) <= ACCEPTORS_MAX:
         texts = [*acceptors, *acceptors.values()]
         if all(isinstance(text, str) and text for text in texts) and len(set(acceptors.values())) == len(acceptors):
             return Charter(number, dict(acceptors))
-    raise ProtocolError("a charter of unknown shape")
+    raise ProtocolError("a voter set of unknown shape")

@@ -1,22 +1,22 @@
-"""One operation on the register, by one proposer: CASPaxos, in rounds until it is decided.
+"""One proposer's operation on the register: runs CASPaxos rounds until the operation is decided.
 
-The caller carries out the effects, gives each question one answer or none, and calls `start` at first and after each
-`TryAgain`. Rules:
+The caller executes the effects, delivers at most one response per acceptor and request, and calls `start` initially and after
+each `TryAgain`. Rules:
 
-1. A round asks the acceptors for promises under a new ballot. Of the values that a majority names, the one with the highest
-   ballot counts. Then the round asks a majority to accept that value again, or the new one that the operation makes of it. Only
-   a majority's yes is an outcome.
-2. A round without a majority is followed by another one, until there is an outcome. Silence never means "no".
-3. A compare-and-set that finds its own data, with the version that it wanted to make, has succeeded. If it finds another
-   version, the outcome is `NotInForce`. `tried` says whether it ever asked to accept its data: then that may have been in force
-   for a while. So two proposers must never propose the same data: it names its writer.
-4. A value that a whole majority has under one ballot is in force. A read first asks without a ballot, which writes nothing. It
-   makes a round only if that does not show a value in force.
-5. A value marked as moved is the last one under its charter. The operation goes on under the next one, named by `CHARTER_KEY`.
-6. A key that is empty under charter v > 1 may have a value under v - 1. That value (or its absence) is marked as moved first,
-   and then goes on under charter v.
-7. The first charter of a later era begins with the values that a rescue gives it. A key that is empty there was not rescued
-   yet: only `Restore` may fill it, and all others try again.
+1. A round requests promises under a new ballot. Of the values that a majority reports, the one with the highest ballot wins.
+   The round then requests a majority to accept that value again, or the new value that the operation derives from it. Only
+   acceptance by a majority is an outcome.
+2. A round without a majority is retried until there is an outcome. A missing response never means "no".
+3. A compare-and-set that finds its own data with the intended version has succeeded. If it finds another version, the outcome
+   is `NotInForce`. `tried` shows whether it ever proposed its data, which may then have been current for a while. Two proposers
+   must therefore never propose the same data; the data names its writer.
+4. A value that a majority has accepted under the same ballot is current. A read first queries without a ballot, which writes
+   nothing, and runs a full round only if that does not reveal a current value.
+5. A value marked as moved is the last under its voter set. The operation continues under the next one (`CHARTER_KEY`).
+6. A key that is empty under voter set v > 1 may have a value under v - 1. That value (or its absence) is first marked as moved,
+   and then carried over to voter set v.
+7. The first voter set of a later era starts with the values that a rescue restores. An empty key there has not been restored
+   yet: only `Restore` may write it, and all other operations retry.
 """
 
 from __future__ import annotations
@@ -34,34 +34,34 @@ class Read(NamedTuple):
 
 
 class CompareAndSet(NamedTuple):
-    """Set `data` if the version in force is `version` (0: the key is absent)."""
+    """Write `data` if the current version is `version` (0 if the key is absent)."""
 
     version: int
     data: bytes
 
 
 class Restore(NamedTuple):
-    """Set `data` as `version` if the key is empty after a rescue. Otherwise nothing changes: `NotInForce`."""
+    """Write `data` as `version` if the key is empty after a rescue. Otherwise change nothing and yield `NotInForce`."""
 
     version: int
     data: bytes
 
 
 class Found(NamedTuple):
-    """The value that was in force at some moment of the operation; None: the key is absent, and `version` is 0."""
+    """A value that was current at some point during the operation. For an absent key, `data` is None and `version` is 0."""
 
     version: int
     data: bytes | None
 
 
 class Set(NamedTuple):
-    """The data is in force, or was, as this version."""
+    """The write succeeded with this version."""
 
     version: int
 
 
 class NotInForce(NamedTuple):
-    """Another version is in force. If `tried`, the operation's own data may have been in force before it; otherwise never."""
+    """Another version is current. Only if `tried` is true may the operation's own data have been current before it."""
 
     version: int
     data: bytes | None
@@ -69,7 +69,8 @@ class NotInForce(NamedTuple):
 
 
 class AskPrepare(NamedTuple):
-    """Ask every acceptor of the charter for its promise; each answer comes back as `Voted`, or `Failed`, with this `ask`."""
+    """Request a promise from every acceptor in the voter set. Each result returns as `Voted` or `Failed` with the same
+    `ask`."""
 
     ask: int
     charter: Charter
@@ -78,7 +79,7 @@ class AskPrepare(NamedTuple):
 
 
 class AskAccept(NamedTuple):
-    """Ask every acceptor of the charter to accept; answered like `AskPrepare`."""
+    """Request every acceptor in the voter set to accept `value`. Results return as for `AskPrepare`."""
 
     ask: int
     charter: Charter
@@ -88,25 +89,25 @@ class AskAccept(NamedTuple):
 
 
 class TryAgain(NamedTuple):
-    """This round has failed; call `start` after a while. `conflict`: because of another proposer, not of silence."""
+    """The round failed; call `start` after a delay. `conflict` is true if another proposer, not a timeout, was the cause."""
 
     conflict: bool
 
 
 class Lacking(NamedTuple):
-    """The charter of this number is not known: find it, let the `Charters` learn it, and call `start`."""
+    """The voter set with this number is unknown. Fetch it, pass it to `Charters.learn`, and call `start`."""
 
     number: int
 
 
 class Settled(NamedTuple):
-    """The operation is over."""
+    """The operation has finished with `outcome`."""
 
     outcome: Outcome
 
 
 class Voted(NamedTuple):
-    """The acceptor of the store `name` has answered."""
+    """The acceptor on the store `name` has responded."""
 
     ask: int
     name: str
@@ -114,7 +115,7 @@ class Voted(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """The acceptor of the store `name` cannot be asked, or did not answer in time. It may have done what it was asked."""
+    """The acceptor on the store `name` is unreachable or timed out. It may still have executed the request."""
 
     ask: int
     name: str
@@ -135,26 +136,26 @@ class _Phase(Enum):
 
 
 class Proposal:
-    """One operation. `pinned`: the charter under which it stays, for `CHARTER_KEY` only."""
+    """One register operation. `pinned` restricts it to the voter set with that number, and is used only for `CHARTER_KEY`."""
 
     def __init__(self, key: str, operation: Operation, charters: Charters, ballots: Ballots, pinned: int = 0) -> None:
-        require((key == CHARTER_KEY) == (pinned > 0), "only the next charter is asked for under a charter of one's choice")
+        require((key == CHARTER_KEY) == (pinned > 0), "an operation is pinned exactly if it is on the next voter set")
         require(charters.newest is not None, "a register that was not founded")
         self._key, self._operation, self._charters, self._ballots = key, operation, charters, ballots
         self._pinned = pinned
         self._ask = 0
         self._phase = _Phase.IDLE
         self._tried = False
-        self._carried: tuple[int, Value] | None = None  # (charter, the value that it goes on from)
+        self._carried: tuple[int, Value] | None = None  # (voter set number, the value carried over to it)
         self._lookup: Proposal | None = None
-        self._goal = pinned  # the charter under which the operation takes place; below it, keys are only marked
+        self._goal = pinned  # the voter set under which the operation runs; under earlier ones, keys are only marked as moved
         self._votes: dict[str, Vote] = {}
         self._failed: set[str] = set()
         self._then: Outcome | None = None
         self._enter(pinned)
 
     def start(self) -> list[Effect]:
-        """Begin a round. Answers to earlier questions are ignored from now on."""
+        """Start a round. Responses to earlier requests are ignored from now on."""
         require(self._phase is not _Phase.OVER, "an operation that is over does not begin again")
         if self._lookup is not None:
             return self._from_lookup(self._lookup.start())
@@ -173,7 +174,7 @@ class Proposal:
         return [AskPrepare(self._new_ask(), charter, self._key, self._ballot)]
 
     def handle(self, event: Event) -> list[Effect]:
-        """Decide on one answer."""
+        """Process one acceptor's response and return the resulting effects."""
         if self._lookup is not None:
             return self._from_lookup(self._lookup.handle(event))
         if event.ask != self._ask or self._phase in (_Phase.IDLE, _Phase.OVER) or event.name not in self._charter.acceptors:
@@ -208,7 +209,7 @@ class Proposal:
         return [TryAgain(self._conflict)]
 
     def _decide(self) -> list[Effect]:
-        """A majority has said what it accepted: continue from the value with the highest ballot (rule 1)."""
+        """Continue from the value with the highest ballot, once a majority has reported what it accepted (rule 1)."""
         top = max(self._votes.values(), key=lambda vote: vote.accepted)
         in_force = all(vote.accepted == top.accepted for vote in self._votes.values())
         value = top.value
@@ -229,7 +230,7 @@ class Proposal:
         return self._propose(value, *self._operate(value), in_force)
 
     def _operate(self, value: Value) -> tuple[Value, Outcome]:
-        """The value that the operation makes of the one in force, and its outcome when that is accepted."""
+        """Apply the operation to the current value. Return the new value, and the outcome if that value is accepted."""
         data = value.data if value.version else None
         if isinstance(self._operation, Read):
             return value, Found(value.version, data)
@@ -245,7 +246,7 @@ class Proposal:
         return NotInForce(version, data, self._tried)
 
     def _propose(self, old: Value, new: Value, then: Outcome | None, in_force: bool) -> list[Effect]:
-        """Have `new` accepted. Then the outcome is `then`; None: go on under the next charter."""
+        """Get `new` accepted, then finish with the outcome `then`, or continue under the next voter set if `then` is None."""
         self._value, self._then = new, then
         if new == old and in_force:
             return self._conclude()
@@ -257,23 +258,23 @@ class Proposal:
         return [AskAccept(self._new_ask(), self._charter, self._key, self._ballot, new)]
 
     def _conclude(self) -> list[Effect]:
-        """`_value` is in force: finish, or go on under the next charter."""
+        """Finish, or continue under the next voter set, now that `_value` is decided."""
         if self._then is None:
             return self._follow()
         self._phase = _Phase.OVER
         return [Settled(self._then)]
 
-    # ------------------------------------------------------------------ from charter to charter
+    # ------------------------------------------------------------------ changes of voter set
 
     def _follow(self) -> list[Effect]:
-        """The key was moved: go on under the next charter, with its value (rules 5 and 6)."""
+        """Carry the value of a moved key over to the next voter set and continue there (rules 5 and 6)."""
         number = self._here + 1
         self._carried = (number, self._value._replace(moved=False))
         self._goal = max(self._goal, number)
         if self._charters.get(number) is None:
             self._phase = _Phase.IDLE
             self._lookup = Proposal(CHARTER_KEY, Read(), self._charters, self._ballots, pinned=self._here)
-            self._lookup._ask = self._ask  # asks stay unique within the operation
+            self._lookup._ask = self._ask  # This keeps request ids unique within the operation.
             return self._from_lookup(self._lookup.start())
         self._enter(number)
         return self.start()
@@ -283,17 +284,16 @@ class Proposal:
         match effects:
             case [Settled(Found(_, bytes(data)))]:
                 charter = decode_charter(data)
-                require(charter.number == self._here + 1, "charter {} follows {}", charter.number, self._here)
+                require(charter.number == self._here + 1, "voter set {} follows {}", charter.number, self._here)
                 self._charters.learn(charter)
                 self._ask = self._lookup._ask
                 self._lookup = None
                 self._enter(charter.number)
                 return self.start()
             case [Settled()]:
-                require(False, "a key moved away from charter {}, and no charter follows it", self._here)
+                require(False, "a key moved away from voter set {}, which has no successor", self._here)
         return effects
 
 
 def _marked(value: Value) -> Value:
-    """The same value, marked as moved: the last one under its charter."""
     return value._replace(moved=True)

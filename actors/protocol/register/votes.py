@@ -1,12 +1,12 @@
-"""The votes of one acceptor of the register, and the shapes of ballots and values in messages.
+"""The voting rules of one acceptor of the register, and the parsing of ballots and values in messages.
 
-An acceptor has a *cell* for each key. Rules:
+An acceptor keeps one *cell* per key. Rules:
 
-1. A ballot is (n, proposer). `proposer` is new with every start of a process, and no n is used twice.
-2. An acceptor promises only to a ballot above all its promises. The answer says what it has accepted so far.
-3. It accepts a value unless it has promised to a higher ballot. Under one ballot there is one value.
-4. The caller writes the new cell to disk *before* the answer leaves; None instead of a cell: there is nothing to write.
-5. `NO_BALLOT` never gets a promise. So a question with it only reads: it writes nothing, and disturbs nobody.
+1. A ballot is (n, proposer). `proposer` is new for every process start, and no n is used twice.
+2. An acceptor promises only a ballot above all its earlier promises. The response includes what it has accepted so far.
+3. An acceptor accepts a value unless it has promised a higher ballot. Each ballot has only one value.
+4. The caller writes the new cell to disk *before* it sends the response. If the cell is None, there is nothing to write.
+5. `NO_BALLOT` is never promised, so a request with it is a pure read that writes nothing and disturbs no proposer.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ NUMBER_MAX = 2**62
 
 
 class Ballot(NamedTuple):
-    """The number of a round; a higher one wins. Each round of each process start has its own."""
+    """Identifies a round; a higher ballot wins. It is unique across rounds and process starts."""
 
     n: int
     proposer: str
 
 
 class Value(NamedTuple):
-    """A key's value. Version 0: absent. `moved`: it is the last one under this charter, and goes on under the next one."""
+    """A key's value; version 0 means absent. `moved` marks the final value under a voter set, which the next one inherits."""
 
     version: int
     data: bytes
@@ -36,7 +36,7 @@ class Value(NamedTuple):
 
 
 class Cell(NamedTuple):
-    """What one acceptor stores for one key under one charter."""
+    """The state that one acceptor stores for one key under one voter set."""
 
     promised: Ballot
     accepted: Ballot
@@ -44,7 +44,7 @@ class Cell(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """An acceptor's answer. If `ok` is false, it has promised to the ballot `promised`."""
+    """An acceptor's response. If `ok` is false, the acceptor has already promised the ballot `promised`."""
 
     ok: bool
     promised: Ballot
@@ -65,7 +65,7 @@ def prepare(cell: Cell, ballot: Ballot) -> tuple[Cell | None, Vote]:
 
 
 def accept(cell: Cell, ballot: Ballot, value: Value) -> tuple[Cell | None, Vote]:
-    """Accept `value`, or refuse (rule 3). The same value again is accepted, and nothing has to be written."""
+    """Accept `value`, or refuse (rule 3). A repeated request succeeds without a write."""
     if ballot < cell.promised or ballot == NO_BALLOT:
         return None, Vote(False, *cell)
     if ballot == cell.accepted:
@@ -75,36 +75,36 @@ def accept(cell: Cell, ballot: Ballot, value: Value) -> tuple[Cell | None, Vote]
 
 
 class Ballots:
-    """Makes the ballots of one process start. All its operations use the same object, so no ballot is used twice (rule 1)."""
+    """Generates the ballots of one process. All its operations share this object, so no ballot is used twice (rule 1)."""
 
     def __init__(self, proposer: str) -> None:
-        """`proposer` is new for every start of a process: a UUID."""
+        """`proposer` is a UUID that is new for every process start."""
         require(proposer, "a proposer has a name")
         self._proposer = proposer
         self._n = 0
 
     def draw(self) -> Ballot:
-        """A new ballot, above all that were seen."""
+        """Return a new ballot that is higher than all ballots seen so far."""
         self._n += 1
         return Ballot(self._n, self._proposer)
 
     def seen(self, ballot: Ballot) -> None:
-        """Note another proposer's ballot: the next one will be above it."""
+        """Record another proposer's ballot, so that the next ballot drawn is higher."""
         self._n = max(self._n, ballot.n)
 
 
-# ---------------------------------------------------------------------- shapes in messages
+# ---------------------------------------------------------------------- parsing messages
 
 
 def check_key(key: Any) -> str:
-    """Return `key` if it may name a cell; raise `ProtocolError` otherwise."""
+    """Return `key` if it is a valid register key; raise `ProtocolError` otherwise."""
     if isinstance(key, str) and 0 < len(key.encode("utf-8", "replace")) <= KEY_BYTES_MAX:
         return key
     raise ProtocolError(f"a key of the register is a str of 1 to {KEY_BYTES_MAX} bytes")
 
 
 def ballot_from(fields: Any) -> Ballot:
-    """The ballot in a message. Raises `ProtocolError`."""
+    """Parse a ballot from message fields. Raises `ProtocolError`."""
     match fields:
         case [int(n), str(proposer)] if type(n) is int and 0 <= n < NUMBER_MAX and (n == 0) == (proposer == ""):
             return Ballot(n, proposer)
@@ -112,7 +112,7 @@ def ballot_from(fields: Any) -> Ballot:
 
 
 def value_from(fields: Any, data_bytes_max: int) -> Value:
-    """The value in a message. Raises `ProtocolError`."""
+    """Parse a value from message fields. Raises `ProtocolError`."""
     match fields:
         case [int(version), bytes(data), bool(moved)] if type(version) is int and 0 <= version < NUMBER_MAX:
             if len(data) <= data_bytes_max and (version > 0 or not data):
@@ -121,18 +121,18 @@ def value_from(fields: Any, data_bytes_max: int) -> Value:
 
 
 def vote_from_prepare(fields: Any, data_bytes_max: int) -> Vote:
-    """The vote in an answer to PREPARE. Raises `ProtocolError`."""
+    """Parse the vote in a response to PREPARE. Raises `ProtocolError`."""
     match fields:
         case [bool(ok), promised, accepted, value]:
             ballots = ballot_from(promised), ballot_from(accepted)
             if (ballots[1] == NO_BALLOT) == (value is None):
                 return Vote(ok, *ballots, None if value is None else value_from(value, data_bytes_max))
-    raise ProtocolError("an answer to PREPARE of unknown shape")
+    raise ProtocolError("a response to PREPARE of unknown shape")
 
 
 def vote_from_accept(fields: Any) -> Vote:
-    """The vote in an answer to ACCEPT. Raises `ProtocolError`."""
+    """Parse the vote in a response to ACCEPT. Raises `ProtocolError`."""
     match fields:
         case [bool(ok), promised]:
             return Vote(ok, ballot_from(promised), NO_BALLOT, None)
-    raise ProtocolError("an answer to ACCEPT of unknown shape")
+    raise ProtocolError("a response to ACCEPT of unknown shape")

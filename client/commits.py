@@ -239,7 +239,7 @@ class FileOutbox(Outbox):
     def _number_anew(self) -> None:
         """Start a new numbering, because the next numbers may have been used by messages that were lost with the WAL."""
         text = f"the outbox {self.path} was not closed, and its log ({self.path}-wal) is gone"
-        self.conflicts.append(f"{text}: messages that a former process had accepted since may be lost")
+        self.conflicts.append(f"{text}: messages that the previous process had accepted may be lost")
         logger.warning("%s", self.conflicts[-1])
         self.forget_idle()
         for lane in self.lanes.values():
@@ -247,7 +247,7 @@ class FileOutbox(Outbox):
 
     def _adopt(self, lane: Lane) -> None:
         if (lane.session, lane.sender) in self.lanes:
-            text = f"the outbox {self.path} numbers sender {lane.sender!r} in session {lane.session!r} in two ways"
+            text = f"the outbox {self.path} has two numberings for sender {lane.sender!r} in session {lane.session!r}"
             raise OutboxUnusable(f"{text}: use another file (this one is left as it is)")
         self.lanes[(lane.session, lane.sender)] = lane
 

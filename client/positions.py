@@ -86,7 +86,7 @@ class Positions:
         folded, limits = await self._folded(member), self._limits
         new = sum(seq is not None and not folded.has(session) for session, seq in positions.items())
         if folded.count + new > limits.positions_sessions_max:
-            raise InvalidRange(f"{member} may have {limits.positions_sessions_max} sessions: remove some from the list")
+            raise InvalidRange(f"{member} may have at most {limits.positions_sessions_max} sessions: remove some first")
         if folded.upto - folded.first >= limits.positions_messages_max:
             await ask_until(self._history.links.deadline(), partial(self._shorten, member))
         await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or folded.has(name)}, ANY)

@@ -89,7 +89,7 @@ class Relays:
         if answer.outcome == Outcome.CLOSED:
             raise SessionClosed(f"session {session!r} is closed: its messages can only be erased")
         if answer.outcome != Outcome.DONE:
-            raise InvalidRange(f"session {session!r} has no message {seq}, or not any more: nothing was changed")
+            raise InvalidRange(f"session {session!r} has no message {seq}, or it was deleted: nothing was changed")
 
     async def _ask(self, relay: Relay) -> Relayed:
         seen, size_bytes, was_sent = self._links.heads.of(relay.session), len(relay.body or b""), False

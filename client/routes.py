@@ -182,7 +182,7 @@ class Routes:
                 await first_answer(asks, self._limits.where_next_ms / 1000, at_once=WHERE_AT_ONCE)
                 return
         if not problems:
-            raise Unavailable('no address is known: give address="HOST:PORT"')
+            raise Unavailable('no address is known: pass address="HOST:PORT"')
         raise max(problems, key=_weight)
 
     def _next_to_ask(self, asked: set[str]) -> list[str]:
@@ -222,7 +222,7 @@ class Routes:
         if not 0 < partitions <= PARTITIONS_MAX:
             raise ProtocolError(f"{address} reports {partitions} partitions: the maximum is {PARTITIONS_MAX}")
         if self.cluster not in (None, cluster) or self.partitions not in (None, partitions):
-            raise ProtocolError(f"{address} is another system than the one that this client sends to: open a new Client for it")
+            raise ProtocolError(f"{address} belongs to another system than this client's: open a new Client for it")
         self.cluster, self.partitions = cluster, partitions
         others = [a for a in answer.get("addresses") or () if isinstance(a, str)]
         for partition, writer in answer.get("writers", {}).items():

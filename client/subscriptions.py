@@ -177,7 +177,7 @@ class PartitionReader:
         if code == Code.TRIMMED:
             session, first_available = gone
             if session not in self._inboxes or type(first_available) is not int:
-                raise ValueError(f"TRIMMED came with {str(gone)[:80]}")
+                raise ValueError(f"malformed TRIMMED details: {str(gone)[:80]}")
             self._buffer.close(HistoryTrimmed(session, self._inboxes[session].at + 1, first_available))
         elif is_final(code):
             self._buffer.close(error_of(code, text))
@@ -471,7 +471,7 @@ class Subscription:
         """
         self._home.check_loop()
         if self._confirm is None:
-            raise UsageError('there is nothing to confirm without a cursor: give subscribe(..., cursor="a name")')
+            raise UsageError('there is nothing to confirm without a cursor: use subscribe(..., cursor="a name")')
         seq = message.first_available - 1 if isinstance(message, HistoryTrimmed) else message.seq
         return self._confirm(message.session, seq)
 
@@ -645,7 +645,7 @@ class Subscriptions:
             raise UsageError(f"cursor={cursor!r}: pass a name of 1 to {CURSOR_NAME_BYTES_MAX} bytes")
         file = self._file
         if file is None:
-            raise UsageError(f"cursor={cursor!r} is kept in the outbox's file, and there is none: give Client(outbox=FILE)")
+            raise UsageError(f"cursor={cursor!r} needs an outbox file to store it: use Client(outbox=FILE)")
         make = partial(self._make_buffer, partial(self._places, file, cursor, wanted), on_change)
         return Subscription(self._home, make, self._buffers.discard, partial(file.confirm, cursor))
 
@@ -656,7 +656,7 @@ class Subscriptions:
         wanted = _checked(cursors, 0)
         begin = {session: after for session, after in wanted.items() if after is not None}
         if len(begin) < len(wanted):
-            raise InvalidRange("sync needs for each session the seq after which to begin: 0 for all of it")
+            raise InvalidRange("sync needs a seq to start after for each session: 0 for all of it")
         return Missed(begin, self._home, self._history, self._follow)
 
     def close(self, error: TrilogueError) -> None:

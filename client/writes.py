@@ -32,7 +32,7 @@ from trilogue.actors.tasks import Tasks
 from trilogue.client.history import History
 from trilogue.client.process import CLOSED
 
-UNKNOWN = "may be stored, and the same call again finds out"
+UNKNOWN = "may be stored (repeat the call to find out)"
 Then = Callable[[Written | TrilogueError], object]
 """A callback that receives a run's outcome, or the error that left the outcome unknown."""
 
@@ -132,5 +132,5 @@ def _read(answer: Any) -> tuple[tuple[int, int, int], list[Written | TrilogueErr
     epoch, copies, machines, items = answer
     for code, _, _ in items:
         if code and code != Code.OUT_OF_ORDER and not is_final(code):
-            raise Unavailable(f"a write was refused for now: {Code(code).name}")
+            raise Unavailable(f"a write was temporarily refused: {Code(code).name}")
     return (epoch, copies, machines), [*map(Written._make, items)]

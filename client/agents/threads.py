@@ -144,7 +144,7 @@ class Thread:
         try:
             return (await self._client.write(self.session, body, n=n, sender=SENDER)).seq
         except Unavailable as error:
-            text = f"the system does not answer, and this step of {self.session!r} may be stored"
+            text = f"the system does not respond, and this step of {self.session!r} may be stored"
             raise Unavailable(f"{text}: see `trilogue status`, and read the thread before you repeat it") from error
 
     async def _find_end(self) -> End:

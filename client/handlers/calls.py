@@ -199,7 +199,7 @@ class Context:
         self._check_counts("later")
         total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
         if not total_s <= LATER_S_MAX:
-            raise InvalidRange(f"a timer in {total_s} s: pass a number, and 100 years at most")
+            raise InvalidRange(f"a timer delay of {total_s} s is invalid: pass a number of at most 100 years")
         timer = self._call.host.now_us() + math.ceil(1e6 * max(0, total_s)), as_bytes(body)
         self._call.timers = {**self._call.timers, _check_name("timer", name): timer}
 
@@ -231,7 +231,7 @@ class Context:
         if in_step.get():
             raise UsageError(f"ctx.{what} in a step would be lost when the step is skipped: call it after `await ctx.once`")
         if self._call.is_over:
-            raise UsageError(f"ctx.{what} comes after its handler has ended: await all tasks that use ctx")
+            raise UsageError(f"ctx.{what} was called after its handler returned: await all tasks that use ctx")
 
     def _check_async(self, what: str) -> None:
         if not self._call.cell.handler.is_async:
@@ -240,7 +240,7 @@ class Context:
 
 def _check_name(what: str, name: object) -> str:
     if not isinstance(name, str) or not 0 < len(name) <= 255:
-        raise UsageError(f"{name!r} cannot name a {what}: give a text of 1 to 255 characters")
+        raise UsageError(f"{name!r} is not a valid {what} name: pass a string of 1 to 255 characters")
     return name
 
 
@@ -396,10 +396,10 @@ class Call:
     def _check_room(self, size_bytes: int) -> None:
         limits = self.host.limits
         if size_bytes > limits.commit_bytes_max:
-            text = f"state, timers, steps and sends take {size_bytes:,} bytes, and {limits.commit_bytes_max:,} fit a commit"
+            text = f"state, timers, steps and sends take {size_bytes:,} bytes, but a commit holds {limits.commit_bytes_max:,}"
             raise MessageTooLarge(f"{text}: keep large things in a session, or elsewhere")
         if len(self.sends) > limits.commit_sends_max:
-            text = f"{len(self.sends):,} sends, and {limits.commit_sends_max:,} fit a commit"
+            text = f"{len(self.sends):,} sends exceed the limit of {limits.commit_sends_max:,} per commit"
             raise MessageTooLarge(f"{text}: send the others from a timer")
 
 

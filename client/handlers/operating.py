@@ -55,7 +55,7 @@ def _now_us() -> int:
 
 async def _places(client: Client, group: str) -> list[tuple[Access, Names]]:
     count = await partitions_of(client)
-    Access(client, 0).links.routes.trust.need_all_rights("run handlers, or look after them")
+    Access(client, 0).links.routes.trust.need_all_rights("run or manage handlers")
     return [(Access(client, number), Names(check_group(group), number, count)) for number in range(count)]
 
 
@@ -93,7 +93,7 @@ async def has_retention(client: Client) -> bool:
 async def groups(client: Client) -> list[str]:
     """Return the names of all groups that were created and not removed."""
     access = Access(client, 0)
-    access.links.routes.trust.need_all_rights("look after handlers")
+    access.links.routes.trust.need_all_rights("manage handlers")
     sessions = [one.session async for one in access.named(CHECKPOINTS)]
     there = [session for session, (_, body) in zip(sessions, await access.newest(sessions), strict=True) if body != REMOVED]
     return sorted(session.removeprefix(CHECKPOINTS).rpartition("~")[0] for session in there)
@@ -228,7 +228,7 @@ def _changed(commit: Commit, what: Order, head: int) -> Commit | None:
         return None
     if what == "skip" and parked.is_paused and not parked.timer:
         if head <= commit.cursor:
-            raise UsageError("the session is paused, and no message waits that could be skipped: `resume` it")
+            raise UsageError("the session is paused, and has no pending message to skip: `resume` it")
         commit = commit._replace(parked=parked._replace(seq=commit.cursor + 1))
     return commit.skipped() if what == "skip" else commit.retried()
 

@@ -105,7 +105,7 @@ class Worker:
             _live_tokens.discard(self.token)
             for one in partitions:
                 one.end()
-            ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has ended")))
+            ending = asyncio.ensure_future(self.tasks.end(ClientClosed("the worker has stopped")))
             await asyncio.wait([ending], timeout=partitions[0].limits.settle_ms / 1000)  # a handler may ignore its cancellation
         if self._error is not None:
             raise self._error
@@ -376,7 +376,7 @@ class _Partition:
         else:
             violated("the call of a non-async handler was suspended")
         if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
-            text = f"the handler of session {order.cell.session!r} has held up its worker for {took_s:.1f} s"
+            text = f"the handler of session {order.cell.session!r} has blocked its worker for {took_s:.1f} s"
             self.warn("slow", f"{text}: make the handler async, and do slow work in ctx.once")
 
     def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> None:

@@ -135,7 +135,7 @@ async def test_an_idle_group_writes_nothing(system: System) -> None:
         await asyncio.sleep(3)
         before = await Access(system.client, 0).committed()
         await asyncio.sleep(12)
-        assert await Access(system.client, 0).committed() <= before + 2, "but for one checkpoint in ten minutes"
+        assert await Access(system.client, 0).committed() <= before + 2, "except for a periodic checkpoint"
 
 
 @in_system

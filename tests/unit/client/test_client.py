@@ -168,7 +168,7 @@ async def test_the_successor_is_found_when_the_first_address_is_permanently_down
         await until(lambda: successor.server.connections, "a connection to the successor")
         await actor.server.close()
         successor.hang_up()
-        assert (await client.send("room", b"1")).epoch == successor.epoch, "asked at the successor, not at address="
+        assert (await client.send("room", b"1")).epoch == successor.epoch, "the look-up must use the successor's address"
         await successor.server.close()
 
 

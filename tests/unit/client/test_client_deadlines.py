@@ -223,7 +223,7 @@ async def test_the_next_client_does_not_send_messages_that_were_given_up_g10(tmp
     async with Client("ann", address=actor.server.address, token=TOKEN, outbox=path) as client:
         await client.flush()
         assert cluster.bodies("room") == [b"0", b"3"]
-        assert client.conflicts == [], "they were told before"
+        assert client.conflicts == [], "the previous client already reported them"
     with sqlite3.connect(path) as file:
         assert file.execute("SELECT count(*) FROM given_up").fetchone() == (0,)
     await actor.server.close()

@@ -46,7 +46,7 @@ async def test_after_the_owner_is_killed_the_spare_acks_every_message_once_in_or
         await until(lambda: looked(spare) >= before + 3, "look-ups in quick succession")
         spare.take_over()
         acks = await asyncio.gather(*futures)
-        assert [ack.seq for ack in acks] == list(range(2, 12)), "what was stored keeps its seq"
+        assert [ack.seq for ack in acks] == list(range(2, 12)), "stored messages keep their seqs"
         assert not any(ack.duplicate for ack in acks), "the client retried, not its caller"
         assert {ack.epoch for ack in acks} == {spare.epoch} == {owner.epoch + 1}
         assert spare.cluster.bodies("room") == [b"%d" % k for k in range(11)]
@@ -93,7 +93,7 @@ async def test_the_same_process_is_tried_again_when_only_the_connection_was_lost
         lost_at = loop.time()
         owner.hang_up()
         assert (await client.send("room", b"1")).epoch == owner.epoch
-        assert loop.time() - lost_at >= DEFAULT_LIMITS.old_route_ms / 1000, "a spare would have had that time to be found"
+        assert loop.time() - lost_at >= DEFAULT_LIMITS.old_route_ms / 1000, "the client waits for a spare first"
         assert not spare.said(Say.SUBMIT)
 
 
@@ -106,11 +106,11 @@ async def test_an_unresponsive_owner_is_dropped_after_a_takeover_and_its_late_ac
         futures = [client.post("room", b"%d" % k) for k in range(1, 4)]
         before = looked(spare)
         await until(lambda: looked(spare) >= before + 2, "look-ups while it is silent")
-        assert not old.closed, "as long as nobody else has the partition"
+        assert not old.closed, "the connection stays open until a takeover"
         spare.holding = True
         spare.take_over()
         await until(lambda: spare.said(Say.SUBMIT), "the submission to the new owner")
-        assert not owner.said(Say.PING), "long before it would have been given up"
+        assert not owner.said(Say.PING), "the client moves before the ping timeout"
         sender_id = owner.said(Say.SUBMIT)[0][1][0][1]
         old.send([Say.ACKED, owner.epoch, 3, [["room", sender_id, 2, 3, 902, False]], 1])
         await until(lambda: old.closed, "the end of the old connection")

@@ -111,7 +111,7 @@ async def test_the_window_also_limits_bytes_and_a_slow_reader_gets_all_g7() -> N
         assert at * size <= WINDOW_BYTES + 2 * size, "the window, and one message"
         seen = [first.seq, *[(await anext(messages)).seq for _ in range(199)]]
         assert seen == list(range(1, 201))
-        assert len(actor.said(Say.CREDIT)) < 100, "not for each message"
+        assert len(actor.said(Say.CREDIT)) < 100, "credit is granted in batches"
 
 
 @in_loop
@@ -149,9 +149,9 @@ async def test_sync_yields_missed_messages_up_to_the_heads_at_call_time_g7() -> 
             if got.count == 1:
                 await client.send("room-1", b"5")  # This message is newer than the `sync` call.
         assert got.count == 4 + 1 + 2
-        assert cursors == kept, "the caller's mapping is the caller's"
+        assert cursors == kept, "sync must not modify the caller's mapping"
         followed = [session for message in subscribed(actors) for session, _ in message[3]]
-        assert sorted(followed) == ["room-1", "room-1999", "room-5"], "nobody is asked about sessions without news"
+        assert sorted(followed) == ["room-1", "room-1999", "room-5"], "only sessions with new messages are read"
         assert [message.unique_key async for message in client.sync(got.at)] == ["room-1_5"]
         assert [message async for message in client.sync(dict.fromkeys(rooms, 9))] == []
         await until(lambda: not any(actor.subscriptions for actor in actors), "the end of the subscriptions there")
@@ -190,7 +190,7 @@ async def test_a_cursor_resumes_after_the_last_confirmed_message_g7(tmp_path: Pa
         async with Client("bob", outbox=outbox, address=address, token=TOKEN) as again:
             async with again.subscribe({"room": 0, "hall": 0}, cursor="ui") as messages:
                 rest = [(await anext(messages)).unique_key for _ in range(2)]
-                assert sorted(rest) == ["hall_6", "room_6"], "a cursor beats after"
+                assert sorted(rest) == ["hall_6", "room_6"], "a cursor overrides after="
             async with again.subscribe("room", after=5, cursor="another") as messages:
                 assert (await anext(messages)).seq == 6
 
@@ -222,8 +222,8 @@ async def test_many_confirmations_share_a_write(tmp_path: Path, monkeypatch: pyt
     ):
         confirmed = [messages.confirm(await anext(messages)) for _ in range(500)]
         await confirmed[-1]
-    assert len(commits) < 100, "not one for each message"
-    assert max(commits) == 1, "of one session, the last one is written"
+    assert len(commits) < 100, "confirmations are batched"
+    assert max(commits) == 1, "only a session's latest cursor is written"
 
 
 @in_loop

@@ -193,7 +193,7 @@ async def test_a_subscription_resumes_without_a_gap_after_a_lost_connection_g7()
         actor.hang_up()
         await client.send("room", b"4")
         assert (await anext(messages)).seq == 4
-        assert actor.said(Say.SUBSCRIBE)[-1][3] == [["room", 3]], "asked for what follows the last that was received"
+        assert actor.said(Say.SUBSCRIBE)[-1][3] == [["room", 3]], "it resumes after the last received seq"
 
 
 @in_loop
@@ -206,7 +206,7 @@ async def test_a_subscription_drops_duplicates_and_fetches_gaps_g7() -> None:
         for seqs in ([12, 13], [13, 12], [10], [10, 14]):
             connection.send([Say.DELIVER, [number], [runs[seq] for seq in seqs]])
         assert numbers([await anext(messages) for _ in range(5)]) == [10, 11, 12, 13, 14]
-        assert actor.said(Say.HISTORY)[0][3:] == [10, 1], "asked for the hole and nothing else"
+        assert actor.said(Say.HISTORY)[0][3:] == [10, 1], "only the gap is requested"
 
 
 @in_loop
@@ -219,8 +219,8 @@ async def test_an_ended_subscription_is_renewed_unless_the_error_is_permanent() 
             connection.send([Say.ENDED, number, code, "for now"])
             await until(lambda: actor.subscriptions, "a new subscription")
         [((number, _), (connection, _))] = actor.subscriptions.items()
-        connection.send([Say.ENDED, number, Code.INVALID_RANGE, "for good"])
-        with pytest.raises(InvalidRange, match="for good"):
+        connection.send([Say.ENDED, number, Code.INVALID_RANGE, "permanent"])
+        with pytest.raises(InvalidRange, match="permanent"):
             await anext(messages)
 
 

@@ -60,7 +60,7 @@ async def test_stale_actors_do_not_hide_the_writer_with_the_highest_epoch() -> N
     ):
         for _ in range(len(made)):
             await routes.refresh()
-        assert routes.writers[0] == (7, "10.0.0.7:1"), "the higher epoch counts, whoever said it"
+        assert routes.writers[0] == (7, "10.0.0.7:1"), "the highest reported epoch wins"
         for _ in range(len(made)):
             await routes.refresh()
         assert routes.writers[0] == (7, "10.0.0.7:1")
@@ -80,7 +80,7 @@ async def test_dead_and_unresponsive_actors_do_not_delay_a_look_up() -> None:
                 for _ in range(5):
                     await routes.refresh()
             assert routes.writers[0] == (3, "10.0.0.3:1")
-            assert len(mute.heard) == 1, "nobody is asked twice at the same time"
+            assert len(mute.heard) == 1, "each address has one request in flight"
     paused.close()
 
 
@@ -143,7 +143,7 @@ async def test_request_connections_are_reused_and_closed_when_idle() -> None:
         await routes.refresh()
         [first] = actor.server.connections
         await asyncio.gather(routes.refresh(), routes.refresh())
-        assert len(actor.said(Say.WHERE)) == 2, "two who want the same ask once"
+        assert len(actor.said(Say.WHERE)) == 2, "concurrent look-ups share a request"
         assert actor.server.connections == {first}
         await until(lambda: not actor.server.connections, "the end of the connection")
         await routes.refresh()
@@ -179,7 +179,7 @@ async def test_discovery_runs_again_when_no_known_address_responds() -> None:
             await actor.kill()
             with pytest.raises(Unavailable, match=r"cannot reach 127\.0\.0\.1|was lost"):
                 await routes.refresh()
-            assert routes.writers[0] == (1, address), "what is known stays known"
+            assert routes.writers[0] == (1, address), "a failed look-up keeps the routes"
 
 
 @in_loop

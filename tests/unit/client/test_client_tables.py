@@ -149,7 +149,7 @@ async def test_a_store_with_a_hanging_handshake_is_bypassed() -> None:
 async def test_concurrent_reads_share_a_connection_that_closes_with_the_client() -> None:
     async with system(5) as (client, actor):
         await asyncio.gather(*(client.table("room") for _ in range(50)))
-        assert len(actor.server.connections) == 2, "the partition's, and one for questions: this actor is its own store"
+        assert len(actor.server.connections) == 2, "one link, and one request connection to the store"
         await client.close()
         await until(lambda: not actor.server.connections, "all connections have ended")
 

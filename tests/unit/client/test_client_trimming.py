@@ -67,7 +67,7 @@ def owner(actors: list[FakeSessionActor], session: str) -> FakeSessionActor:
 async def test_trim_returns_the_first_available_seq_and_never_undoes_an_earlier_trim() -> None:
     async with system({ROOM: 9}) as (client, _, _):
         assert [await client.trim(ROOM, before=k) for k in (1, 4, 4, 2, 10)] == [1, 4, 4, 4, 10]
-        assert (await client.send(ROOM, b"10")).seq == 10, "seqs go on"
+        assert (await client.send(ROOM, b"10")).seq == 10, "seqs continue after a trim"
         assert await client.heads([ROOM]) == {ROOM: 10}
         assert await client.trim("an empty room", before=1) == 1
 
@@ -149,7 +149,7 @@ async def test_a_trim_between_history_pages_raises_and_returns_nothing_g7() -> N
         assert raised.value.first_available == 15
         assert seqs(await client.history(ROOM, after=14)) == [15, 16, 17, 18, 19, 20]
         trim_when(actor, lambda after: after == 18, lambda: cluster.trimmed.update({ROOM: 20}))
-        assert seqs(await client.history(ROOM, last=6)) == [20], "of the newest, those that are left"
+        assert seqs(await client.history(ROOM, last=6)) == [20], "last= returns the untrimmed messages"
 
 
 def trim_when(actor: FakeSessionActor, asked: Callable[[int], bool], trim: Callable[[], None]) -> None:
@@ -190,7 +190,7 @@ async def test_a_subscription_raises_below_the_first_available_seq_and_is_comple
             assert seqs([await anext(rest) for _ in range(5)]) == [5, 6, 7, 8, 9]
             await client.trim(ROOM, before=10)
             await client.send(ROOM, b"10")
-            assert (await anext(rest)).seq == 10, "who has everything misses nothing"
+            assert (await anext(rest)).seq == 10, "a trim does not affect a reader at the head"
 
 
 @in_loop
@@ -392,7 +392,7 @@ def test_the_sync_client_trims_and_raises_history_trimmed(tmp_path: Path) -> Non
             found = [next(missed) for _ in range(3)]
             with pytest.raises(HistoryTrimmed) as raised:
                 next(missed)
-            assert (raised.value.session, seqs(found)) == (ROOM, [1, 2, 3]), "what came before was handed on"
+            assert (raised.value.session, seqs(found)) == (ROOM, [1, 2, 3]), "the other session was delivered"
 
     @in_loop
     async def in_thread() -> None:

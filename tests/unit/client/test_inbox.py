@@ -19,7 +19,7 @@ def run_of(first_seq: int, count: int) -> Run:
 
 
 def seqs(messages: list[Message]) -> list[int]:
-    assert all(message.body == str(message.seq).encode() for message in messages), "a body stands at another seq"
+    assert all(message.body == str(message.seq).encode() for message in messages), "a body has the wrong seq"
     return [message.seq for message in messages]
 
 
@@ -62,7 +62,7 @@ def test_a_gap_is_reported_and_blocks_delivery_until_it_is_filled_g7(
         assert hole_after == inbox.at < hole_upto <= head
         handed_on += seqs(inbox.add([run_of(hole_after + 1, 1)]))
         asked += 1
-        assert asked <= head, "asking for what is missing must come to an end"
+        assert asked <= head, "filling the gaps must terminate"
     assert handed_on == list(range(after + 1, inbox.at + 1))
 
 

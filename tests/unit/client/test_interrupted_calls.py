@@ -310,7 +310,7 @@ async def test_a_cancelled_wait_consumes_no_message_and_keeps_the_iterator_usabl
             await asyncio.sleep(0)
             waiting.cancel()
             await asyncio.wait([waiting])
-        assert (await anext(states)).standing == "offline", "its end is told"
+        assert (await anext(states)).standing == "offline", "the final state is reported"
 
 
 @in_loop

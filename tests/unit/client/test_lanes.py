@@ -184,7 +184,7 @@ class MemoryMachine(RuleBasedStateMachine):
         while (taken := self.flow.take(self.now)) is not None:
             runs, given_up = taken
             if runs:
-                assert len({(run[0], run[1]) for run in runs}) == len(runs), "a lane stands in a submission once"
+                assert len({(run[0], run[1]) for run in runs}) == len(runs), "a submission has one run per sender queue"
                 assert all(len(run[4]) <= SMALL.run_messages_max for run in runs)
                 for run in runs:
                     self.note_submitted(run)
@@ -405,8 +405,8 @@ class FileMachine(MemoryMachine):
             self.file.committed(OutboxDiskFull("no room"))
         for name, posted in self.posted.items():
             left = self.outbox.lanes[name].next_n - 1 if name in self.outbox.lanes else 0
-            assert all(caller.done() for _, caller in posted[left:]), "nothing is dropped in silence"
-            assert not self.submitted & {body for body, _ in posted[left:] if body != TOO_LARGE}, "it is refused, and was sent"
+            assert all(caller.done() for _, caller in posted[left:]), "every dropped message reports an error"
+            assert not self.submitted & {body for body, _ in posted[left:] if body != TOO_LARGE}, "a refused message was sent"
             del posted[left:]
 
     @precondition(lambda self: self.file.disk_tries and not self.commits)
@@ -435,7 +435,7 @@ class FileMachine(MemoryMachine):
         self.open()
         for name, posted in self.posted.items():
             next_n = self.outbox.lanes[name].next_n if name in self.outbox.lanes else 1
-            assert next_n >= saved.get(name, 1), "what was saved is not there (G10)"
+            assert next_n >= saved.get(name, 1), "a saved message is missing (G10)"
             del posted[next_n - 1 :]  # These were never saved or submitted, so no guarantee covers them.
             for _, caller in posted:
                 caller.cancelled = caller.cancelled or caller.outcome is None  # The caller's process is dead.
@@ -451,12 +451,12 @@ class FileMachine(MemoryMachine):
         self.finish_commits()
         self.tidy()
         self.finish_commits()
-        assert self.disk.given_up == set(), "what was given up is settled"
+        assert self.disk.given_up == set(), "all given-up numbers are settled"
         assert self.disk.batches == {}, "everything has its outcome, so nothing is left to be sent again"
         numbers = {name: lane.next_n for name, lane in self.outbox.lanes.items() if lane.next_n > 1}
         reopened = self.new_outbox()
         found = {name: lane.next_n for name, lane in reopened.lanes.items() if lane.next_n > 1}
-        assert found == numbers, "the numbering goes on where it was"
+        assert found == numbers, "the numbering continues after reopening"
 
 
 TestOutboxInMemory = MemoryMachine.TestCase

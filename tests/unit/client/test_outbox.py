@@ -176,7 +176,7 @@ def test_repeated_out_of_order_refusals_for_one_gap_cause_one_resubmission() -> 
     assert bench.submitted() == []
     bench.ack(1, 2, 1)
     bench.refuse(4, 1, Code.OUT_OF_ORDER, 3)
-    assert [n for _, n, _ in bench.submitted()] == [3, 4], "after progress a new gap is a new one"
+    assert [n for _, n, _ in bench.submitted()] == [3, 4], "a new gap after progress causes a resubmission"
 
 
 @pytest.mark.parametrize("code", [Code.OVERLOADED, Code.UNAVAILABLE, Code.FULL, Code.CORRUPT, 9])
@@ -267,7 +267,7 @@ def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id_g5(
     assert bench.submitted() == [(f"ann/{FIRST_ID}", 1, [b"1", b"2"])]
     bench.refuse(1, 1, Code.CONFLICTING_RETRY, 1)
     assert isinstance(callers[0].outcome, ConflictingRetry)
-    assert bench.submitted() == [], "what is in flight is settled first: the order holds"
+    assert bench.submitted() == [], "messages in flight settle first, to keep the order"
     bench.ack(2, 1, 9)
     bench.outbox.save()
     assert bench.lane.outbox_id != FIRST_ID
@@ -292,5 +292,5 @@ def test_excess_idle_sender_queues_are_evicted_and_their_numbering_is_never_cont
     bench.post(b"2")
     assert bench.lane.next_n == 2
     assert bench.lane.sender_id != old.sender_id
-    assert ("blue", "ann") in bench.outbox.lanes, "what waits is not forgotten"
+    assert ("blue", "ann") in bench.outbox.lanes, "a queue with pending messages is kept"
     assert not waiting[0].done()

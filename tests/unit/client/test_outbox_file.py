@@ -182,12 +182,10 @@ def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbe
     outbox.committed(None)
     outbox.committed(None)
     deadlines.expire(25.0)
-    assert bench.submitted() == [(bench.lane.sender_id, 1, [b"saved", b"next"])], "the deadline was the refused one's"
+    assert bench.submitted() == [(bench.lane.sender_id, 1, [b"saved", b"next"])], "the refused message's deadline is void"
     bench.ack(1, 2, 1)
     assert seqs(saved + next_one) == [1, 2]
-    assert [row for commit in commits for row in commit.cursors] == [("ui", "red", 7)], (
-        "what was confirmed is written all the same"
-    )
+    assert [row for commit in commits for row in commit.cursors] == [("ui", "red", 7)], "a confirmed cursor is still written"
 
 
 def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers_G10() -> None:

@@ -97,7 +97,7 @@ def test_saved_messages_survive_kill_9_at_any_moment_g10(tmp_path: Path) -> None
         found = [body for _, runs in stored.batches for run in runs for body in run[5]]
         numbers = [int(body.rstrip(b"x")) for body in found]
         assert numbers == list(range(settled + 1, settled + 1 + len(numbers))), "no gap, nothing twice"
-        assert settled + len(numbers) >= 5 * said[-1], "what was said to be saved is there"
+        assert settled + len(numbers) >= 5 * said[-1], "every reported commit is in the file"
 
 
 HOLD = """
@@ -132,7 +132,7 @@ def test_opening_a_locked_file_through_any_link_names_the_holder(tmp_path: Path)
             opened(tmp_path / name)
     look = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM outbox').fetchone()"
     other = subprocess.run([sys.executable, "-c", look, str(tmp_path / "a.db")], capture_output=True, text=True)
-    assert "database is locked" in other.stderr, "who was refused took nothing of the lock with him"
+    assert "database is locked" in other.stderr, "a refused open must not release the lock"
     file.close()
     opened(tmp_path / "a.db").close()
 
@@ -241,7 +241,7 @@ def test_a_forked_child_neither_holds_the_lock_nor_changes_the_file_G10(tmp_path
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
         file.commit(commit(2))
         file.close()
-        file = OutboxFile(sys.argv[1], lambda: "a" * 32)  # though a child is there
+        file = OutboxFile(sys.argv[1], lambda: "a" * 32)  # succeeds although a child is alive
         assert len(file.load().batches) == 2
         file.close()
         os.close(into)

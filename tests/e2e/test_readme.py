@@ -1,4 +1,4 @@
-"""Run the README and the guide verbatim: the quick start in a shell, and each example program unchanged."""
+"""Run the manual verbatim: the quick start in a shell, and each example program unchanged."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 900.0
-TEXT = "".join((ROOT / name).read_text() for name in ("README.md", "docs/guide.md", "docs/handlers.md"))
+PAGES = ("README.md", "docs/examples.md", "docs/guide.md", "docs/handlers.md")
+TEXT = "".join((ROOT / name).read_text() for name in PAGES)
 BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 PROGRAMS = [text for language, text in BLOCKS if language == "python"]
 WHILE_UP, EMBEDDED = PROGRAMS[0], PROGRAMS[1:]
-SAID = {
+EXPECTED_OUTPUT = {
     "chat-data": ["1. alice: is anybody here?", "2. bob: I am!"],
     "order-data": ["order-7: please pay\nOrder(receipt='paid as billing/order-7/2')\n"],
     "counter-data": ["ann {'count': 1}\nbob {'count': 1}\nann {'count': 2}\n"],
     "tools-data": ["Yes: rain in Oslo.\n"],
     "write-data": ["3 of 5 could take 30\n['refused', 'stored']\n"],
-    "news-data": ["the news begin with story 4\n4 story 4\n5 story 5\n"],
+    "news-data": ["the first available article is 4\n4 article 4\n5 article 5\n"],
     "table-data": ["ann said 2", "bob said 2", "3 pairs, such as", "'reply': 'no, thanks'", "me, please\\nwith milk?"],
     "agent-data": ["I remember 0 messages\nI remember 2 messages\n"],
 }
@@ -62,12 +63,12 @@ def test_the_quick_start_gives_the_documented_output(newcomer: Newcomer) -> None
     assert lines[0].startswith("trilogue up")
     assert lines[-1].startswith("trilogue down")
     try:
-        said = {line.split()[1]: newcomer.run("sh", "-c", line) for line in lines[:-1]}
+        output = {line.split()[1]: newcomer.run("sh", "-c", line) for line in lines[:-1]}
         program = newcomer.run(sys.executable, "-c", WHILE_UP)
     finally:
         newcomer.run("sh", "-c", lines[-1])
-    assert "alice  who wants tea?" in said["tail"]
-    assert "bob  me, please" in said["tail"]
+    assert "alice  who wants tea?" in output["tail"]
+    assert "bob  me, please" in output["tail"]
     assert "stored as number 3, on 3 disks" in program
     assert "1 alice who wants tea?" in program
 
@@ -81,10 +82,10 @@ def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) ->
     # A user would press Ctrl-C once the message arrives. The test closes the stream instead.
     close = "curl -X POST $S -H 'stream-closed: true'"
     try:
-        said = newcomer.run("sh", "-ec", "\n".join([*lines, close, follow]))
+        output = newcomer.run("sh", "-ec", "\n".join([*lines, close, follow]))
     finally:
         newcomer.run("sh", "-c", down)
-    assert '{"text":"the roses are out"}' in said
+    assert '{"text":"the roses are out"}' in output
 
 
 def _named(program: str) -> Any:
@@ -96,8 +97,8 @@ def _named(program: str) -> Any:
 
 @pytest.mark.parametrize("program", [_named(program) for program in EMBEDDED])
 def test_each_documented_program_runs_unchanged(newcomer: Newcomer, program: str) -> None:
-    said = newcomer.run(sys.executable, "-c", program)
+    output = newcomer.run(sys.executable, "-c", program)
     name = re.search(r"[a-z]+-data", program)
     assert name is not None
-    for line in SAID[name[0]]:
-        assert line in said
+    for line in EXPECTED_OUTPUT[name[0]]:
+        assert line in output

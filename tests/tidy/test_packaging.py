@@ -1,4 +1,4 @@
-"""What a user gets: the wheel holds the tree, the public names are there, and the documents name what exists."""
+"""Check the wheel's contents, the public names, and the modules and links that the documents mention."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ CLIENT_NAMES = {
 
 @pytest.fixture(scope="session")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel, built as `python -m build --wheel` builds it, from a copy so that nothing is left in the tree."""
+    """The wheel, built from a copy of the source so that the build leaves no files in the checkout."""
     place = tmp_path_factory.mktemp("wheel")
     tree = place / "tree"
     tree.mkdir()
@@ -62,7 +62,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built
 
 
-def test_wheel_holds_every_module_of_the_tree_and_nothing_else(wheel: Path) -> None:
+def test_wheel_contains_every_source_module_and_nothing_else(wheel: Path) -> None:
     inside = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
     tree = {
         f"trilogue/{path.relative_to(ROOT)}"
@@ -74,7 +74,7 @@ def test_wheel_holds_every_module_of_the_tree_and_nothing_else(wheel: Path) -> N
     assert {f"trilogue/{folder}/py.typed" for folder in FOLDERS} <= inside
 
 
-def test_wheel_names_its_licence_its_script_and_its_commands(wheel: Path) -> None:
+def test_wheel_has_the_licence_and_the_entry_points(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
         (entry_points,) = (archive.read(name).decode() for name in names if name.endswith("entry_points.txt"))
@@ -83,7 +83,7 @@ def test_wheel_names_its_licence_its_script_and_its_commands(wheel: Path) -> Non
     assert "[trilogue.commands]" in entry_points
 
 
-def test_public_names_of_the_client_are_those_of_the_contract_and_every_error() -> None:
+def test_client_exports_exactly_the_public_names_and_every_error() -> None:
     client = importlib.import_module("trilogue.client")
     tree = {name for name, kind in inspect.getmembers(errors, inspect.isclass) if issubclass(kind, errors.TrilogueError)}
     assert set(client.__all__) == CLIENT_NAMES | tree
@@ -91,7 +91,7 @@ def test_public_names_of_the_client_are_those_of_the_contract_and_every_error() 
     assert all(hasattr(client, name) for name in CLIENT_NAMES)
 
 
-def test_public_names_of_the_cluster_are_those_of_the_contract() -> None:
+def test_cluster_exports_exactly_the_public_names() -> None:
     names = {
         "launch",
         "Cluster",
@@ -108,7 +108,7 @@ def test_public_names_of_the_cluster_are_those_of_the_contract() -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
-def test_module_that_a_document_names_exists(document: Path) -> None:
+def test_modules_and_paths_that_a_document_mentions_exist(document: Path) -> None:
     text = document.read_text()
     missing = []
     for name in sorted(set(re.findall(r"\btrilogue(?:\.(?:actors|client|cluster|bench))(?:\.[a-z_]+)*", text))):
@@ -121,7 +121,7 @@ def test_module_that_a_document_names_exists(document: Path) -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
-def test_link_of_a_document_leads_to_a_file_and_to_a_heading_in_it(document: Path) -> None:
+def test_links_in_a_document_point_to_existing_files_and_headings(document: Path) -> None:
     for path, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", document.read_text()):
         target = (document.parent / path) if path else document
         assert target.exists(), path

@@ -1,7 +1,7 @@
-"""What all floors share: how Hypothesis runs, and the guard of the fast floors.
+"""Set-up shared by all test levels: Hypothesis profiles, and a guard that keeps Ray out of the fast levels.
 
-The guard keeps Ray out of `unit` and `simulation`: a test there that imports Ray fails at once and is told where it belongs. It
-must not import Ray itself, which costs a second.
+A test in `unit` or `simulation` that imports Ray fails immediately, with a message that names the right level. This module must
+not import Ray either, because that takes a second.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from typing import Any, NoReturn
 import pytest
 from hypothesis import HealthCheck, settings
 
-from redis_server import new_server, redis_binary  # noqa: F401  (fixtures of every floor)
+from redis_server import new_server, redis_binary  # noqa: F401  (fixtures for all test levels)
 
-# Machines are shared: a slow example is no failure. Derandomised, without a database: what passes here passes in a fresh clone.
+# Machines are shared, so a slow example is not a failure. Runs are derandomised and use no database, so results are the same in
+# a fresh clone.
 settings.register_profile(
     "trilogue", deadline=None, database=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -27,19 +28,20 @@ WHERE = "Ray is not for this floor: move the test to tests/integration (see test
 
 
 def pytest_configure() -> None:
-    """Take Ctrl-C also if a shell has started the tests in the background: there it and all children would ignore it."""
+    """Restore Ctrl-C handling. A shell's background jobs, and all their children, ignore SIGINT by default."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """With `--dist loadgroup`, the tests of a file run in one process, and so do all that share the Ray of `integration`."""
+    """With `--dist loadgroup`, run each file's tests in one process, and likewise all tests that share the `integration`
+    Ray."""
     for item in items:
         shares_ray = "users_ray" in getattr(item, "fixturenames", ())
         item.add_marker(pytest.mark.xdist_group("ray" if shares_ray else item.path.stem))
 
 
 class RayIsRefused:
-    """Stands before every other finder of modules, and refuses Ray."""
+    """An import hook that takes precedence over all other finders and refuses to import Ray."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> None:
         if name.partition(".")[0] == "ray":
@@ -52,7 +54,7 @@ def refuse(*_: Any, **__: Any) -> NoReturn:
 
 @pytest.fixture(autouse=True)
 def ray_stays_out(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On the fast floors `import ray` fails; where a test of another floor has imported it before, starting it fails."""
+    """Make `import ray` fail on the fast levels. If another test has already imported Ray, make starting it fail."""
     if not any(floor in request.path.parents for floor in WITHOUT_RAY):
         return
     monkeypatch.setattr(sys, "meta_path", [RayIsRefused(), *sys.meta_path])

@@ -1,7 +1,7 @@
-"""Stores the content of the golden files. `make_golden.py` runs this program with a release's code.
+"""Write the contents of the golden files. `make_golden.py` runs this program with a release's code.
 
-It uses only the public interface, and leaves out what a release cannot do. The record of what to expect is made from what was
-sent and acked, never by reading it back.
+It uses only the public interface, and skips features that the release lacks. The expected results are recorded from sends and
+acks, never by reading the data back.
 """
 
 import json

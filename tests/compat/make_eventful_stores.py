@@ -1,4 +1,4 @@
-"""Writes `eventful_stores/`: stores of format 1, in files and on Redis, whose journals have every kind of record.
+"""Write `eventful_stores/`: stores of format 1, in files and on Redis, whose journals have every kind of record.
 
     PYTHONPATH=tests/support .venv/bin/python tests/compat/make_eventful_stores.py
 

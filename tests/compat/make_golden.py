@@ -1,4 +1,4 @@
-"""`make golden RELEASE=<commit>`: runs that commit's code from the git history, and packs what it stores."""
+"""`make golden RELEASE=<commit>`: run that commit's code from the git history, and pack the files that it writes."""
 
 import io
 import os
@@ -16,7 +16,7 @@ PARTS = ("data", "outbox", "export", "backup")
 
 
 def run_scenario(commit, scratch):
-    """Let the release store its files, and return their directory."""
+    """Run the scenario with the release's code, and return the directory of the files that it wrote."""
     root = scratch / "files"
     root.mkdir()
     code = releases.install(commit, scratch / "code")

@@ -97,7 +97,7 @@ def test_limits_check_is_accepted():
         {"frame_bytes_max": 12 << 20, "wire_bytes_max": 16 << 20},
     ],
 )
-def test_limits_of_the_first_release_fit_the_fields_that_were_added_later(fields):
+def test_limits_of_the_first_release_are_compatible_with_fields_added_later(fields):
     assert fields.items() <= dataclasses.asdict(Limits(**fields)).items()
 
 
@@ -111,7 +111,7 @@ def test_limits_of_the_first_release_fit_the_fields_that_were_added_later(fields
         ((), {"first_available": 7}, {"room": 7}),
     ],
 )
-def test_history_trimmed_without_first_gone(args, kwargs, gone):
+def test_history_trimmed_can_be_created_without_first_gone(args, kwargs, gone):
     with pytest.warns(FutureWarning, match="HistoryTrimmed"):
         error = HistoryTrimmed("room", *args, **kwargs)
     for one in (error, pickle.loads(pickle.dumps(error))):  # noqa: S301
@@ -122,7 +122,7 @@ def test_history_trimmed_without_first_gone(args, kwargs, gone):
     ("args", "kwargs"),
     [((5, 7), {}), ((5, 7, None), {}), ((5,), {"first_available": 7}), ((), {"first_gone": 5, "first_available": 7})],
 )
-def test_history_trimmed_with_first_gone(args, kwargs):
+def test_history_trimmed_can_be_created_with_first_gone(args, kwargs):
     error = HistoryTrimmed("room", *args, **kwargs)
     assert (error.first_gone, error.first_available, error.gone) == (5, 7, {"room": 7})
 

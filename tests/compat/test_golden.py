@@ -1,6 +1,6 @@
-"""Today's code opens everything that each release stored, and continues from there.
+"""The current code opens everything that each release stored, and continues from there.
 
-If a test here fails after a change of a format, add a migration. Never write the golden files again.
+If a test here fails after a format change, add a migration. Never regenerate the golden files.
 """
 
 import os
@@ -22,7 +22,8 @@ from trilogue.client import ConflictingKey, ConflictingRetry, HistoryTrimmed, Sy
 
 
 class Opened:
-    """A release's files, on which today's `trilogue up` runs. Tests append to its sessions, so `heads` are the initial ones."""
+    """A system that the current code runs on a release's files. Tests append to its sessions, so `heads` are the initial
+    heads."""
 
     def __init__(self, system, files):
         self.system, self.files = system, files
@@ -79,7 +80,7 @@ def assert_histories_are_whole(opened):
 
 
 @pytest.mark.parametrize("release", [one for one in golden.RELEASES if (golden.FOLDER / one / "backup.tar.xz").exists()])
-def test_backup_is_restored_whole(release):
+def test_backup_is_restored_completely(release):
     with started(release, "backup") as restored:
         assert_histories_are_whole(restored)
         assert restored.client.send("chat", b"today").seq == restored.heads["chat"] + 1

@@ -16,7 +16,7 @@ HEX_SECRET = re.compile(rb"[0-9a-f]{64}")
 
 
 def private_details(name, content):
-    """Everything in a file that may be a path, an address, a host name or a secret."""
+    """Find everything in a file that may be a path, an address, a host name or a secret."""
     content = content.rstrip(b"\0")
     found = ABSOLUTE_PATH.findall(content) + ADDRESS.findall(content.replace(b"127.0.0.1", b""))
     host = socket.gethostname().encode()

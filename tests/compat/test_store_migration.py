@@ -1,4 +1,4 @@
-"""Stores of format 1, in files and on Redis, are migrated whole: also through crashes, damage and a lack of space.
+"""Stores of format 1, in files and on Redis, are migrated without loss, despite crashes, damage or a lack of space.
 
 `make_eventful_stores.py` wrote the stores with the real release.
 """
@@ -137,7 +137,7 @@ def running(server):
         system.end()
 
 
-def test_stores_in_files_and_on_redis_open_whole_after_twenty_kills_during_the_migration(server):
+def test_stores_in_files_and_on_redis_lose_nothing_after_twenty_kills_during_the_migration(server):
     with running(server) as (old, start_and_check):
         for operations in (0, 1, 2, 3, 5, 1, 4, 2, 7, 3, 6, 1, 8, 2, 9, 4, 10, 3, 12, 2):
             assert migrate_and_die(old.data, operations)
@@ -271,7 +271,7 @@ def test_a_damaged_store_is_migrated_with_a_higher_incarnation_and_no_frame_is_l
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", DAMAGE)
-def test_a_system_with_a_damaged_store_starts_whole(server, kind):
+def test_a_system_with_a_damaged_store_starts_with_all_its_messages(server, kind):
     with running(server) as (old, start_and_check):
         DAMAGE[kind][1](old)
         start_and_check()
@@ -295,7 +295,7 @@ def test_an_interrupted_repair_of_the_earlier_release_is_completed_first(old, st
 
 
 def test_stores_on_several_machines_need_their_ray_cluster(old, monkeypatch):
-    monkeypatch.delitem(sys.modules, "ray", raising=False)  # Other tests in this process may be connected to one.
+    monkeypatch.delitem(sys.modules, "ray", raising=False)  # Other tests in this process may be connected to Ray.
     places = json.loads((old.data / "places.json").read_bytes())
     places["hosts"]["store-1"] = "127.0.0.2"
     (old.data / "places.json").write_text(json.dumps(places))

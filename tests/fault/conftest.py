@@ -1,4 +1,4 @@
-"""What the fault campaigns share: the seed, and a table of how long each fault was felt."""
+"""Fixtures shared by the fault campaigns, and the final report of the seed and recovery times."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _campaigns: list[Campaign] = []
 
 @pytest.fixture(scope="session")
 def new_campaign() -> Callable[[LocalSystem, int], Campaign]:
-    """Makes a campaign with this run's seed (and so many sessions in each partition); it will stand in the table in the end."""
+    """Return a factory of campaigns, given a system and the sessions per partition. They appear in the final report."""
 
     def make(system: LocalSystem, sessions_each: int) -> Campaign:
         _campaigns.append(Campaign(system, _seed, sessions_each))
@@ -31,7 +31,8 @@ def new_campaign() -> Callable[[LocalSystem, int], Campaign]:
 
 
 def kinds_of_stores() -> list[Any]:
-    """Files; one Redis store of three; all on Redis. Each with a spare store. The two others take long."""
+    """Return the store layouts: all in files, one of three on Redis, all on Redis. Each has a spare; the last two are
+    `long`."""
     server = binaries()[0]
     return [
         pytest.param((None, ()), id="files"),
@@ -41,7 +42,7 @@ def kinds_of_stores() -> list[Any]:
 
 
 def system_of(server: str | None, kinds: tuple[str, ...]) -> LocalSystem:
-    """A system of this kind, not started yet."""
+    """Return a system with this store layout, not yet started."""
     if server is None:
         return LocalSystem(PARTITIONS)
     binary = find_server(server)
@@ -53,21 +54,21 @@ def system_of(server: str | None, kinds: tuple[str, ...]) -> LocalSystem:
 
 @pytest.fixture(params=kinds_of_stores())
 def system(request: pytest.FixtureRequest) -> Iterator[LocalSystem]:
-    """A running system of one test's own, for each kind of stores."""
+    """Yield a dedicated running system for one test, once per store layout."""
     with system_of(*request.param) as system:
         yield system
 
 
 @pytest.fixture(scope="module", params=kinds_of_stores())
 def campaign(request: pytest.FixtureRequest, new_campaign: Callable[[LocalSystem, int], Campaign]) -> Iterator[Campaign]:
-    """One running system under load for all tests of a file: one for each kind of stores."""
+    """Yield a running system under load that all tests of a file share, once per store layout."""
     with system_of(*request.param) as system, new_campaign(system, 3) as campaign:
         campaign.start_programs()
         yield campaign
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """The seed with which the same faults come again, and how long each kind was felt."""
+    """Print the seed that reproduces the faults, and the recovery time of each kind of fault."""
     if not _campaigns:
         return
     seconds = defaultdict(list)

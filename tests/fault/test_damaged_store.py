@@ -1,4 +1,4 @@
-"""A store's data is damaged, in files or on Redis, each one elsewhere: `trilogue up` alone brings all back (G2, G8, G11)."""
+"""Each store is damaged at a different location, in files or on Redis. `trilogue up` alone recovers all data (G2, G8, G11)."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ MESSAGES_EACH = 120
 SECTOR_BYTES = 512
 ONE_FRAME = ("flip", "zero", "head")
 A_WHOLE_STORE = ("cut", "delete", "store.json", "index.db")
-"""What only one store at a time may suffer: one whole copy of each frame must be left."""
+"""Damage that only one store at a time may suffer, because one intact copy of each frame must remain."""
 
 
 class Building:
-    """A system, and every message that it has acked."""
+    """A system and every message that it has acked."""
 
     def __init__(self, system: LocalSystem) -> None:
         seed = seed_of_this_run()
@@ -47,7 +47,7 @@ class Building:
             client.drain()
 
     def check(self) -> None:
-        """Lost 0, and soon each store has everything again."""
+        """Assert that no message is lost, and that every store is fully backfilled."""
         with self.client() as client:
             for room, bodies in self.acked.items():
                 assert [message.body for message in client.history(room, limit=len(bodies) + 1)] == bodies
@@ -55,7 +55,7 @@ class Building:
         eventually(lambda: self.system.run("verify").returncode == 0, BACK_S, lambda: self.system.run("verify").stdout)
 
     def damage(self, kinds: tuple[str, ...]) -> None:
-        """One kind of damage to each store, each at another message."""
+        """Apply one kind of damage to each store, each at a different message."""
         bodies = self.random.sample([body for room in self.acked.values() for body in room[:-8] if len(body) > 100], len(kinds))
         stores = self.random.sample(self.system.stores, len(kinds))
         for store, kind, body in zip(stores, kinds, bodies, strict=True):
@@ -89,7 +89,7 @@ def _hurt(log: _Segments, store: Path, kind: str, body: bytes, dice: random.Rand
 
 
 class _Segments(Protocol):
-    """The raw bytes of a store's log, wherever they lie."""
+    """Access to the raw bytes of a store's log on any storage backend."""
 
     def names(self) -> list[str]: ...
     def read(self, name: str) -> bytes: ...
@@ -154,7 +154,7 @@ def building(system: LocalSystem) -> Building:
     return Building(system)
 
 
-def test_each_store_is_damaged_elsewhere_while_it_is_down_and_while_it_runs_and_nothing_is_lost_g2_g11(
+def test_damaging_each_store_at_a_different_location_while_stopped_or_running_loses_nothing_g2_g11(
     building: Building,
 ) -> None:
     system = building.system
@@ -168,7 +168,7 @@ def test_each_store_is_damaged_elsewhere_while_it_is_down_and_while_it_runs_and_
 
 
 @pytest.mark.long
-def test_whatever_is_damaged_on_each_store_comes_back_also_after_a_second_crash_g2_g11(building: Building) -> None:
+def test_every_kind_of_damage_is_repaired_even_after_a_second_crash_g2_g11(building: Building) -> None:
     system, dice = building.system, building.random
     for kind in A_WHOLE_STORE * 2:
         building.write()
@@ -180,13 +180,13 @@ def test_whatever_is_damaged_on_each_store_comes_back_also_after_a_second_crash_
         building.damage((kind, *dice.choices(ONE_FRAME, k=3)))
         system.up()
         if dice.random() < 0.5:
-            system.kill_everything()  # while it refills
+            system.kill_everything()  # This interrupts the backfill.
             system.up()
         building.check()
 
 
 @pytest.mark.long
-def test_verify_repair_leaves_a_stopped_system_whole_and_stopped(building: Building) -> None:
+def test_verify_repair_repairs_a_stopped_system_and_leaves_it_stopped(building: Building) -> None:
     system = building.system
     building.write()
     system.down()

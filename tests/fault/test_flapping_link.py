@@ -1,7 +1,7 @@
-"""A client whose network is up for 2 s and down for 5 s, again and again, under steady sending: all in order, once, and no
-hammering (G4, G5, G10). The short one runs in `make test`; the long one takes five minutes.
+"""A client sends steadily over a link that is repeatedly up for 2 s and down for 5 s (G4, G5, G10).
 
-Real processes, without Ray; the proxy stands between the client and everything else, and counts the connections that are begun.
+Every message must be stored once and in order, and reconnects must back off. The short test runs in `make test`; the long one
+takes five minutes. Both use real processes without Ray, and a proxy in front of the client that counts connection attempts.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PARTITIONS = 1
 
 
 class Report:
-    """What one run came to."""
+    """The results of one run."""
 
     def __init__(self) -> None:
         self.sent: dict[str, list[bytes]] = {session: [] for session in SESSIONS}
@@ -37,7 +37,7 @@ class Report:
 
 
 async def flap(system: BareSystem, outbox: Path, flaps: int, up_s: float, down_s: float) -> Report:
-    """Send steadily while the network comes and goes; then read everything back and compare."""
+    """Send steadily while the link flaps, then read everything back and compare."""
     report = Report()
     with BadNetwork(1) as network:
         fronts = [network.front_of(address) for address in system.addresses]
@@ -62,13 +62,13 @@ async def flap(system: BareSystem, outbox: Path, flaps: int, up_s: float, down_s
                 found: list[bytes] = []
                 while page := await client.history(session, after=len(found), limit=1000):
                     found += [message.body for message in page]
-                assert found == bodies, f"{session}: lost, twice, or out of order"
+                assert found == bodies, f"{session}: lost, duplicated or reordered"
         report.begun = network.begun
     return report
 
 
 async def steadily(client: Client, report: Report) -> None:
-    """One message each 10 ms, to one session after the other."""
+    """Send one message every 10 ms, to each session in rotation."""
     count = 0
     while True:
         session = SESSIONS[count % len(SESSIONS)]
@@ -80,7 +80,7 @@ async def steadily(client: Client, report: Report) -> None:
 
 
 async def watch(client: Client, report: Report) -> None:
-    """What an application would show."""
+    """Record the client state that an application would display."""
     last: ClientState | None = None
     async for state in client.states():
         if last is None or state.standing != last.standing:
@@ -89,7 +89,7 @@ async def watch(client: Client, report: Report) -> None:
 
 
 def judge(report: Report, addresses: int, down_s: float) -> None:
-    """While it was down: the ladder's bound. While it was up: one for each connection that was made."""
+    """Assert that connection attempts stay within the backoff bound while the link is down, and one per connection while up."""
     bound = (report.flaps + 1) * (attempts_max(down_s) + PARTITIONS + addresses)
     print(f"{report}; at most {bound}")
     assert report.flaps < report.begun <= bound
@@ -98,7 +98,7 @@ def judge(report: Report, addresses: int, down_s: float) -> None:
 
 @pytest.fixture
 def system(tmp_path: Path) -> BareSystem:
-    """Three stores and a SessionActor."""
+    """Return a system with three stores and one SessionActor."""
     return BareSystem(tmp_path, stores=3)
 
 
@@ -109,9 +109,7 @@ def started(system: BareSystem) -> BareSystem:
     return system
 
 
-def test_a_link_that_flaps_under_steady_sending_loses_doubles_and_reorders_nothing_g4_g5(
-    system: BareSystem, tmp_path: Path
-) -> None:
+def test_a_flapping_link_causes_no_loss_duplicates_or_reordering_g4_g5(system: BareSystem, tmp_path: Path) -> None:
     with started(system):
         report = asyncio.run(flap(system, tmp_path / "ann.db", flaps=2, up_s=0.7, down_s=2.5))
         judge(report, len(system.addresses), 2.5)
@@ -119,7 +117,7 @@ def test_a_link_that_flaps_under_steady_sending_loses_doubles_and_reorders_nothi
 
 
 @pytest.mark.long
-def test_a_link_that_is_up_2_s_and_down_5_s_for_5_minutes_loses_doubles_and_reorders_nothing_g4_g5(
+def test_a_link_that_flaps_for_5_minutes_causes_no_loss_duplicates_or_reordering_g4_g5(
     system: BareSystem, tmp_path: Path
 ) -> None:
     with started(system):

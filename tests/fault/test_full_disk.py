@@ -1,4 +1,4 @@
-"""A store's disk is full: the spare store takes its place; it serves reads, and is a spare when there is room."""
+"""A store with a full disk is replaced by the spare, keeps serving reads, and becomes a spare once space is freed."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ pytestmark = pytest.mark.long
 MIB = 1 << 20
 DISK_BYTES = 300 * MIB
 JOURNAL_FILE_BYTES = 64 * MIB
-SPARE_BYTES = 20 * MIB  # beyond the first journal file, and not enough for the second one
+SPARE_BYTES = 20 * MIB  # Free space after the first journal file; too little for a second one.
 FULL = "store-2"
 
 
 @pytest.fixture
 def small_disk() -> Iterator[LocalSystem]:
-    """A system, not started yet, one of whose stores has a small file system of its own, nearly full of `ballast`."""
+    """Yield a system, not yet started, in which one store has a small file system that `ballast` nearly fills."""
     system = LocalSystem(1, up_options=("--allow-tmpfs",))
     directory = system.data / FULL
     directory.mkdir(parents=True)
     mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(directory)]
     if os.geteuid() != 0 or subprocess.run(mount, capture_output=True).returncode != 0:
         system.end()
-        pytest.skip("NOT TESTED: a full disk. It takes root, and the right to mount a small tmpfs")
+        pytest.skip("NOT TESTED: a full disk. It requires root and permission to mount a small tmpfs")
     with (directory / "ballast").open("wb") as ballast:
         os.posix_fallocate(ballast.fileno(), 0, DISK_BYTES - JOURNAL_FILE_BYTES - SPARE_BYTES)
     yield system
@@ -57,7 +57,7 @@ def campaign(small_disk: LocalSystem, new_campaign: Callable[[LocalSystem, int],
         yield campaign
 
 
-def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_comes_back_when_there_is_room_g1_g2_g5_g8_g11(
+def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_returns_when_space_is_freed_g1_g2_g5_g8_g11(
     campaign: Campaign,
 ) -> None:
     system = campaign.system
@@ -72,14 +72,14 @@ def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_comes_back_when_t
     eventually(is_full, ACTOR_BOUND_S, f"the disk of {FULL} is full")
     began = campaign.note_fault("a disk is full", SPARE_BOUND_S)
     campaign.probe(began, "a full disk", SPARE_BOUND_S)
-    assert not system.is_well(), "status shows it"
+    assert not system.is_well(), "status must report the full disk"
     members = campaign.owner(0)["members"]
     assert FULL not in members
     assert len(members) == system.copies
     upto = store()["partitions"][0]["committed_upto"]
     assert upto > 0
     other = system.status()["actors"][members[0]]["address"]
-    assert _newest_frames(system, store()["address"], upto) == _newest_frames(system, other, upto), "it serves reads"
+    assert _newest_frames(system, store()["address"], upto) == _newest_frames(system, other, upto), "reads must work"
 
     pid = system.pid_of(FULL)
     system.signal(pid, signal.SIGKILL)
@@ -91,7 +91,7 @@ def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_comes_back_when_t
     eventually(system.is_well, ACTOR_BOUND_S, "all is well when there is space again")
     eventually(lambda: FULL in campaign.owner(0)["spares"], ACTOR_BOUND_S, f"{FULL} is a spare")
     campaign.kill_actor(campaign.random.choice(campaign.owner(0)["members"]))
-    assert FULL in campaign.owner(0)["members"], "it is the only spare that there was"
+    assert FULL in campaign.owner(0)["members"], "the recovered store was the only spare"
     campaign.rest()
     campaign.judged()
     assert system.verify()["ok"]

@@ -1,4 +1,4 @@
-"""The conformance suite of Durable Streams, its official client, and unread counts, on a real system that is being hurt."""
+"""The Durable Streams conformance suite, its official client and unread counts, on a real system while processes are killed."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def node(*arguments: str, **options: Any) -> subprocess.Popen[str]:
 
 
 def kill(system: LocalSystem, partition: int, role: str = "session") -> None:
-    """`kill -9` of the partition's writer, or of one of its stores; wait until it is back, as a spare one."""
+    """`kill -9` the partition's writer or one of its stores, and wait until it has restarted as a spare."""
     eventually(lambda: system.is_well() and not system.lacks(), COMMAND_TIMEOUT_S, "all is well")
     owner = eventually(lambda: system.owner_of(partition), COMMAND_TIMEOUT_S, "it has a writer")
     name = owner["name"] if role == "session" else owner["members"][0]
@@ -68,7 +68,7 @@ def kill(system: LocalSystem, partition: int, role: str = "session") -> None:
 
 
 def suite(system: LocalSystem, gateway: LocalGateway, names: set[str], *, kills: bool = False) -> dict[str, str]:
-    """Run these tests: {name: why it has not passed; empty if it has}."""
+    """Run these conformance tests. Return {name: failure reason}, with an empty reason for a pass."""
     report, chosen = system.root / "conformance.json", f"^({'|'.join(map(re.escape, names))})$"
     options = "run", "--reporter=json", f"--outputFile={report}", "--testTimeout=600000", "-t", chosen
     with node("node_modules/vitest/vitest.mjs", *options, env=os.environ | {"GATEWAY": gateway.url}) as process:
@@ -83,10 +83,10 @@ def suite(system: LocalSystem, gateway: LocalGateway, names: set[str], *, kills:
     return {name: found[name] for name in names}
 
 
-def test_the_listed_tests_of_the_suite_pass_and_no_other_one(system: LocalSystem, gateway: LocalGateway) -> None:
+def test_exactly_the_listed_conformance_tests_pass(system: LocalSystem, gateway: LocalGateway) -> None:
     found = suite(system, gateway, {*LISTED})
     assert {name for name, why in found.items() if not why} <= PASSING
-    for _ in range(TRIES):  # the suite has waits of its own, down to 100 ms: a slow machine misses some
+    for _ in range(TRIES):  # The suite has its own timeouts, as short as 100 ms, which a slow machine can miss.
         if failed := {name for name in PASSING if found[name]}:
             found |= suite(system, gateway, failed)
     assert {name: found[name] for name in PASSING if found[name]} == {}
@@ -97,7 +97,7 @@ def test_the_suite_passes_while_writers_are_killed_g1_g3_g5_g7(system: LocalSyst
     assert {name: why for name, why in suite(system, gateway, PASSING, kills=True).items() if why} == {}
 
 
-def test_the_official_client_loses_and_doubles_nothing_in_failovers_g4_g5_g7(
+def test_the_official_client_loses_and_duplicates_nothing_in_failovers_g4_g5_g7(
     system: LocalSystem, gateway: LocalGateway
 ) -> None:
     [session], pipes = system.sessions_of(0, 1), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -127,7 +127,7 @@ def insist(http: httpx.Client, method: str, path: str, **more: Any) -> httpx.Res
 
 
 @pytest.mark.parametrize(("sessions", "kills"), [(300, 4), pytest.param(10_000, 20, marks=pytest.mark.long)])
-def test_unread_is_exact_while_writers_stores_and_the_gateway_are_killed_g2_g5(
+def test_unread_counts_are_exact_while_writers_stores_and_the_gateway_are_killed_g2_g5(
     system: LocalSystem, gateway: LocalGateway, sessions: int, kills: int
 ) -> None:
     heads, dice, over = {f"{sessions}/{k}": 1 for k in range(sessions)}, random.Random(1), threading.Event()
@@ -163,5 +163,5 @@ def test_unread_is_exact_while_writers_stores_and_the_gateway_are_killed_g2_g5(
                     kill(system, number % 2, role)
         finally:
             over.set()
-        print(f"{using.result()} answers were exact")
+        print(f"{using.result()} unread counts were exact")
         assert client.unread(member) == {name: head - positions[name] for name, head in heads.items()}

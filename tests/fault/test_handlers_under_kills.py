@@ -1,4 +1,4 @@
-"""Workers, SessionActors and stores are killed and stopped while messages come: each counts once, and so does each send."""
+"""Workers, SessionActors and stores are killed and paused under load. Each event and each send takes effect exactly once."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from trilogue.cluster import App
 from trilogue.cluster.asking import locate
 
 PARTITIONS = 2
-SEATS = ((0, 2), (1, 2), (0, 0))  # the last one is a rival
+SEATS = ((0, 2), (1, 2), (0, 0))  # The last worker competes for all partitions.
 BURST = 60
 GAP_S = 0.3
 
 
 class Diarist:
-    """One worker, which is started again whenever it is killed."""
+    """A worker process that is restarted whenever it is killed."""
 
     def __init__(self, system: LocalSystem, place: int, places: int) -> None:
         words = ",".join(locate(None, system.data).addresses), system.data / "token", system.root / "steps", place, places
@@ -55,7 +55,7 @@ class Diarist:
         os.kill(self._pid, signal.SIGCONT)
 
     def close(self) -> None:
-        assert self._process.poll() is None, "a worker has ended by itself"
+        assert self._process.poll() is None, "a worker exited unexpectedly"
         os.killpg(self._process.pid, signal.SIGKILL)
         self._process.communicate()
 
@@ -63,7 +63,7 @@ class Diarist:
 @pytest.mark.parametrize(
     ("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), pytest.param(3_000, 200, 40, 20, marks=pytest.mark.long)]
 )
-def test_each_state_is_the_fold_of_its_session_no_send_is_lost_or_doubled_and_no_step_changes_g5(
+def test_states_match_their_sessions_sends_are_stored_once_and_step_results_never_change_g5(
     sessions: int, kills: int, stops: int, actors: int
 ) -> None:
     print(f"TRILOGUE_FAULT_SEED={(seed := seed_of_this_run())}")
@@ -86,7 +86,7 @@ def test_each_state_is_the_fold_of_its_session_no_send_is_lost_or_doubled_and_no
 
 
 async def hurt(fault: str, system: LocalSystem, workers: list[Diarist], client: Client, names: list[str], dice: Random) -> None:
-    """Send a burst of messages, and let the fault come while they are handled."""
+    """Send a burst of messages, and inject the fault while they are being handled."""
     while not (running := [one for one in workers if not one.is_stopped]):  # noqa: ASYNC110
         await asyncio.sleep(GAP_S)
     victim = await asyncio.to_thread(actor_to_kill, system, fault, dice) if fault in ("session", "store") else 0
@@ -103,14 +103,14 @@ async def hurt(fault: str, system: LocalSystem, workers: list[Diarist], client: 
 
 
 def actor_to_kill(system: LocalSystem, role: str, dice: Random) -> int:
-    """The process of a partition's writer, or of one of its stores."""
+    """Return the process id of a partition's writer, or of one of its stores."""
     partition = dice.randrange(PARTITIONS)
     owner = eventually(lambda: system.is_well() and system.owner_of(partition), COMMAND_TIMEOUT_S, "all actors are back")
     return system.pid_of(owner["name"] if role == "session" else dice.choice(owner["members"]))
 
 
 async def judged(system: LocalSystem, client: Client, names: list[str]) -> list[str]:
-    """What is still wrong after a long time. Until then it may be that something is only not done yet."""
+    """Return the anomalies that remain at the deadline. Earlier anomalies may just be unfinished work."""
     app, clock = App(GROUP), asyncio.get_running_loop().time
     app.on("s-*")(print)
     deadline = clock() + COMMAND_TIMEOUT_S
@@ -125,7 +125,7 @@ async def judged(system: LocalSystem, client: Client, names: list[str]) -> list[
         diaries = {name: (await app.state(client, name)).get("entries", []) for name in names}
         messages = {name: await client.history(name, limit=10**6) for name in (*names, *TARGETS)}
         lines = (system.root / "steps").read_text().splitlines()
-        steps = [json.loads(line) for line in lines if line.endswith("]")]  # a kill may cut a line
+        steps = [json.loads(line) for line in lines if line.endswith("]")]  # A kill may truncate a line.
         found = anomalies_of(GROUP, diaries, messages, steps)
         if not found or clock() > deadline:
             events, sends = sum(map(len, diaries.values())), sum(len(messages[name]) for name in TARGETS)

@@ -1,6 +1,6 @@
-"""Bad connections on the ports of a writer and of a store, while a good client sends. Its p99 is printed (`-s`).
+"""Misbehaving connections to a writer and a store do not affect a normal client, whose p99 latency is printed (`-s`).
 
-Run as a program, this file is the intruder.
+Run as a program, this file opens the misbehaving connections.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ async def intrude(token: str, tls: str, *addresses: str) -> None:
         while len(half_open) < HALF_OPEN:
             half_open.append(socket.create_connection(split_address(addresses[0])))
             half_open[-1].send(hello[: 20 * (number % 3)])
-        if number % 10 == 0:  # before the actor ends it
+        if number % 10 == 0:  # Close some connections before the actor does.
             half_open.popleft().close()
         with contextlib.suppress(ConnectionError), socket.create_connection(split_address(address)) as bad:
             bad.send(said)
@@ -56,7 +56,7 @@ async def intrude(token: str, tls: str, *addresses: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_bad_and_half_open_connections_and_a_client_that_never_reads_harm_nobody_g11(tmp_path: Path, has_tls: bool) -> None:
+def test_invalid_half_open_and_never_reading_connections_do_not_affect_other_clients_g11(tmp_path: Path, has_tls: bool) -> None:
     tls = str(issue(tmp_path)) if has_tls else ""
 
     async def waits_s(client: Client, goes_on: Callable[[int], bool]) -> list[float]:
@@ -74,7 +74,7 @@ def test_bad_and_half_open_connections_and_a_client_that_never_reads_harm_nobody
             print(new_token(system.token, Rights("eve", read=["*"])), file=intruder.stdin, flush=True)
             assert intruder.stdout.readline() == "ready\n"
             beside, between = list[float](), list[float]()
-            while intruder.poll() is None:  # in turn: a machine's speed changes within seconds
+            while intruder.poll() is None:  # Alternate the measurements, because the machine's speed varies within seconds.
                 beside += await waits_s(client, lambda count: count < 3 * TURN and intruder.poll() is None)
                 intruder.send_signal(signal.SIGSTOP)
                 try:

@@ -1,6 +1,6 @@
-"""`kill -9` of each kind of actor and of everything, a pause, a lost disk, under load: lost 0, duplicated 0, reordered 0.
+"""No message is lost, duplicated or reordered under load when actors are killed or paused, or a disk is lost.
 
-One of each kind, on one system (`make shortfaults`). `make fault` does more (``test_long_campaigns``).
+This file injects one fault of each kind into one system (`make shortfaults`). `make fault` runs more (``test_long_campaigns``).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from local_system.redis_system import RedisSystem
 
 
 @pytest.mark.parametrize("kind", ["session", "store", "supervisor"])
-def test_kill_9_of_an_actor_under_load_loses_doubles_and_reorders_nothing_g2_g3_g4_g5_g6_g7_g11(
+def test_killing_an_actor_under_load_causes_no_loss_duplicates_or_reordering_g2_g3_g4_g5_g6_g7_g11(
     campaign: Campaign, kind: str
 ) -> None:
     campaign.until_acked(100)
@@ -26,19 +26,19 @@ def test_kill_9_of_an_actor_under_load_loses_doubles_and_reorders_nothing_g2_g3_
     campaign.check()
 
 
-def test_a_paused_writer_is_replaced_and_gets_nothing_acked_when_it_goes_on_g2_g3_g5_g9_g11(campaign: Campaign) -> None:
+def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed_g2_g3_g5_g9_g11(campaign: Campaign) -> None:
     campaign.until_acked(50)
     pause_owner(campaign, 0)
     campaign.check()
 
 
-def test_a_store_whose_directory_is_deleted_is_replaced_and_made_anew_g1_g2_g11(campaign: Campaign) -> None:
+def test_a_store_whose_directory_is_deleted_is_replaced_and_recreated_g1_g2_g11(campaign: Campaign) -> None:
     campaign.until_acked(50)
     campaign.delete_store(campaign.victim("store"))
     campaign.check()
 
 
-def test_kill_9_of_everything_at_once_under_load_loses_doubles_and_reorders_nothing_g2_g3_g4_g5_g10_g11(
+def test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reordering_g2_g3_g4_g5_g10_g11(
     campaign: Campaign,
 ) -> None:
     campaign.until_acked(100)
@@ -46,7 +46,7 @@ def test_kill_9_of_everything_at_once_under_load_loses_doubles_and_reorders_noth
     campaign.check()
 
 
-def test_kill_9_of_a_sender_loses_nothing_that_its_outbox_holds_g4_g5_g10(campaign: Campaign) -> None:
+def test_killing_a_sender_loses_no_message_in_its_outbox_g4_g5_g10(campaign: Campaign) -> None:
     for name in ("alice", "gateway"):
         campaign.until_acked(100)
         campaign.kill_program(name)
@@ -61,10 +61,10 @@ def test_after_all_kills_verify_finds_nothing_and_down_leaves_nothing_but_the_da
     assert report["counts"]["messages"] >= len({ack.mark for ack in history.acked})
 
 
-def test_the_checker_finds_what_was_done_to_a_copy_of_this_very_run(campaign: Campaign, tmp_path: Path) -> None:
-    """The net is no hole: each break is made in a real run's journals, with every CRC in order, and must be found."""
+def test_the_checker_detects_corruption_injected_into_a_copy_of_the_journals(campaign: Campaign, tmp_path: Path) -> None:
+    """Validate the checker: each corruption is applied to this run's real journals, with valid CRCs, and must be detected."""
     if isinstance(campaign.system, RedisSystem):
-        pytest.skip("what is broken here are journals in files")
+        pytest.skip("this test can only corrupt journals in files")
     campaign.finish()
     history, stores = campaign.judged(), campaign.system.stores
     rewriting, session = Rewriting(stores), campaign.sessions[0]
@@ -76,7 +76,7 @@ def test_the_checker_finds_what_was_done_to_a_copy_of_this_very_run(campaign: Ca
     first, second = [seqs[one.mark] for one in lane if one.mark in seqs][3:5]
 
     def found(name: str, change: dict[Path, Change]) -> set[Kind]:
-        """What the checker finds when these stores were changed."""
+        """Return the anomaly kinds that the checker finds after these changes to the stores."""
         return {one.kind for one in campaign.anomalies(history, rewriting.copies(tmp_path / name, change))}
 
     assert found("same", dict.fromkeys(stores, list)) == set()
@@ -91,7 +91,7 @@ def test_the_checker_finds_what_was_done_to_a_copy_of_this_very_run(campaign: Ca
     assert {Kind.MADE_UP, Kind.LOST} <= found("changed", dict.fromkeys(stores, changed))
 
 
-def test_the_checker_finds_what_was_done_to_a_copy_of_this_very_history(campaign: Campaign) -> None:
+def test_the_checker_detects_corruption_injected_into_a_copy_of_the_history(campaign: Campaign) -> None:
     campaign.finish()
     history, stores = campaign.judged(), campaign.system.stores
     reading = next(one for one in history.readings if one.reader == "memory.1")

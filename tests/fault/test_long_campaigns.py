@@ -1,6 +1,6 @@
-"""The long campaigns (`make fault`): every kind of fault ten times or more, on one system, under load.
+"""The long campaigns (`make fault`): every kind of fault ten times or more, on one system under load.
 
-After each test, everything is read back and judged, from the first message on. `TRILOGUE_FAULT_SEED` repeats the choices.
+After each test, all messages are read back and checked. Set `TRILOGUE_FAULT_SEED` to reproduce a run.
 """
 
 from __future__ import annotations
@@ -25,37 +25,37 @@ KILLS_OF_EVERYTHING = 20
 
 @pytest.fixture(autouse=True)
 def _judged_in_the_end(campaign: Campaign) -> Iterator[None]:
-    """Whatever a test did: nothing may be wrong afterwards."""
+    """Check the whole history after each test."""
     yield
     campaign.check()
 
 
 @pytest.mark.parametrize("kind", ["session", "store", "supervisor"])
-def test_ten_kills_of_each_kind_of_actor_g2_g3_g4_g5_g11(campaign: Campaign, kind: str) -> None:
+def test_ten_kills_of_each_kind_of_actor_lose_nothing_g2_g3_g4_g5_g11(campaign: Campaign, kind: str) -> None:
     for _ in range(KILLS):
         campaign.until_acked(campaign.random.randrange(200))
         campaign.kill_actor(campaign.victim(kind))
 
 
-def test_five_kills_of_a_sender_whose_successor_sends_what_its_outbox_holds_g4_g5_g10(campaign: Campaign) -> None:
+def test_a_sender_killed_five_times_resends_its_outbox_after_each_restart_g4_g5_g10(campaign: Campaign) -> None:
     for _ in range(KILLS // 2):
         campaign.until_acked(campaign.random.randrange(200))
         campaign.kill_program(campaign.random.choice(["alice", "gateway", "memory"]))
 
 
-def test_several_actors_killed_in_one_instant_come_back_g2_g5_g11(campaign: Campaign) -> None:
+def test_several_actors_killed_simultaneously_recover_g2_g5_g11(campaign: Campaign) -> None:
     for count in (2, 3, None):
         campaign.until_acked(campaign.random.randrange(100))
         actors = sorted(campaign.system.status()["actors"])
         campaign.kill_actors(campaign.random.sample(actors, count or len(actors)))
 
 
-def test_an_actor_killed_again_as_soon_as_it_is_back_g2_g5_g9_g11(campaign: Campaign) -> None:
+def test_an_actor_killed_again_during_its_restart_recovers_g2_g5_g9_g11(campaign: Campaign) -> None:
     for kind in ("session", "store"):
         kill_newborn(campaign, campaign.victim(kind))
 
 
-def test_directories_of_stores_are_deleted_one_after_another_and_filled_up_again_g1_g2_g11(campaign: Campaign) -> None:
+def test_store_directories_deleted_one_after_another_are_backfilled_g1_g2_g11(campaign: Campaign) -> None:
     deleted = 0
     for _ in range(4):
         campaign.until_acked(campaign.random.randrange(200))
@@ -67,12 +67,12 @@ def test_directories_of_stores_are_deleted_one_after_another_and_filled_up_again
 
 
 @pytest.mark.parametrize("process", ["raylet", "gcs_server"])
-def test_a_dead_part_of_ray_is_mended_by_up_g2_g5_g11(campaign: Campaign, process: str) -> None:
+def test_up_recovers_from_a_killed_ray_process_g2_g5_g11(campaign: Campaign, process: str) -> None:
     campaign.until_acked(50)
     campaign.kill_part_of_ray(process)
 
 
-def test_a_paused_writer_is_replaced_and_gets_nothing_acked_when_it_goes_on_g2_g3_g5_g9_g11(campaign: Campaign) -> None:
+def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed_g2_g3_g5_g9_g11(campaign: Campaign) -> None:
     for partition in (0, 1):
         campaign.until_acked(50)
         pause_owner(campaign, partition)
@@ -85,19 +85,19 @@ def test_a_paused_store_is_replaced_and_becomes_a_spare_g1_g2_g5_g11(campaign: C
 
 
 @pytest.mark.parametrize("kill_it", [False, True])
-def test_stores_whose_logs_end_differently_are_made_equal_g1_g2_g3_g5(campaign: Campaign, kill_it: bool) -> None:
+def test_diverged_replica_logs_are_reconciled_g1_g2_g3_g5(campaign: Campaign, kill_it: bool) -> None:
     for _ in range(2):
         campaign.until_acked(50)
         diverge(campaign, kill_it)
 
 
-def test_a_reader_and_sender_that_was_paused_misses_nothing_g3_g7(campaign: Campaign) -> None:
+def test_a_paused_client_misses_no_message_g3_g7(campaign: Campaign) -> None:
     campaign.until_acked(50)
     pause_program(campaign, "memory", others_ack=1500)
 
 
-def test_no_spare_pushes_a_living_writer_out_and_a_cut_off_one_gets_nothing_acked_g2_g3_g5_g9_g11(campaign: Campaign) -> None:
-    """A writer that the Supervisor does not know, and whose way to each store can be cut."""
+def test_spares_do_not_depose_a_live_writer_and_an_isolated_writer_acks_nothing_g2_g3_g5_g9_g11(campaign: Campaign) -> None:
+    """The writer is unknown to the Supervisor, and its link to each store can be cut."""
     system = campaign.system
     seed = campaign.random.randrange(1 << 32)
     with contextlib.ExitStack() as stack:
@@ -115,7 +115,7 @@ def test_no_spare_pushes_a_living_writer_out_and_a_cut_off_one_gets_nothing_acke
         eventually(lambda: _gave_up(system.status()), ACTOR_BOUND_S, "a spare has tried to take it over, and has given up")
         campaign.until_acked(100)
         rival.let_the_owner_go_on()
-        assert rival.status()["epoch"] == rival.epoch, "it was not disturbed"
+        assert rival.status()["epoch"] == rival.epoch, "the live writer must not be deposed"
 
         cut_off = campaign.random.choice(rival.members())
         began = campaign.note_fault("the writer's way to a store is cut", SPARE_BOUND_S)
@@ -133,7 +133,7 @@ def test_no_spare_pushes_a_living_writer_out_and_a_cut_off_one_gets_nothing_acke
         assert silent not in rival.members()
         networks[silent].be_silent(False)
         campaign.until_acked(100)
-        assert rival.status()["epoch"] == rival.epoch, "it is still the same writer"
+        assert rival.status()["epoch"] == rival.epoch, "the writer must not have changed"
 
         began = campaign.note_fault("the writer's way to all stores is cut", SPARE_BOUND_S)
         for network in networks.values():
@@ -148,11 +148,11 @@ def test_no_spare_pushes_a_living_writer_out_and_a_cut_off_one_gets_nothing_acke
 
 
 def _gave_up(status: dict[str, Any]) -> bool:
-    """Whether a SessionActor has been told that the writer which it was to replace is alive."""
+    """Return whether a SessionActor abandoned a takeover because the current writer is alive."""
     return any("alive" in one.get("gave_up", "") for one in status["actors"].values())
 
 
-def test_cut_connections_swallowed_acks_delays_and_silence_on_the_way_to_a_client_g4_g5_g6_g7(campaign: Campaign) -> None:
+def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls_g4_g5_g6_g7(campaign: Campaign) -> None:
     with BadNetwork(campaign.random.randrange(1 << 32)) as network:
         fronts = [network.front_of(address) for address in campaign.system.run_file()["addresses"]]
         where = {"address": ",".join(fronts), "token": campaign.system.token}
@@ -197,8 +197,10 @@ def test_cut_connections_swallowed_acks_delays_and_silence_on_the_way_to_a_clien
         campaign.pour()
 
 
-def test_everything_is_killed_twenty_times_in_a_row_while_members_change_g1_g2_g3_g4_g5_g10_g11(campaign: Campaign) -> None:
-    """A membership change *during* another fault. Just before, a store is killed, paused or emptied."""
+def test_killing_all_processes_twenty_times_during_replica_changes_loses_nothing_g1_g2_g3_g4_g5_g10_g11(
+    campaign: Campaign,
+) -> None:
+    """Each kill interrupts a membership change, which is triggered by killing, pausing or emptying a store."""
     system, rng = campaign.system, campaign.random
     for kill in range(KILLS_OF_EVERYTHING):
         campaign.until_acked(rng.randrange(150))
@@ -206,7 +208,7 @@ def test_everything_is_killed_twenty_times_in_a_row_while_members_change_g1_g2_g
         store = campaign.victim("store")
         pid = system.pid_of(store)
         if what == "delete" and campaign.may_lose(store):
-            campaign.until_whole()  # one intact copy is left, even if the next one dies before it is filled
+            campaign.until_whole()  # Keep one intact copy, even if the next store dies before it is backfilled.
             system.delete_directory(store)
         elif what == "writer":
             system.signal(int(campaign.owner(0)["pid"]), signal.SIGKILL)
@@ -218,7 +220,7 @@ def test_everything_is_killed_twenty_times_in_a_row_while_members_change_g1_g2_g
             campaign.check()
 
 
-def test_after_all_of_it_verify_finds_nothing_g1_g2_g3(campaign: Campaign) -> None:
+def test_verify_finds_no_problem_after_all_campaigns_g1_g2_g3(campaign: Campaign) -> None:
     campaign.rest()
     report = campaign.system.verify()
     assert report["counts"]["messages"] > 0

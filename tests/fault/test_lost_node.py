@@ -1,4 +1,4 @@
-"""A Ray node dies with all that runs on it: its store and its SessionActor are replaced before Ray has noticed."""
+"""When a Ray node dies, its store and its SessionActor are replaced before Ray detects the failure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from local_system.waiting import eventually
 pytestmark = pytest.mark.long
 
 PARTITIONS, NODES = 2, 4
-BACK_S = 600.0  # Ray needs 14 s to notice, and then starts the actors elsewhere
+BACK_S = 600.0  # Ray takes 14 s to detect the failure, and then restarts the actors elsewhere.
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def test_the_store_and_the_session_actor_of_a_lost_node_are_replaced_g1_g2_g3_g4
     spared = {system.head().pid, system.node_of("supervisor").pid}
     stores = {name for name in actors if name.startswith("store")}
     assert len({places[name] for name in stores}) == len(stores) == NODES
-    assert len({places[name] for name in set(actors) - stores}) == 2 * PARTITIONS == NODES, "neighbours share a node"
+    assert len({places[name] for name in set(actors) - stores}) == 2 * PARTITIONS == NODES, "two SessionActors share a node"
 
     owners = {partition: campaign.owner(partition) for partition in range(PARTITIONS)}
     members = {name for owner in owners.values() for name in owner["members"]}

@@ -1,5 +1,5 @@
-"""Stores whose directories are gone for good: one, which heals by itself, and a majority of those that keep the
-register, which `trilogue rescue` brings back (G2, G8, G11)."""
+"""Permanent loss of stores. Losing one heals automatically; losing the metadata quorum needs `trilogue rescue` (G2, G8,
+G11)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def read(system: LocalSystem) -> list[str]:
 
 
 def lose(system: LocalSystem, *stores: str) -> None:
-    """Their processes are killed and their directories removed, before Ray can start them again."""
+    """Kill these stores and delete their directories before Ray can restart them."""
     pids = [system.pid_of(store) for store in stores]
     for pid in pids:
         system.signal(pid, signal.SIGKILL)
@@ -52,11 +52,11 @@ def register(system: LocalSystem) -> dict[str, Any]:
 
 
 def is_whole(system: LocalSystem) -> bool:
-    """Whether everything is open, and the register is kept by three that have their memory."""
+    """Return whether all partitions are open and the register has three voters with intact state."""
     return system.is_well() and len(register(system)["answering"]) == 3
 
 
-def test_the_register_moves_by_itself_from_lost_stores_one_after_another_g2_g11(system: LocalSystem) -> None:
+def test_voters_lost_one_after_another_are_replaced_automatically_g2_g11(system: LocalSystem) -> None:
     send(system, *TEXTS)
     assert system.status()["may_lose"] == {"acks": {"at_once": 1, "in_turn": 1}, "register": {"at_once": 1, "in_turn": 2}}
     for store in ("store-2", "store-3", "store-1"):
@@ -76,7 +76,7 @@ def test_the_register_moves_by_itself_from_lost_stores_one_after_another_g2_g11(
     assert system.verify()["ok"]
 
 
-def test_a_lost_majority_is_rescued_while_it_runs_g2_g8_g11(system: LocalSystem) -> None:
+def test_rescue_recovers_from_quorum_loss_in_a_running_system_g2_g8_g11(system: LocalSystem) -> None:
     send(system, *TEXTS)
     refused = system.run("rescue", "--lost", "store-2", "--yes")
     assert refused.returncode == 1
@@ -102,7 +102,7 @@ def test_a_lost_majority_is_rescued_while_it_runs_g2_g8_g11(system: LocalSystem)
     assert "nothing to rescue" in system.run("rescue", "--yes").stderr
 
 
-def test_a_majority_that_was_lost_while_it_was_down_is_named_by_up_and_rescued_g2_g8_g11(system: LocalSystem) -> None:
+def test_quorum_loss_in_a_stopped_system_is_reported_by_up_and_fixed_by_rescue_g2_g8_g11(system: LocalSystem) -> None:
     send(system, *TEXTS)
     system.down()
     for store in ("store-1", "store-2"):

@@ -1,4 +1,4 @@
-"""Machines are lost, come back, and get other addresses: nothing that was acked is lost, and nobody has to do anything."""
+"""Machines fail, return and change addresses. No acked message is lost, and no operator action is needed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.long
 COUNT = 3
 CUT_S = 30.0
 AWAY_S = 15.0
-STALL_S = 2.0  # of a longer one, the logs are shown
+STALL_S = 2.0  # The logs are printed for any longer stall.
 ROUNDS = int(os.environ.get("TRILOGUE_ROUNDS", "1"))
 LABEL = ("--labels", "disk=ssd")
 
@@ -39,13 +39,15 @@ def machines() -> Iterator[Machines]:
 
 
 def copies_are_apart(machines: Machines, watcher: int = 1) -> bool:
-    """Whether all actors are open, and any machine may be lost: none has two copies of a partition, two votes of the
-    register, or more SessionActors than there are spare ones."""
+    """Return whether all actors are open and the system can survive the loss of any one machine.
+
+    No machine may have two copies of a partition, two voters, or more SessionActors than there are spares.
+    """
     status = machines.status(watcher)
     if not status or status["missing"]:
         return False
     if any(len(one["stores"]) + len(one["spares"]) < len(status["stores"]) for one in status["partitions"]):
-        return False  # a store that is back still reads its log
+        return False  # A restarted store is still replaying its log.
     sessions = Counter(one["address"].rpartition(":")[0] for one in status["actors"].values() if one["role"] == "session")
     if max(sessions.values()) > len(status["spare_sessions"]):
         return False
@@ -54,7 +56,7 @@ def copies_are_apart(machines: Machines, watcher: int = 1) -> bool:
     return all(len({at.get(name, "") for name in group} - {""}) == COUNT for group in groups)
 
 
-def test_any_machine_but_the_head_may_be_lost_and_copies_spread_again_when_it_is_back_g1_g2_g3_g4_g5_g11(
+def test_any_machine_but_the_head_may_fail_and_copies_spread_again_when_it_returns_g1_g2_g3_g4_g5_g11(
     machines: Machines,
 ) -> None:
     assert copies_are_apart(machines)
@@ -70,8 +72,8 @@ def test_any_machine_but_the_head_may_be_lost_and_copies_spread_again_when_it_is
     assert judged["messages"] > 0
 
 
-def test_a_machine_is_drained_under_load_also_that_of_the_supervisor_and_used_again_g1_g2_g3_g5(machines: Machines) -> None:
-    """G1, G2: each drained machine is really empty: without power it is missed by nobody."""
+def test_any_machine_including_the_supervisors_can_be_drained_under_load_and_reused_g1_g2_g3_g5(machines: Machines) -> None:
+    """G1, G2: a drained machine holds nothing, so powering it off has no effect."""
     sender = Sender(machines, 1)
     for leaves in (1, 2, 3) * ROUNDS:
         address = machines.addresses[leaves]
@@ -85,7 +87,7 @@ def test_a_machine_is_drained_under_load_also_that_of_the_supervisor_and_used_ag
         if leaves == 3:
             machines.off(leaves)
             sender.until_acked()
-            assert machines.status(1)["missing"] == [], "nobody misses it"
+            assert machines.status(1)["missing"] == [], "a drained machine must not be reported as missing"
             machines.on(leaves)
             machines.start_ray(leaves)
         machines.trilogue(1, "drain", "--undo", address)
@@ -93,7 +95,7 @@ def test_a_machine_is_drained_under_load_also_that_of_the_supervisor_and_used_ag
     assert sender.judge()["wrong"] == []
 
 
-def test_a_pulled_cable_is_a_lost_machine_and_status_tells_the_truth_meanwhile_g1_g2_g3_g4_g5_g9_g11(
+def test_a_disconnected_machine_is_treated_as_lost_and_status_reports_it_g1_g2_g3_g4_g5_g9_g11(
     machines: Machines,
 ) -> None:
     senders = {machine: Sender(machines, machine) for machine in (1, 2)}
@@ -106,7 +108,7 @@ def test_a_pulled_cable_is_a_lost_machine_and_status_tells_the_truth_meanwhile_g
 
 
 def pull_cable(machines: Machines, lost: int, watcher: int, sender: Sender) -> None:
-    """For half a minute, which is long enough that everybody notices it."""
+    """Disconnect a machine for half a minute, long enough for every failure detector to fire."""
     on_it = actors_on(machines, lost)
     sender.ask("fast")
     sender.waits()
@@ -116,12 +118,12 @@ def pull_cable(machines: Machines, lost: int, watcher: int, sender: Sender) -> N
     eventually(lambda: set(machines.status(watcher)["missing"]) == on_it, COMMAND_TIMEOUT_S, lambda: f"missing: {on_it}")
     time.sleep(max(0.0, CUT_S - (time.monotonic() - pulled)))
     machines.heal(lost)
-    sender.ask("slow")  # Ray needs the processors now
+    sender.ask("slow")  # Leave CPU time for Ray.
     print(f"cable {lost} pulled for {time.monotonic() - pulled:.0f} s: the longest wait for an ack was {waited_s:.1f} s")
 
     def is_well() -> bool:
         for machine in machines.addresses:
-            if not machines.has_ray(machine):  # Ray may have ended the node
+            if not machines.has_ray(machine):  # Ray may have stopped the node.
                 machines.start_ray(machine)
         return copies_are_apart(machines)
 
@@ -134,7 +136,7 @@ def actors_on(machines: Machines, machine: int) -> set[str]:
 
 
 @pytest.mark.parametrize("kind", ["machines", "machines_with_redis"])
-def test_all_machines_come_back_under_other_addresses_and_one_up_from_any_of_them_brings_everything_back_g2_g11(
+def test_one_up_on_any_machine_recovers_after_all_machines_change_address_g2_g11(
     kind: str, request: pytest.FixtureRequest
 ) -> None:
     machines: Machines = request.getfixturevalue(kind)
@@ -152,7 +154,7 @@ def test_all_machines_come_back_under_other_addresses_and_one_up_from_any_of_the
     assert machines.status(1) == machines.status(2) == {}
 
 
-def test_a_backup_that_was_taken_under_load_is_whole_on_other_machines_g2_g3(machines: Machines) -> None:
+def test_a_backup_taken_under_load_is_restored_completely_on_other_machines_g2_g3(machines: Machines) -> None:
     sender = Sender(machines, 1)
     acked = sender.ask("acked")["acked"]
     machines.trilogue(2, "backup", "--to", str(machines.root / "disk" / "backup"))
@@ -171,7 +173,7 @@ def test_a_backup_that_was_taken_under_load_is_whole_on_other_machines_g2_g3(mac
     assert json.loads(machines.trilogue(1, "send", "machine-1-0", "after", "--json"))["seq"] > acked > 0
 
 
-def test_a_machine_that_was_away_while_the_token_was_exchanged_gets_the_new_one_g2_g11(machines: Machines) -> None:
+def test_a_machine_that_was_offline_during_token_rotation_gets_the_new_token_g2_g11(machines: Machines) -> None:
     files = [machines.root / "disks" / str(machine) / "data" / "token" for machine in machines.addresses]
     old = files[0].read_text()
     machines.trilogue(1, "send", "room", "before")
@@ -187,7 +189,7 @@ def test_a_machine_that_was_away_while_the_token_was_exchanged_gets_the_new_one_
     assert {event["machine"] for event in events} == {*machines.addresses.values()}
 
 
-def test_a_machine_that_is_gone_for_good_holds_up_no_start_g11(machines: Machines) -> None:
+def test_a_permanently_lost_machine_does_not_block_startup_g11(machines: Machines) -> None:
     machines.trilogue(1, "send", "room", "before")
     machines.off(3)
     machines.trilogue(1, "down")
@@ -195,7 +197,7 @@ def test_a_machine_that_is_gone_for_good_holds_up_no_start_g11(machines: Machine
     assert "stored on 3 stores on 2 machines" in machines.trilogue(1, "send", "room", "after")
 
 
-def test_only_nodes_that_have_what_was_asked_for_are_used_and_others_are_emptied_g1_g2_g3_g5() -> None:
+def test_only_nodes_that_match_the_placement_options_are_used_and_others_are_drained_g1_g2_g3_g5() -> None:
     with Machines(4) as machines:
         machines.start_ray(1)
         for machine in (2, 3, 4):
@@ -216,14 +218,14 @@ def test_only_nodes_that_have_what_was_asked_for_are_used_and_others_are_emptied
 
 
 def places_of(machines: Machines, watcher: int) -> set[str]:
-    """The machines that have actors."""
+    """Return the machines that host actors."""
     return {one["address"].rpartition(":")[0] for one in machines.status(watcher)["actors"].values()}
 
 
-def test_a_running_system_gets_five_copies_and_three_again_and_any_machine_may_be_lost_g1_g2_g3_g5_g11(
+def test_copies_change_from_three_to_five_and_back_online_and_any_machine_may_fail_g1_g2_g3_g5_g11(
     machines: Machines,
 ) -> None:
-    """With five copies on three machines, two are lost at once."""
+    """With five copies on three machines, one machine failure loses two copies at once."""
     sender = Sender(machines, 1)
     for copies in (5, 3):
         machines.trilogue(2, "up", "--copies", str(copies), "--timeout", str(UP_TIMEOUT_S))
@@ -236,7 +238,7 @@ def test_a_running_system_gets_five_copies_and_three_again_and_any_machine_may_b
     assert sender.judge()["wrong"] == []
 
 
-def test_the_data_directory_may_be_a_link_that_leads_elsewhere_on_each_machine_g1_g2_g11() -> None:
+def test_the_data_directory_may_be_a_symlink_with_a_different_target_on_each_machine_g1_g2_g11() -> None:
     with Machines(COUNT) as machines:
         for machine in machines.addresses:
             disk = machines.root / "disks" / str(machine)
@@ -265,7 +267,7 @@ def test_the_data_directory_may_be_a_link_that_leads_elsewhere_on_each_machine_g
 
 @pytest.fixture
 def machines_with_redis() -> Iterator[Machines]:
-    """As `machines`, and Ray's head keeps what it knows on a Redis server."""
+    """Like `machines`, but the Ray head persists its state in a Redis server."""
     if (server := find_server()) is None:
         missing("redis-server")
     with Machines(COUNT, redis=server) as machines:
@@ -275,7 +277,7 @@ def machines_with_redis() -> Iterator[Machines]:
         yield machines
 
 
-def test_rays_head_may_be_away_for_a_while_and_nobody_waits_g1_g2_g11(machines_with_redis: Machines) -> None:
+def test_a_temporary_ray_head_outage_does_not_stall_senders_g1_g2_g11(machines_with_redis: Machines) -> None:
     machines = machines_with_redis
     sender = Sender(machines, 2)
     for _ in range(3):
@@ -284,11 +286,11 @@ def test_rays_head_may_be_away_for_a_while_and_nobody_waits_g1_g2_g11(machines_w
         waited_s = sender.until_acked()
         machines.start_gcs(command)
         until_apart(machines)
-        print(f"the GCS was away: the longest waits for an ack were {waited_s:.2f} and {sender.until_acked():.2f} s")
+        print(f"the GCS was down: the longest waits for an ack were {waited_s:.2f} and {sender.until_acked():.2f} s")
     assert sender.judge()["wrong"] == []
 
 
-def test_the_machine_of_rays_head_is_lost_and_messages_go_on_g1_g2_g4_g5_g11(
+def test_messages_keep_flowing_after_the_ray_head_machine_is_lost_g1_g2_g4_g5_g11(
     machines_with_redis: Machines,
 ) -> None:
     machines = machines_with_redis
@@ -320,8 +322,8 @@ def test_a_ray_job_uses_the_system_of_its_cluster() -> None:
 
 @pytest.mark.timeout(1800 * ROUNDS)
 @pytest.mark.parametrize("nodes", [3, 4])
-def test_a_year_of_a_cluster_g1_g2_g3_g4_g5_g11(nodes: int) -> None:
-    """Ray's head and the sender have machines of their own. TRILOGUE_ROUNDS=10 lives through ten years."""
+def test_a_cluster_survives_a_simulated_year_of_failures_and_maintenance_g1_g2_g3_g4_g5_g11(nodes: int) -> None:
+    """The Ray head and the sender have their own machines. TRILOGUE_ROUNDS=10 simulates ten years."""
     if (server := find_server()) is None:
         missing("redis-server")
     homes, client = range(2, nodes + 2), nodes + 2
@@ -341,8 +343,7 @@ def test_a_year_of_a_cluster_g1_g2_g3_g4_g5_g11(nodes: int) -> None:
 
 
 def live_a_year(machines: Machines, homes: Sequence[int], sender: Sender, year: int) -> None:
-    """Each machine loses its power and comes back, that of Ray's head, too. Then one is replaced by a new one, one comes back
-    under another address, and one is drained and used again."""
+    """Power-cycle every machine, including the Ray head's. Then replace one, change one's address, and drain and reuse one."""
     replaced, moved, drained = (homes[(year + k) % len(homes)] for k in range(3))
     steps = [
         *((machine, "", False) for machine in (1, *homes)),
@@ -356,7 +357,7 @@ def live_a_year(machines: Machines, homes: Sequence[int], sender: Sender, year: 
         waited_s, late_s = sender.waits()
         late = f"the sender was {late_s:.2f} s late, before that {before_s:.2f}"
         print(f"year {year}, machine {lost} off: waited {max(waited_s.values()):.2f} s; {late}")
-        sender.ask("slow")  # Ray needs the processors now
+        sender.ask("slow")  # Leave CPU time for Ray.
         if max(waited_s.values()) > STALL_S:
             print(machines.trilogue(3 if lost == 2 else 2, "logs", "--last", "30"))
         machines.on(lost, address, is_new=is_new)

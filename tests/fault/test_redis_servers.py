@@ -1,6 +1,6 @@
-"""Redis servers under stores that are under load: killed, paused, emptied, restored, full (G1, G2, G3, G5, G8, G11).
+"""The stores' Redis servers are killed, paused, flushed, restored and filled up under load (G1, G2, G3, G5, G8, G11).
 
-Once with one such store of three, once with three, on each of the servers; a spare store is in files.
+The tests run with one and with three stores on Redis, for each server implementation. The spare store uses files.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ PARTITIONS = 2
 ONE, ALL = ("files", "files", "redis", "files"), ("redis", "redis", "redis", "files")
 KINDS = [(name, kinds) for name in SERVERS for kinds in (ONE, ALL)]
 KILLS = 5
-BACK_S = 300.0  # a store looks at its server every second; its process may have to be started again
+BACK_S = 300.0  # A store polls its server every second, and its process may need a restart.
 
 
 @pytest.fixture(scope="module", params=KINDS, ids=[f"{3 - kinds[:3].count('files')}-on-{name}" for name, kinds in KINDS])
 def campaign(request: pytest.FixtureRequest, new_campaign: Callable[[LocalSystem, int], Campaign]) -> Iterator[Campaign]:
-    """One running system under load for all tests of this file and this kind."""
+    """Yield a running system under load that all tests of this file share, once per store layout."""
     name, kinds = request.param
     binary = find_server(name)
     if binary is None:
@@ -48,8 +48,10 @@ def servers_of(campaign: Campaign) -> RedisSystem:
 
 
 def make_members(campaign: Campaign) -> str:
-    """A store on Redis that is a member of a partition. Where a spare store has taken its place, that one's process is
-    killed, until it is back: a store that was slow is not taken for a while."""
+    """Return a Redis-backed store that is a replica of a partition.
+
+    If a spare has replaced it, kill the spare until the store rejoins. A store that was slow is not chosen again for a while.
+    """
     system = servers_of(campaign)
 
     def member() -> str:
@@ -72,7 +74,7 @@ def _states(campaign: Campaign) -> dict[str, str]:
     return {one["name"]: one["state"] for one in campaign.system.status().get("stores", [])}
 
 
-def test_kill_9_and_restart_of_a_redis_server_under_load_g1_g2_g3_g4_g5_g11(campaign: Campaign) -> None:
+def test_killing_and_restarting_a_redis_server_under_load_loses_nothing_g1_g2_g3_g4_g5_g11(campaign: Campaign) -> None:
     for _ in range(KILLS):
         campaign.until_acked(50 + campaign.random.randrange(100))
         server = servers_of(campaign).servers[make_members(campaign)]
@@ -84,7 +86,7 @@ def test_kill_9_and_restart_of_a_redis_server_under_load_g1_g2_g3_g4_g5_g11(camp
     campaign.check()
 
 
-def test_kill_9_and_restart_of_all_redis_servers_at_once_g1_g2_g3_g4_g5_g11(campaign: Campaign) -> None:
+def test_killing_and_restarting_all_redis_servers_at_once_loses_nothing_g1_g2_g3_g4_g5_g11(campaign: Campaign) -> None:
     campaign.until_acked(100)
     servers = list(servers_of(campaign).servers.values())
     began = campaign.note_fault("kill -9 of all redis-servers", SYSTEM_BOUND_S)
@@ -97,7 +99,7 @@ def test_kill_9_and_restart_of_all_redis_servers_at_once_g1_g2_g3_g4_g5_g11(camp
     campaign.check()
 
 
-def test_kill_9_of_a_redis_server_and_its_store_at_once_g1_g2_g3_g5_g11(campaign: Campaign) -> None:
+def test_killing_a_redis_server_together_with_its_store_loses_nothing_g1_g2_g3_g5_g11(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     server, pid = servers_of(campaign).servers[store], campaign.system.pid_of(store)
@@ -111,7 +113,7 @@ def test_kill_9_of_a_redis_server_and_its_store_at_once_g1_g2_g3_g5_g11(campaign
     campaign.check()
 
 
-def test_the_system_starts_without_one_of_its_servers_which_comes_later_g2_g10_g11(campaign: Campaign) -> None:
+def test_the_system_starts_while_one_redis_server_is_down_and_uses_it_later_g2_g10_g11(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     server = servers_of(campaign).servers[store]
@@ -125,7 +127,7 @@ def test_the_system_starts_without_one_of_its_servers_which_comes_later_g2_g10_g
     campaign.check()
 
 
-def test_a_paused_redis_server_is_a_slow_store_g2_g5_g11(campaign: Campaign) -> None:
+def test_a_paused_redis_server_is_treated_as_a_slow_store_g2_g5_g11(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     began = campaign.note_fault("SIGSTOP of a redis-server", SPARE_BOUND_S)
@@ -136,7 +138,7 @@ def test_a_paused_redis_server_is_a_slow_store_g2_g5_g11(campaign: Campaign) -> 
     campaign.check()
 
 
-def test_flushall_under_load_loses_nothing_and_is_filled_from_the_others_g2_g3_g5_g11(campaign: Campaign) -> None:
+def test_flushall_under_load_loses_nothing_and_the_store_is_backfilled_g2_g3_g5_g11(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     campaign.until_whole()
@@ -147,18 +149,20 @@ def test_flushall_under_load_loses_nothing_and_is_filled_from_the_others_g2_g3_g
     campaign.probe(began, "FLUSHALL", SPARE_BOUND_S)
     campaign.system.until_replaced(store, pid, ACTOR_BOUND_S)
     well_again(campaign, "FLUSHALL")
-    assert campaign.system.status()["actors"][store]["store"] != was, "it is another store"
+    assert campaign.system.status()["actors"][store]["store"] != was, "the store must have a new identity"
     campaign.check()
 
 
-def test_a_server_restored_from_a_backup_under_load_cannot_tell_and_is_filled_g2_g3_g5_g11(campaign: Campaign) -> None:
+def test_a_server_restored_from_a_backup_under_load_gets_a_new_incarnation_and_is_backfilled_g2_g3_g5_g11(
+    campaign: Campaign,
+) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     campaign.until_whole()
     server = servers_of(campaign).servers[store]
     before = campaign.system.status()["actors"][store]
     backup = campaign.system.root / "backup"
-    shutil.copytree(server.directory, backup)  # the file only grows: what was written first is there
+    shutil.copytree(server.directory, backup)  # The file is append-only, so the copy is a valid prefix.
     campaign.until_acked(100)
     witness = campaign.system.data / store / "witness.json"
     then = witness.read_bytes()
@@ -173,11 +177,11 @@ def test_a_server_restored_from_a_backup_under_load_cannot_tell_and_is_filled_g2
     well_again(campaign, "a redis-server was restored")
     after = eventually(lambda: campaign.system.status()["actors"].get(store, {}), ACTOR_BOUND_S, f"{store} answers")
     assert after["store"] == before["store"]
-    assert after["incarnation"] > before["incarnation"], "it cannot tell what it held"
+    assert after["incarnation"] > before["incarnation"], "the store must detect possible data loss"
     campaign.check()
 
 
-def test_a_full_redis_server_gives_way_and_comes_back_when_it_has_room_g2_g8_g11(campaign: Campaign) -> None:
+def test_a_store_on_a_full_redis_server_is_replaced_and_returns_when_memory_is_freed_g2_g8_g11(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     client = servers_of(campaign).client_of(store)
@@ -191,7 +195,7 @@ def test_a_full_redis_server_gives_way_and_comes_back_when_it_has_room_g2_g8_g11
     campaign.check()
 
 
-def test_in_the_end_verify_reads_all_and_no_password_was_written_down_g1_g2(campaign: Campaign) -> None:
+def test_verify_reads_all_stores_and_no_password_is_leaked_to_files_g1_g2(campaign: Campaign) -> None:
     system = servers_of(campaign)
     campaign.finish()
     campaign.judged()
@@ -212,5 +216,5 @@ def test_in_the_end_verify_reads_all_and_no_password_was_written_down_g1_g2(camp
 
 
 def _with_password(root: Path) -> set[Path]:
-    """The files that hold the password."""
+    """Return the files that contain the password."""
     return {path for path in root.rglob("*") if path.is_file() and PASSWORD.encode() in path.read_bytes()}

@@ -32,7 +32,7 @@ async def order(event, ctx):
 
 
 @pytest.mark.long
-def test_20_rolling_deploys_under_load_with_steps_of_a_second_run_no_step_twice() -> None:
+def test_20_rolling_deploys_under_load_never_run_a_one_second_step_twice() -> None:
     workers: list[subprocess.Popen[str]] = []
     app, sent = App("shop"), []
     app.on("order-*")(lambda event, ctx: None)

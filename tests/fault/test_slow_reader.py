@@ -1,7 +1,7 @@
-"""A reader that stops reading under full load costs at most 64 MB on either side, and loses nothing (G7).
+"""A reader that stops reading under full load uses at most 64 MB on either side, and loses nothing (G7).
 
-Two of them: a program that takes no messages while its client goes on, and a process that is stopped: its socket fills up.
-What they cost is reached within seconds; `TRILOGUE_PAUSE_S=60` lets them stop for a minute.
+There are two readers: a program that stops consuming while its client keeps running, and a stopped process whose socket fills
+up. Memory use peaks within seconds. `TRILOGUE_PAUSE_S=60` pauses them for a minute.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Reader:
 
 
 async def pour(system: LocalSystem) -> None:
-    """Full load: so many a second, and none left out."""
+    """Send at a fixed rate, without skipping any message."""
     padding = bytes(BODY_BYTES)
     async with Client(sender="ann", address=system.run_file()["addresses"][0], token=system.token) as client:
         began, sent = time.monotonic(), 0
@@ -79,7 +79,7 @@ async def pour(system: LocalSystem) -> None:
         await client.flush()
 
 
-def test_a_reader_that_stops_costs_little_and_loses_nothing_g7() -> None:
+def test_a_stalled_reader_uses_bounded_memory_and_loses_nothing_g7() -> None:
     with LocalSystem(1) as system:
         writer = psutil.Process(system.pid_of("session-0"))
         idle, stopped = Reader(system), Reader(system)
@@ -101,14 +101,14 @@ def test_a_reader_that_stops_costs_little_and_loses_nothing_g7() -> None:
                 most = {name: max(most[name], now[name]) for name in now}
             cost = {name: most[name] - before[name] for name in most}
             print({name: f"{size / 2**20:.1f} MiB more" for name, size in cost.items()}, "at", idle.at, stopped.at)
-            assert max(idle.at, stopped.at) < LAST_SEQ // 2, "they did not stop"
+            assert max(idle.at, stopped.at) < LAST_SEQ // 2, "the readers did not stop"
             assert max(cost.values()) <= COST_BYTES_MAX, cost
             idle.tell()
             stopped.process.send_signal(signal.SIGCONT)
             load.join()
             began, deadline = time.monotonic(), time.monotonic() + CATCH_UP_S
             while not (idle.done and stopped.done):
-                assert time.monotonic() < deadline, f"they are at {idle.at} and {stopped.at} of {LAST_SEQ}"
+                assert time.monotonic() < deadline, f"the readers are at {idle.at} and {stopped.at} of {LAST_SEQ}"
                 assert idle.process.poll() in (None, 0)
                 assert stopped.process.poll() in (None, 0)
                 time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""Who reads much reads from a store: when that one is killed, another one gives the rest (G2, G7)."""
+"""Bulk reads go directly to a store, and continue from another store if that one is killed (G2, G7)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MESSAGES = 60_000
 DEADLINE_S = 600.0
 
 
-def test_table_is_whole_though_the_store_that_it_comes_from_is_killed_meanwhile_G2(tmp_path: Path) -> None:
+def test_table_is_complete_when_its_store_is_killed_during_the_read_G2(tmp_path: Path) -> None:
     async def talk(client: Client, system: BareSystem) -> None:
         for number in range(MESSAGES):
             while True:
@@ -29,7 +29,7 @@ def test_table_is_whole_though_the_store_that_it_comes_from_is_killed_meanwhile_
         for _ in range(2):
             stores, bodies = tables_of(client).stores_of(0), list[bytes]()
             async for runs in tables_of(client).runs(stores, all_of("big", MESSAGES)):
-                if not bodies:  # others are on their way
+                if not bodies:  # Further pages are in flight.
                     killed.add(stores.serving)
                     system.kill(name_of(system, stores.serving))
                 bodies += [body for run in runs for body in run.bodies]
@@ -47,7 +47,7 @@ def test_table_does_not_wait_for_a_store_that_is_paused_G11(tmp_path: Path) -> N
             async for _ in tables_of(client).runs(stores, all_of("small", 100)):
                 pass
             system.pause(name_of(system, stores.serving))
-            for reader in (client, fresh):  # the second one has no connection there yet
+            for reader in (client, fresh):  # The fresh client has no connection to the store yet.
                 for _ in range(2):
                     assert (await reader.table("small")).num_rows == 100
 
@@ -55,17 +55,17 @@ def test_table_does_not_wait_for_a_store_that_is_paused_G11(tmp_path: Path) -> N
 
 
 async def all_of(session: str, messages: int) -> AsyncIterator[Span]:
-    """The whole session."""
+    """Yield one span that covers the whole session."""
     yield Span(session, 0, messages)
 
 
 def name_of(system: BareSystem, address: str) -> str:
-    """Who listens there."""
+    """Return the name of the actor that listens on `address`."""
     return next(name for name in (*system.stores, *system.sessions) if system.address_of(name) == address)
 
 
 def in_system(directory: Path, talk: Callable[[Client, BareSystem], Awaitable[None]]) -> None:
-    """Talk, in a system of four stores with a spare SessionActor."""
+    """Run `talk` against a system with four stores and a spare SessionActor."""
 
     async def bounded(system: BareSystem) -> None:
         async with asyncio.timeout(DEADLINE_S), system.client("ann") as client:

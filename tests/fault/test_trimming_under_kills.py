@@ -1,6 +1,6 @@
-"""Sessions are trimmed, a floor rises, files are written anew, processes are killed and a disk is lost (G2, G3, G5, G8).
+"""Trimming, retention and compaction run while processes are killed and a disk is lost (G2, G3, G5, G8).
 
-Nothing is gone that was not trimmed; what was trimmed is answered by its number for ever; and the disk space really comes back.
+Only trimmed messages disappear, a retry of a trimmed message always gets its original seq, and disk space is reclaimed.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from local_system.trimming import KEEP_BYTES, TrimmedSystem
 MIB = 1024 * 1024
 RETRIES = 200
 ON_DISK_BYTES_MAX = 4 * KEEP_BYTES
-"""What is kept, the file that grows, the numbers of what is gone, and files of which too little is gone to write them anew."""
+"""Allows for retained data, the active file, the numbers of trimmed messages, and files not yet worth compacting."""
 
 Story = Callable[[TrimmedSystem], Awaitable[None]]
 
 
 def play(story: Story) -> None:
-    """Play it on a system of its own, on a disk, and judge what is there afterwards."""
+    """Run the scenario on a dedicated on-disk system, and check the result."""
     seed = seed_of_this_run()
 
     async def whole() -> None:
@@ -45,7 +45,7 @@ def play(story: Story) -> None:
 
 
 async def finish(one: TrimmedSystem) -> None:
-    """Everything comes to rest; the judgement."""
+    """Quiesce the system and check its history and disk usage."""
     await one.rest()
     assert one.trims > 20
     assert one.written_bytes > 2 * ON_DISK_BYTES_MAX
@@ -56,7 +56,7 @@ async def finish(one: TrimmedSystem) -> None:
     anomalies = one.anomalies(contents)
     assert not anomalies, summary(anomalies)
     thin = {store.name: sum(frame.thin for held in store.partitions.values() for frame in held.frames) for store in contents}
-    assert min(thin[name] for name in disk) > 0, f"a store gave nothing up: {thin}"
+    assert min(thin[name] for name in disk) > 0, f"a store compacted nothing: {thin}"
     report = one.verify()
     assert report["ok"], report
     the_net_is_no_hole(one, contents, disk)
@@ -65,7 +65,7 @@ async def finish(one: TrimmedSystem) -> None:
 
 
 def the_net_is_no_hole(one: TrimmedSystem, contents: list[StoreContents], members: Collection[str]) -> None:
-    """One message more that is gone, on one store of this very run, is found."""
+    """Validate the checker: it must detect one extra compacted message on one store of this run."""
     holding = next(store.partitions[0] for store in contents if store.name in members)
     at = max(k for k, frame in enumerate(holding.chain) if frame.records and frame.records[0][0] == 1)
     frame = holding.chain[at]
@@ -75,7 +75,7 @@ def the_net_is_no_hole(one: TrimmedSystem, contents: list[StoreContents], member
     assert {anomaly.kind for anomaly in one.anomalies(contents)} == {Kind.NOT_TRIMMED}
 
 
-def test_trims_and_kills_lose_nothing_that_was_not_trimmed_and_give_the_disk_back_g2_g3_g5_g8() -> None:
+def test_trims_and_kills_lose_no_untrimmed_message_and_reclaim_disk_space_g2_g3_g5_g8() -> None:
     async def story(one: TrimmedSystem) -> None:
         await one.until_written(2 * MIB)
         await one.kill_owner()

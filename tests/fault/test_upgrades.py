@@ -1,4 +1,4 @@
-"""A running cluster gets the next version machine by machine, and nobody but its operator notices."""
+"""A running cluster is upgraded machine by machine without affecting its clients."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def machines() -> Iterator[Machines]:
 
 
 def versions(machines: Machines, version_of: Callable[[Any], Any] = lambda actor: actor["version"]) -> dict[str, set[Any]]:
-    """Which versions run on each machine, by default those of the wire; empty unless everything is well."""
+    """Return the versions (by default, wire versions) that run on each machine, or an empty dict if the system is unhealthy."""
     status = machines.status(1)
     if not status or status["missing"] or any(one["state"] != "open" for one in (*status["partitions"], *status["stores"])):
         return {}
@@ -48,7 +48,7 @@ def host_of(actor: dict[str, Any]) -> str:
 
 
 def until_upgraded(machines: Machines, upgraded: set[int]) -> None:
-    """Wait until everything is well, and each machine runs its own version."""
+    """Wait until the system is healthy and each machine runs its installed version."""
     wanted = {address: {next_version.NEXT if k in upgraded else VERSION} for k, address in machines.addresses.items()}
     eventually(lambda: versions(machines) == wanted, COMMAND_TIMEOUT_S, lambda: f"{wanted}: {machines.status(1)}"[:5000])
 
@@ -66,7 +66,7 @@ def test_a_cluster_is_upgraded_machine_by_machine_under_load_g1_g2_g3_g5(machine
     assert sender.judge()["wrong"] == []
 
 
-def test_a_machine_is_upgraded_in_place_when_its_processes_are_ended_g1_g2_g3_g5(machines: Machines) -> None:
+def test_a_machine_is_upgraded_in_place_by_stopping_its_processes_g1_g2_g3_g5(machines: Machines) -> None:
     sender, upgraded = Sender(machines, 2), set[int]()
     for machine in (3, 1, 2):
         next_version.install(machines.code(machine))
@@ -78,7 +78,7 @@ def test_a_machine_is_upgraded_in_place_when_its_processes_are_ended_g1_g2_g3_g5
 
 
 def until_installed_code_runs(machines: Machines) -> set[str]:
-    """Wait until everything is well and each actor runs the code that is on its machine now. Return the fingerprints."""
+    """Wait until the system is healthy and each actor runs the code installed on its machine. Return the fingerprints."""
     code = {address: machines.code(machine) for machine, address in machines.addresses.items()}
     wanted = {address: {loaded_code.installed(directory)} for address, directory in code.items()}
 
@@ -104,7 +104,7 @@ def upgrade_in_place(machines: Machines, machine: int) -> None:
 
 
 def test_a_cluster_of_the_previous_release_is_upgraded_machine_by_machine_under_load_g1_g2_g3_g5() -> None:
-    """It uses both ways to upgrade a machine. The sender keeps the previous release's client until the end."""
+    """Use both upgrade procedures. The sender keeps the previous release's client until the end."""
     with Machines(3) as machines:
         for machine in machines.addresses:
             loaded_code.watch(releases.install(PREVIOUS_RELEASE, machines.code(machine)))
@@ -120,7 +120,7 @@ def test_a_cluster_of_the_previous_release_is_upgraded_machine_by_machine_under_
         assert old != new
         assert running == [old, old | new, old | new, new]
 
-        machines.trilogue(1, "down")  # Today's `up` must also accept the files that the upgrade has left on each machine.
+        machines.trilogue(1, "down")  # The current `up` must also accept the files that the upgrade left on each machine.
         machines.up(1)
         sender.until_acked()
         judged = sender.judge()

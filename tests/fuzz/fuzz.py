@@ -1,8 +1,8 @@
-"""Fuzzes the ``targets`` with atheris, guided by coverage. Exit code 1: a crash, a hang, or too much memory.
+"""Run coverage-guided fuzzing of the ``targets`` with atheris. Exit with code 1 on a crash, a hang or excessive memory use.
 
-.venv/bin/python tests/fuzz/fuzz.py --seconds 300 --keep      each target for so long; what is new stays in corpus/
-.venv/bin/python tests/fuzz/fuzz.py --runs 1000 hello         its corpus, and so many new inputs
-A corpus has one input on each line, in base64. Add the line of a finding to it, then mend the code.
+.venv/bin/python tests/fuzz/fuzz.py --seconds 300 --keep      fuzz each target for 300 s; keep new inputs in corpus/
+.venv/bin/python tests/fuzz/fuzz.py --runs 1000 hello         run one target's corpus and 1,000 new inputs
+A corpus has one base64 input per line. Add a failing input to the corpus, then fix the code.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ INSTRUMENTED = {
     "files": ("cluster.files", "actors.journal.identity", "actors.logs"),
     "options": ("cluster.settings", "actors.journal.media.redis_place", "actors.trust", "client.discovery"),
 }
-"""For each target, how the names of the modules begin whose coverage guides it."""
+"""For each target, the name prefixes of the modules whose coverage guides the fuzzer."""
 BOUNDS = ("-max_len=2048", "-timeout=300", "-rss_limit_mb=1024")
 
 
 def fuzz(name: str, *, seconds: int = 0, runs: int = 0, keep: bool = False) -> tuple[bool, str]:
-    """Fuzz one target in another process. Returns whether it has held, and what that process has said."""
+    """Fuzz one target in a subprocess. Return whether it passed, and the subprocess's output."""
     kept = HERE / "corpus" / f"{name}.txt"
     lines = kept.read_bytes().split() if kept.exists() else []
     with tempfile.TemporaryDirectory(dir="/dev/shm" if os.path.isdir("/dev/shm") else None) as root:
@@ -50,7 +50,7 @@ def fuzz(name: str, *, seconds: int = 0, runs: int = 0, keep: bool = False) -> t
 
 
 def inside(name: str, inputs: str, *flags: str) -> None:
-    """Never returns."""
+    """Run the fuzzer in this process. This function never returns."""
     import atheris
 
     sys.path.append(str(HERE.parent / "support"))

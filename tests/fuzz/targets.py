@@ -1,4 +1,4 @@
-"""All that reads bytes from outside, as functions of bytes. Each may refuse them only with the errors that it names."""
+"""Fuzz targets for all code that parses external input. Each may reject its input only with the errors that it lists."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.settings import settings_of
 
 LOOP = asyncio.new_event_loop()
-ROOT = Path(tempfile.mkdtemp())  # inside the directory that `fuzz` removes
+ROOT = Path(tempfile.mkdtemp())  # This is inside the directory that `fuzz` removes.
 TLS = str(issue(ROOT))
 SECRET = b"\x07nobody may read this\xf3"
 EVE = f"eve/{'0' * 32}"
 
 
 def frames_of(data: bytes) -> list[bytes]:
-    """Each msgpack item of `data` as a wire frame with the right CRC, and the rest as one more: a fuzzer guesses no CRC."""
+    """Wrap each msgpack item of `data`, and the remainder, in a wire frame with a valid CRC, which a fuzzer cannot guess."""
     unpacker, ends = msgpack.Unpacker(), [0]
     unpacker.feed(data)
     with suppress(ValueError, msgpack.UnpackException):
@@ -72,7 +72,7 @@ class Nowhere(asyncio.Transport):
 
 
 def hello(data: bytes) -> None:
-    """A stranger talks to either side of a connection, with and without TLS: nothing of it is handed on."""
+    """Send data as an unauthenticated peer to either end of a connection, with and without TLS. None may be delivered."""
 
     async def talk(how: int, said: bytes) -> None:
         heard: list[Any] = []
@@ -100,7 +100,7 @@ def _system() -> System:
 
 
 def principal(data: bytes) -> None:
-    """A token for the sessions o* says anything on each port: no actor ends, and another session is not read or changed."""
+    """Send arbitrary messages to each port with a token for sessions o*. No actor may exit, nor another session be accessed."""
     system = _system()
     token = new_token(TOKEN, Rights(f"eve-{crc32(data)}", read=["o*"], write=["o*"], trim=["o*"], senders=["eve"]))
 
@@ -108,7 +108,7 @@ def principal(data: bytes) -> None:
         connection = await connect(address, token, on_message=nothing, on_closed=nothing)
         for frame in frames_of(data):
             connection.send_packed(frame)
-        with suppress(Unavailable, Refused, NotAuthorized):  # its own ids may be in the way
+        with suppress(Unavailable, Refused, NotAuthorized):  # The fuzzed request ids may collide with the client's.
             await connection.request(Say.PING)
         assert await system.client.heads(["closed"]) == {"closed": 1}
         connection.close()
@@ -144,7 +144,7 @@ _BEARER = "Bearer " + token_of("eve", 10**6, read=["o*"], write=["o*"], trim=["o
 
 
 def http(data: bytes) -> None:
-    """A member with the sessions o* asks a gateway anything: it gets an answer, and another session is not read or changed."""
+    """Send arbitrary requests to a gateway as a user of sessions o*. Each gets a response, and no other session is accessed."""
     gateway, (head, _, body) = _gateway(), data.partition(b"\n\n")
     first, *lines = head.decode(errors="replace").split("\n")
     method, _, path = first.partition(" ")
@@ -167,7 +167,7 @@ def _frame(payload: bytes, index: int = 1, prev_crc: int = 0, flags: int = 0) ->
 
 
 def payloads(data: bytes) -> None:
-    """Frames, their records, the journal's own records, and values of the register."""
+    """Decode frames, their records, journal control records and register values."""
     for read in (unpack_records, runs_in, decode_record, lambda one: header_of(one, MIB)):
         with suppress(ProtocolError):
             read(data)
@@ -196,7 +196,7 @@ def _disk() -> MemoryDisk:
 
 
 def journal(data: bytes) -> None:
-    """A log's files are overwritten, copied into each other, cut and deleted: it opens, and replays only true frames."""
+    """Overwrite, cross-copy, truncate and delete a log's files. The log must open and replay only genuine frames."""
     disk = copy.deepcopy(_disk())
     for how, number, at, other, size in islice(struct.iter_unpack("<BBHHB", data[: len(data) // 7 * 7]), 8):
         number, source = 1 + number % len(_disk().segments), _disk().segments[1 + (how >> 2) % len(_disk().segments)]
@@ -216,7 +216,7 @@ def journal(data: bytes) -> None:
 
 
 def files(data: bytes) -> None:
-    """cluster.json, run.json, store.json, and a log of events."""
+    """Parse cluster.json, run.json, store.json and an event log."""
     for name in ("cluster.json", "events.jsonl"):
         (ROOT / name).write_bytes(data)
     with suppress(DataError):
@@ -231,7 +231,7 @@ def files(data: bytes) -> None:
 
 
 def options(data: bytes) -> None:
-    """URLs, addresses, times, sizes, names and tokens, as a shell hands them over."""
+    """Parse command-line URLs, addresses, times, sizes, names and tokens."""
     text = data.decode(errors="surrogateescape")
     for name in ("stores", "listen", "keep_for", "keep_bytes", "memory", "name", "on", "tls"):
         with suppress(UsageError):

@@ -1,4 +1,4 @@
-"""Each target takes its corpus and some new inputs. `make fuzz` tries for half an hour."""
+"""Run each fuzz target on its corpus and a few new inputs. `make fuzz` runs for half an hour."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HERE = Path(__file__).parent
 
 
 @pytest.mark.parametrize("target", sorted(path.stem for path in (HERE / "corpus").glob("*.txt")))
-def test_no_bytes_from_outside_cause_a_crash_a_hang_or_a_leak(target: str) -> None:
+def test_no_external_input_causes_a_crash_a_hang_or_a_leak(target: str) -> None:
     pytest.importorskip("atheris", reason="NOT TESTED: there is no atheris for this machine")
     done = subprocess.run([sys.executable, HERE / "fuzz.py", "--runs", "300", target], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""One running system for all integration tests: a program that has initialised Ray itself, and launches inside it."""
+"""One running system for all integration tests, launched inside a Ray instance that the test process initialises."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ COPIES, SPARE_STORES = 3, 1
 REGISTER_MAY_LOSE = 1
 COME_BACK_S = 300.0
 
-# Ray reads these when it is imported: all of its ports on loopback, no statistics.
+# Ray reads these on import. They bind all its ports to loopback and disable usage statistics.
 os.environ.setdefault("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
 
 
 @pytest.fixture(scope="session")
 def users_ray() -> Iterator[None]:
-    """Ray, as a user's program has initialised it."""
+    """Initialise Ray as a user's program would."""
     import ray
 
     ray.init(
@@ -43,8 +43,9 @@ def users_ray() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def system(users_ray: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """A running system: three copies, a spare store and a spare SessionActor. Tests use sessions of their own, and leave it
-    healthy.
+    """Yield a running system with three copies, a spare store and a spare SessionActor.
+
+    Each test must use its own sessions and leave the system healthy.
     """
     from trilogue.cluster import launch
 
@@ -55,7 +56,7 @@ def system(users_ray: None, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.fixture
 def kill(system: Any) -> Callable[[str], int]:
-    """`kill -9` of the process of an actor, by its name; returns the process id that it had."""
+    """Return a function that sends `kill -9` to a named actor and returns the killed process id."""
 
     def kill_now(name: str) -> int:
         pid = pid_of(system, name)
@@ -66,22 +67,22 @@ def kill(system: Any) -> Callable[[str], int]:
 
 
 def pid_of(system: Any, name: str) -> int:
-    """The process of an actor, as it says itself."""
+    """Return the process id that the actor reports."""
     return int(system.status()["actors"][name]["pid"])
 
 
 def owner_of(system: Any, partition: int) -> str:
-    """The name of the SessionActor that serves the partition now."""
+    """Return the name of the SessionActor that currently serves the partition."""
     return str(eventually(lambda: system.status()["partitions"][partition]["actor"], f"partition {partition} is served"))
 
 
 def eventually(condition: Callable[[], Any], what: str, seconds: float = COME_BACK_S) -> Any:
-    """The first true value of `condition`, which is asked until a deadline; fails with `what` after it."""
+    """Poll `condition` and return its first truthy value. Fail with the message `what` at the deadline."""
     return waiting.eventually(condition, seconds, what)
 
 
 def back(system: Any, name: str, former_pid: int) -> Callable[[], bool]:
-    """A condition: the actor runs in another process than before, and everything is as it should be again."""
+    """Return a condition that holds once the actor runs in a new process and the system is healthy."""
 
     def is_back() -> bool:
         status = well(system)
@@ -91,8 +92,10 @@ def back(system: Any, name: str, former_pid: int) -> Callable[[], bool]:
 
 
 def well(system: Any) -> dict[str, Any]:
-    """The status, if every actor answers, every partition is open on all its copies, the Supervisor knows of every spare, and
-    the register has all its votes; else nothing.
+    """Return the status if the system is healthy, or an empty dict otherwise.
+
+    Healthy means that every actor responds, every partition is open with all its copies, the Supervisor knows every spare, and
+    the register has all its voters.
     """
     from trilogue.actors.protocol.errors import TrilogueError
     from trilogue.cluster.commands.status import healthy
@@ -113,7 +116,7 @@ def well(system: Any) -> dict[str, Any]:
 
 
 def run(work: Awaitable[Any], seconds: float = COME_BACK_S) -> Any:
-    """Run a coroutine to its end, within a deadline."""
+    """Run a coroutine to completion within a deadline."""
 
     async def bounded() -> Any:
         async with asyncio.timeout(seconds):
@@ -123,7 +126,7 @@ def run(work: Awaitable[Any], seconds: float = COME_BACK_S) -> Any:
 
 
 def say(system: Any, *bodies: bytes) -> list[Any]:
-    """Send these to a system of `local_system.bare`; their acks."""
+    """Send these bodies to a `BareSystem` and return their acks."""
 
     async def send() -> list[Any]:
         async with system.client("alice") as client:
@@ -134,7 +137,7 @@ def say(system: Any, *bodies: bytes) -> list[Any]:
 
 
 def read(system: Any) -> list[bytes]:
-    """All that was said."""
+    """Return all the bodies that `say` has stored."""
 
     async def history() -> list[bytes]:
         async with system.client("bob") as client:

@@ -1,4 +1,4 @@
-"""Many more sessions than a SessionActor keeps in memory, through real processes: they come and go, and nothing changes."""
+"""With real processes, sessions behave the same when they are evicted from a SessionActor's memory and loaded again."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ PATIENCE_S = 600
 
 @pytest.fixture
 def system(tmp_path: Path) -> Iterator[BareSystem]:
-    """Few sessions fit into memory."""
+    """Yield a system that caches only a few sessions."""
     with serving(tmp_path, limits=FEW) as system:
         yield system
 
 
 async def write(system: BareSystem) -> dict[str, list[Ack]]:
-    """Every sender says something in every session, again and again; the acks of each session."""
+    """Send several rounds of messages from every sender to every session. Return each session's acks."""
     acks: dict[str, list[Ack]] = {session: [] for session in SESSIONS}
     async with asyncio.timeout(PATIENCE_S):
         clients = [system.client(name) for name in SENDERS]
@@ -49,17 +49,17 @@ async def write(system: BareSystem) -> dict[str, list[Ack]]:
 
 
 async def read(client: Client, sessions: list[str]) -> dict[str, list[Message]]:
-    """Everything in these sessions, by one subscription."""
+    """Read all messages of these sessions through one subscription."""
     found: dict[str, list[Message]] = {session: [] for session in sessions}
     async with client.subscribe(dict.fromkeys(sessions, 0)) as messages:
         async for message in messages:
             found[message.session].append(message)
             if all(len(one) == ROUNDS * len(SENDERS) for one in found.values()):
                 return found
-    raise AssertionError("a subscription does not end by itself")
+    raise AssertionError("the subscription ended unexpectedly")
 
 
-def test_sessions_that_do_not_fit_into_memory_keep_their_order_and_their_retries_G3_G4_G5_G7(system: BareSystem) -> None:
+def test_evicted_sessions_keep_their_order_and_deduplicate_retries_G3_G4_G5_G7(system: BareSystem) -> None:
     acks = asyncio.run(write(system))
     each = ROUNDS * len(SENDERS)
     for session in SESSIONS:
@@ -92,8 +92,8 @@ def test_sessions_that_do_not_fit_into_memory_keep_their_order_and_their_retries
     asyncio.run(look())
 
 
-def test_store_that_says_nothing_holds_up_nobody_who_comes_to_a_cold_session_G11(tmp_path: Path) -> None:
-    """Its writer, too, would else have waited for its answer until `request_timeout_ms`, and whoever has a key with it."""
+def test_unresponsive_store_does_not_delay_access_to_an_evicted_session_G11(tmp_path: Path) -> None:
+    """Without a second store to query, plain and keyed sends would wait for `request_timeout_ms`."""
     with serving(tmp_path, stores=4, limits=NO_TIMEOUTS) as system:
 
         async def write() -> None:

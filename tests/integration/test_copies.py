@@ -1,6 +1,6 @@
-"""How many stores hold a message while stores come and go: real processes, without Ray (G1, G2, G3, G11).
+"""The number of copies of a message while stores fail and return, with real processes (G1, G2, G3, G11).
 
-Without a Supervisor and without Ray, nothing comes back before a test says so.
+There is no Supervisor and no Ray, so a process restarts only when the test starts it.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from trilogue.cluster.commands.status import gather
 
 from .conftest import read, run, say
 
-PATIENT = Limits(member_grace_ms=60_000)  # a store that starts slowly, on a machine that does much else
+PATIENT = Limits(member_grace_ms=60_000)  # Allow for a store that starts slowly on a busy machine.
 
 
 def frames_of(system: BareSystem, store: str, last: int) -> list[tuple[int, int]]:
-    """(index, CRC) of the partition's frames up to `last`, as the store serves them."""
+    """Return (index, CRC) of the partition's frames up to `last`, as the store serves them."""
     found: list[tuple[int, int]] = []
     while len(found) < last:
         page = system.ask(store, Say.FRAMES, 0, len(found) + 1, last)
@@ -31,7 +31,7 @@ def frames_of(system: BareSystem, store: str, last: int) -> list[tuple[int, int]
     return found
 
 
-def test_with_min_copies_two_a_lost_store_is_said_in_every_ack_and_its_return_makes_three_again_g1_g2_g3(
+def test_with_min_copies_two_acks_report_two_copies_until_the_lost_store_returns_g1_g2_g3(
     tmp_path: Path,
 ) -> None:
     with BareSystem(tmp_path, stores=3, record=NEW._replace(min_copies=2)) as system:
@@ -58,7 +58,7 @@ def test_with_min_copies_two_a_lost_store_is_said_in_every_ack_and_its_return_ma
         assert frames_of(system, "store-2", committed) == whole
 
 
-def test_without_a_spare_and_with_all_copies_wanted_a_lost_store_is_waited_for_g1_g8(tmp_path: Path) -> None:
+def test_writes_wait_for_a_lost_store_if_all_copies_are_required_and_there_is_no_spare_g1_g8(tmp_path: Path) -> None:
     with BareSystem(tmp_path, stores=2, record=NEW._replace(copies=2, min_copies=2)) as system:
         system.start(*system.stores, "session-0")
         system.take("session-0")
@@ -70,7 +70,7 @@ def test_without_a_spare_and_with_all_copies_wanted_a_lost_store_is_waited_for_g
         assert system.until("session-0", state="open")["ranges"] == [[1, ["store-1", "store-2"]]]
 
 
-def test_a_store_that_starts_slowly_is_waited_for_and_no_spare_takes_its_place_g2(tmp_path: Path) -> None:
+def test_a_store_that_starts_slowly_is_not_replaced_by_a_spare_g2(tmp_path: Path) -> None:
     with BareSystem(tmp_path, stores=4, limits=PATIENT) as system:
         system.start(*system.stores, "session-0")
         system.take("session-0")

@@ -1,4 +1,4 @@
-"""A reader whose process is killed goes on after what it has confirmed: none is skipped, none confirmed comes again (G7)."""
+"""A killed reader resumes after its last confirmed message, without skipping any or repeating a confirmed one (G7)."""
 
 from __future__ import annotations
 
@@ -30,8 +30,10 @@ asyncio.run(read(sys.argv[1], sys.stdin.readline().strip(), sys.argv[2]))
 
 
 def read_until_killed(address: str, token: str, outbox: Path, messages: int) -> tuple[list[int], int]:
-    """Run a reader, and kill it after so many, or after the last one: it may do more before it is dead. What it handled, and
-    the last seq of which it knew that it was confirmed."""
+    """Run a reader and kill it after `messages` messages or the session's last one. It may handle more before it dies.
+
+    Return the seqs that it handled, and the last seq that it knew to be confirmed.
+    """
     process = subprocess.Popen(
         [sys.executable, "-c", READER, address, str(outbox)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
@@ -63,7 +65,7 @@ def read_until_killed(address: str, token: str, outbox: Path, messages: int) -> 
     return handled, confirmed
 
 
-def test_a_killed_reader_goes_on_after_its_last_confirmed_message_g7(system: Any, tmp_path: Path) -> None:
+def test_a_killed_reader_resumes_after_its_last_confirmed_message_g7(system: Any, tmp_path: Path) -> None:
     async def send() -> None:
         async with Client(sender="ann", address=system.address, token=system.token) as client:
             for n in range(1, MESSAGES + 1):
@@ -75,6 +77,6 @@ def test_a_killed_reader_goes_on_after_its_last_confirmed_message_g7(system: Any
     lives = chain(KILL_AFTER, repeat(MESSAGES))
     while at < MESSAGES:
         handled, known = read_until_killed(system.address, system.token, tmp_path / "reader.db", next(lives))
-        assert handled == list(range(handled[0], handled[0] + len(handled))), "in order, each once in one life"
-        assert confirmed < handled[0] <= at + 1, "nothing confirmed comes again, nothing unconfirmed is skipped"
+        assert handled == list(range(handled[0], handled[0] + len(handled))), "each process reads in order, without repeats"
+        assert confirmed < handled[0] <= at + 1, "a confirmed message was repeated or an unconfirmed one skipped"
         at, confirmed = handled[-1], known

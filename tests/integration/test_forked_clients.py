@@ -1,4 +1,4 @@
-"""A client that crosses a fork says so in the child, at once; the parent's goes on. Real processes and a fake SessionActor."""
+"""A client inherited through a fork fails fast in the child and keeps working in the parent. The SessionActor is a fake."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def actor() -> Iterator[FakeSessionActor]:
 
 
 def in_child(*calls: Callable[[], object]) -> list[str]:
-    """What each call returns or raises in a forked child, in a line; the child is killed if it hangs."""
+    """Run the calls in a forked child, and return one line per result or exception. Kill the child if it hangs."""
     reader, writer = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -45,7 +45,7 @@ def in_child(*calls: Callable[[], object]) -> list[str]:
     os.close(writer)
     with open(reader) as said_by_child:
         lines = said_by_child.read().splitlines()
-    assert os.waitpid(pid, 0)[1] == 0, f"the child did not end by itself; it said {lines}"
+    assert os.waitpid(pid, 0)[1] == 0, f"the child did not exit cleanly; it printed {lines}"
     return lines
 
 
@@ -53,7 +53,7 @@ def refused_to_child() -> str:
     return f"UsageError: this client belongs to process {os.getpid()}: make a new one after the fork"
 
 
-def test_each_call_of_a_forked_client_says_whose_it_is_and_the_parents_goes_on(actor: FakeSessionActor) -> None:
+def test_every_call_in_a_forked_child_names_the_owning_process_and_the_parent_keeps_working(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
         for body in (b"1", b"2", b"3"):
             client.send("room", body)
@@ -78,10 +78,10 @@ def test_each_call_of_a_forked_client_says_whose_it_is_and_the_parents_goes_on(a
         )  # type: ignore[attr-defined]
         assert (next(messages).seq, next(missed).seq) == (2, 2)
         assert client.send("room", b"4").seq == 4
-        assert set(actor.server.connections) == connections, "none was made anew"
+        assert set(actor.server.connections) == connections, "no connection may be reopened"
 
 
-def test_a_fork_in_the_middle_of_other_threads_posts_does_not_hang_the_child(actor: FakeSessionActor) -> None:
+def test_forking_while_other_threads_post_does_not_hang_the_child(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
         has_ended = threading.Event()
 
@@ -102,7 +102,7 @@ def test_a_fork_in_the_middle_of_other_threads_posts_does_not_hang_the_child(act
 
 
 @in_loop
-async def test_each_call_of_a_client_that_was_forked_in_its_event_loop_says_whose_it_is() -> None:
+async def test_every_call_after_a_fork_inside_the_event_loop_names_the_owning_process() -> None:
     with threaded_actor() as actor:
         async with Client("ann", address=actor.server.address, token=TOKEN) as client:
             for body in (b"1", b"2", b"3"):
@@ -128,7 +128,7 @@ async def test_each_call_of_a_client_that_was_forked_in_its_event_loop_says_whos
             assert (await client.send("room", b"4")).seq == 4
 
 
-def test_a_client_that_is_opened_after_a_fork_works_in_each_process_and_their_equal_messages_are_two_g2(
+def test_clients_opened_after_a_fork_work_and_their_identical_messages_are_both_stored_g2(
     actor: FakeSessionActor,
 ) -> None:
     client = opened(actor)
@@ -155,7 +155,7 @@ client.post("room", b"2")
 
 
 @pytest.mark.parametrize("outbox", ["", "ann.db"])
-def test_a_program_that_never_closes_its_client_ends_and_has_sent_all_whatever_its_children_did(
+def test_a_forking_program_that_never_closes_its_client_sends_everything_and_exits(
     actor: FakeSessionActor, tmp_path: Path, outbox: str
 ) -> None:
     path = str(tmp_path / outbox) if outbox else ""

@@ -1,4 +1,4 @@
-"""Workers as Ray actors: Ray restarts them, others replace them, and nothing is counted twice."""
+"""Workers as Ray actors: they are restarted and replaced, and no event takes effect twice."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def counter(code: str) -> App:
     async def count(event: Any, ctx: Any) -> None:
         import ray
 
-        one = await ctx.once("task", ray.put, 1)  # a step may return what Ray will have
+        one = await ctx.once("task", ray.put, 1)  # A step may return a Ray object reference.
         ctx.state.update(count=ctx.state.get("count", 0) + one, code=code, colour=os.environ.get("COLOUR"))
 
     return app
 
 
-def test_workers_are_restarted_after_a_kill_and_replaced_by_new_code_that_needs_what_they_hold_g5(system: Any) -> None:
+def test_workers_restart_after_a_kill_and_release_their_resources_to_new_code_g5(system: Any) -> None:
     old, new, sessions = counter("old"), counter("new"), [f"on-ray-{k}" for k in range(8)]
 
     def workers() -> set[str]:
@@ -58,7 +58,7 @@ def test_workers_are_restarted_after_a_kill_and_replaced_by_new_code_that_needs_
 
 
 def unloadable() -> App:
-    """Code that needs a module which no node has."""
+    """Return an app that needs a module which no node has."""
 
     class Missing:
         def __reduce__(self) -> Any:
@@ -69,7 +69,7 @@ def unloadable() -> App:
     return app
 
 
-def test_a_notebook_cell_that_runs_again_replaces_its_worker_but_equal_code_does_not(system: Any) -> None:
+def test_rerunning_a_notebook_cell_replaces_its_worker_only_if_the_code_changed(system: Any) -> None:
     def cell(version: str) -> App:
         app = App("notebook")
         app.on("notebook-*")(lambda event, ctx: ctx.state.update(by=version))

@@ -1,4 +1,4 @@
-"""Idempotency keys through real processes: across a takeover, a restart of everything, and a store's catalogue (G2, G4, G5)."""
+"""Idempotency keys with real processes: across a takeover, a full restart and eviction to the on-disk index (G2, G4, G5)."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ PATIENCE_S = 600
 
 @pytest.fixture
 def system(tmp_path: Path) -> Iterator[BareSystem]:
-    """Few keys fit into memory."""
+    """Yield a system that caches only a few keys."""
     with serving(tmp_path, limits=FEW) as system:
         yield system
 
 
 async def request_all(system: BareSystem, sender: str) -> list[Ack]:
-    """Hand all requests over, and something without a key behind each session's."""
+    """Send all keyed requests, followed by one message without a key in each session."""
     async with asyncio.timeout(PATIENCE_S), system.client(sender) as client:
         futures = [client.post(session, body, key=key) for session, key, body in REQUESTS]
         plain = [client.post(f"order-{k}", b"thanks") for k in range(3)]
@@ -50,7 +50,7 @@ async def frames_of(system: BareSystem, store: str) -> list[bytes]:
     return frames
 
 
-def test_request_that_comes_again_after_a_takeover_or_a_restart_of_everything_is_stored_once_g2_g4_g5(
+def test_request_retried_after_a_takeover_or_a_full_restart_is_stored_once_g2_g4_g5(
     system: BareSystem,
 ) -> None:
     first = asyncio.run(request_all(system, "alice"))

@@ -1,4 +1,4 @@
-"""The Redis that tests and the recipe's benchmark start: it answers, keeps its data and its port, and ends."""
+"""The Redis server wrapper that tests and benchmarks use: startup, restart with the same data and port, and shutdown."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def test_a_server_with_a_password_counts_as_started_only_when_its_data_is_loaded
         for k in range(LOADED_KEYS):
             pipeline.set(f"key-{k}", b"")
         pipeline.execute()
-    server.restart({"key-load-delay": "100"})  # µs a key: it answers now and then while it loads them
+    server.restart({"key-load-delay": "100"})  # The delay is in µs per key. The server responds intermittently while loading.
     with redis.Redis.from_url(server.url, retry=Retry(NoBackoff(), 0)) as client:
         assert client.dbsize() == LOADED_KEYS
 
 
-def test_a_setting_that_the_server_does_not_know_is_one_line_that_names_the_binary(redis_binary: Path, tmp_path: Path) -> None:
+def test_an_unknown_setting_gives_a_one_line_error_that_names_the_binary(redis_binary: Path, tmp_path: Path) -> None:
     server = RedisServer(redis_binary, tmp_path, {"no-such-setting": "1"})
     with pytest.raises(Unavailable) as refused:
         server.start()
@@ -41,7 +41,7 @@ def test_a_setting_that_the_server_does_not_know_is_one_line_that_names_the_bina
     assert not server.runs
 
 
-def test_a_server_ends_with_the_process_that_started_it_even_by_kill_9(redis_binary: Path, tmp_path: Path) -> None:
+def test_a_server_exits_with_its_parent_process_even_after_kill_9(redis_binary: Path, tmp_path: Path) -> None:
     program = (
         "import sys, os, signal, pathlib; from trilogue.bench.redis_server import RedisServer\n"
         "server = RedisServer(pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]))\n"
@@ -52,7 +52,7 @@ def test_a_server_ends_with_the_process_that_started_it_even_by_kill_9(redis_bin
     eventually(lambda: not Path(f"/proc/{pid}").exists(), 200.0, "the server is gone")
 
 
-def test_without_a_server_a_test_is_skipped_with_a_loud_word_and_fails_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_server_a_test_is_skipped_with_a_warning_and_fails_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(os.environ, "CI", raising=False)
     with pytest.raises(pytest.skip.Exception, match="NOT TESTED: no redis-server"):
         missing("redis-server")

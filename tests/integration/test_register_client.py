@@ -1,4 +1,4 @@
-"""The register over real connections in one process: founding, changing, losing acceptors, moving the charter (G2, G11)."""
+"""The register over real connections in one process: bootstrap, writes, acceptor loss and voter set changes (G2, G11)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ QUICK = Limits(register_round_ms=300, register_wait_ms=600)
 
 
 class Store:
-    """An acceptor behind a server, and what it was asked."""
+    """An acceptor behind a server, with a log of the requests that it received."""
 
     def __init__(self, name: str, directory: Path) -> None:
         self.name, self.directory = name, directory
@@ -77,7 +77,7 @@ class System:
             await self.stores[name].stop()
 
     async def empty(self, name: str) -> None:
-        """The directory is lost; the store comes back under its old name."""
+        """Delete the store's directory and restart the store under the same name."""
         await self.down(name)
         for path in self.stores[name].directory.iterdir():
             path.unlink()
@@ -88,7 +88,7 @@ class System:
         return RegisterClient(founders, self.connections.get, limits, others=lambda: STORES)
 
     def asked(self, name: str) -> list[int]:
-        """What the store was asked since this was called last."""
+        """Return the request types that the store received since the previous call."""
         asked, self.stores[name].asked = self.stores[name].asked, []
         return asked
 
@@ -106,7 +106,7 @@ def play(place: Path, story: Callable[[System], Coroutine[Any, Any, None]], *up:
     asyncio.run(bounded())
 
 
-def test_register_is_founded_by_all_founders_and_then_serves(tmp_path: Path) -> None:
+def test_register_serves_after_all_initial_voters_bootstrap_it(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
         assert await client.charter() == Charter(1, {name: f"id of {name}" for name in FOUNDERS})
@@ -118,7 +118,7 @@ def test_register_is_founded_by_all_founders_and_then_serves(tmp_path: Path) -> 
     play(tmp_path, story)
 
 
-def test_register_is_not_founded_without_a_founder(tmp_path: Path) -> None:
+def test_register_is_not_bootstrapped_while_an_initial_voter_is_missing(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         with pytest.raises(Unavailable, match=r"founding it needs all .* missing: store-3 \(not connected\)"):
             await system.client(QUICK).compare_and_set("k", 0, b"a")
@@ -129,7 +129,7 @@ def test_register_is_not_founded_without_a_founder(tmp_path: Path) -> None:
     play(tmp_path, story, "store-1", "store-2", "store-4")
 
 
-def test_many_found_at_once_and_agree(tmp_path: Path) -> None:
+def test_concurrent_bootstraps_agree(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         clients = [system.client() for _ in range(5)]
         outcomes = await asyncio.gather(*(client.compare_and_set("k", 0, b"%d" % k) for k, client in enumerate(clients)))
@@ -140,7 +140,7 @@ def test_many_found_at_once_and_agree(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_change_takes_two_rounds_and_a_read_one_that_writes_nothing(tmp_path: Path) -> None:
+def test_write_takes_two_rounds_and_read_takes_one_round_without_writing(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
         await client.charter()
@@ -153,11 +153,11 @@ def test_change_takes_two_rounds_and_a_read_one_that_writes_nothing(tmp_path: Pa
     play(tmp_path, story)
 
 
-def test_dead_or_silent_acceptor_is_not_waited_for_G11(tmp_path: Path) -> None:
+def test_dead_or_unresponsive_acceptor_does_not_delay_operations_G11(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client(
             Limits(register_round_ms=20_000, register_wait_ms=40_000, register_move_ms=40_000)
-        )  # none is waited for
+        )  # No timeout may be needed.
         await client.charter()
         system.stores["store-1"].silent = True
         assert await client.compare_and_set("k", 0, b"a") == Set(1)
@@ -169,7 +169,7 @@ def test_dead_or_silent_acceptor_is_not_waited_for_G11(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_lost_majority_is_said_and_the_change_may_have_been_made(tmp_path: Path) -> None:
+def test_quorum_loss_is_reported_and_the_write_outcome_is_unknown(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client(QUICK)
         await client.charter()
@@ -184,14 +184,14 @@ def test_lost_majority_is_said_and_the_change_may_have_been_made(tmp_path: Path)
     play(tmp_path, story)
 
 
-def test_operation_goes_on_when_the_majority_is_back(tmp_path: Path) -> None:
+def test_operation_resumes_when_the_quorum_returns(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
         await client.charter()
         await system.down("store-1", "store-2")
         change = asyncio.create_task(client.compare_and_set("k", 0, b"a"))
         system.asked("store-3")
-        while Say.CHARTER not in system.stores["store-3"].asked:  # noqa: ASYNC110  # a fruitless round is over
+        while Say.CHARTER not in system.stores["store-3"].asked:  # noqa: ASYNC110  # a round has failed
             await asyncio.sleep(0)
         await system.up("store-1")
         assert await change == Set(1)
@@ -199,7 +199,7 @@ def test_operation_goes_on_when_the_majority_is_back(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_contenders_count_up_without_a_gap_G2(tmp_path: Path) -> None:
+def test_concurrent_clients_increment_a_counter_without_gaps_G2(tmp_path: Path) -> None:
     async def count(client: RegisterClient, name: str) -> list[int]:
         made = []
         while len(made) < 4:
@@ -216,7 +216,7 @@ def test_contenders_count_up_without_a_gap_G2(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_emptied_acceptor_is_no_vote_and_is_taken_in_by_a_new_charter(tmp_path: Path) -> None:
+def test_wiped_acceptor_cannot_vote_until_a_new_voter_set_includes_it(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
         assert await client.compare_and_set("k", 0, b"a") == Set(1)
@@ -235,7 +235,7 @@ def test_emptied_acceptor_is_no_vote_and_is_taken_in_by_a_new_charter(tmp_path: 
     play(tmp_path, story)
 
 
-def test_charter_moves_and_every_client_follows_G11(tmp_path: Path) -> None:
+def test_every_client_follows_a_voter_set_change_G11(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         mover, old = system.client(), system.client()
         assert await old.compare_and_set("k", 0, b"a") == Set(1)
@@ -245,7 +245,7 @@ def test_charter_moves_and_every_client_follows_G11(tmp_path: Path) -> None:
         assert await mover.move_charter(("store-2", "store-3", "store-4"), ["k", "absent"]) == moved
         assert await old.compare_and_set("k", 1, b"b") == Set(2)
         assert await old.charter() == moved
-        await system.down("store-2")  # of charter 1 only store-3 is left: what was moved is served all the same
+        await system.down("store-2")  # Only store-3 remains of voter set 1, but the moved keys are still served.
         fresh = system.client()
         assert await fresh.read("k") == Found(2, b"b")
         assert await fresh.compare_and_set("absent", 0, b"c") == Set(1)
@@ -254,13 +254,13 @@ def test_charter_moves_and_every_client_follows_G11(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("last", [Say.FOUND, Say.PREPARE], ids=["decided", "told"])
-def test_move_that_its_mover_did_not_finish_is_finished_by_another(tmp_path: Path, last: Say) -> None:
+def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Path, last: Say) -> None:
     async def story(system: System) -> None:
         mover, other = system.client(), system.client()
         assert await mover.compare_and_set("k", 0, b"a") == Set(1)
         chosen = Charter(2, {name: f"id of {name}" for name in STORES[1:]})
         moving = asyncio.create_task(mover.move_charter(STORES[1:], ["k"]))
-        while last not in system.stores["store-4"].asked:  # noqa: ASYNC110  # of the new charter it alone is new
+        while last not in system.stores["store-4"].asked:  # noqa: ASYNC110  # it is the only new voter
             await asyncio.sleep(0)
         moving.cancel()
         assert await other.move_charter(FOUNDERS[:2], ["k"]) in (chosen, Charter(3, {n: f"id of {n}" for n in FOUNDERS[:2]}))
@@ -270,7 +270,7 @@ def test_move_that_its_mover_did_not_finish_is_finished_by_another(tmp_path: Pat
     play(tmp_path, story)
 
 
-def test_two_movers_make_one_charter_each_number(tmp_path: Path) -> None:
+def test_concurrent_voter_set_changes_agree_on_one_set_per_number(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         first, second = system.client(), system.client()
         await first.compare_and_set("k", 0, b"a")
@@ -282,7 +282,7 @@ def test_two_movers_make_one_charter_each_number(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_charter_survives_a_restart_of_all_stores(tmp_path: Path) -> None:
+def test_voter_set_survives_a_restart_of_all_stores(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
         await client.compare_and_set("k", 0, b"a")
@@ -295,7 +295,7 @@ def test_charter_survives_a_restart_of_all_stores(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_data_beyond_its_bound_is_refused_before_anything_is_asked(tmp_path: Path) -> None:
+def test_oversized_value_is_refused_before_any_request_is_sent(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         with pytest.raises(ProtocolError, match="at most"):
             await system.client().compare_and_set("k", 0, bytes(DEFAULT_LIMITS.register_data_bytes_max + 1))

@@ -1,4 +1,4 @@
-"""The Supervisor's keeper of the register over real connections: a lost store is replaced, and writers follow (G2, G11)."""
+"""The Supervisor's voter management over real connections: a lost voter is replaced, and writers follow (G2, G11)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def until(keeper: RegisterKeeper, condition: Callable[[dict[str, Any]], bo
     return status
 
 
-def test_g11_emptied_stores_are_taken_in_again_one_after_another_and_nothing_is_forgotten(tmp_path: Path) -> None:
+def test_g11_stores_wiped_one_after_another_rejoin_the_voter_set_without_data_loss(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         writer = system.client()
         assert await writer.compare_and_set("k", 0, b"a") == Set(1)
@@ -45,7 +45,7 @@ def test_g11_emptied_stores_are_taken_in_again_one_after_another_and_nothing_is_
     play(tmp_path, story)
 
 
-def test_g11_a_store_that_stays_away_is_replaced_by_the_spare_one_and_one_that_is_back_in_time_is_not(tmp_path: Path) -> None:
+def test_g11_a_voter_is_replaced_by_the_spare_only_if_it_does_not_return_in_time(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         await system.client().compare_and_set("k", 0, b"a")
         keeper = keeper_of(system)
@@ -64,11 +64,11 @@ def test_g11_a_store_that_stays_away_is_replaced_by_the_spare_one_and_one_that_i
     play(tmp_path, story)
 
 
-def test_g2_a_move_that_its_mover_did_not_finish_is_finished_before_the_old_charter_is_needed_no_more(tmp_path: Path) -> None:
+def test_g2_an_interrupted_voter_set_change_is_finished_before_the_old_set_is_retired(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         mover = system.client()
         await mover.compare_and_set("k", 0, b"a")
-        await mover.move_charter(STORES[1:], ())  # no key is moved
+        await mover.move_charter(STORES[1:], ())  # No key is moved.
         keeper = keeper_of(system)
         await until(keeper, lambda _: keeper.settled == 2)
         await system.down("store-2")
@@ -77,7 +77,7 @@ def test_g2_a_move_that_its_mover_did_not_finish_is_finished_before_the_old_char
     play(tmp_path, story)
 
 
-def test_g8_a_lost_majority_is_said_and_nothing_is_moved(tmp_path: Path) -> None:
+def test_g8_quorum_loss_is_reported_and_the_voter_set_is_unchanged(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         await system.client().compare_and_set("k", 0, b"a")
         keeper = keeper_of(system)
@@ -90,7 +90,7 @@ def test_g8_a_lost_majority_is_said_and_nothing_is_moved(tmp_path: Path) -> None
     play(tmp_path, story)
 
 
-def test_every_store_is_told_of_the_newest_charter(tmp_path: Path) -> None:
+def test_every_store_is_notified_of_the_newest_voter_set(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
         await client.compare_and_set("k", 0, b"a")

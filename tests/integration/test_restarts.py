@@ -1,6 +1,6 @@
-"""Who takes the place of a killed actor, and that nothing acked is lost or doubled by it (G2, G3, G5, G9, G11).
+"""A killed actor is replaced, and no acked message is lost or duplicated (G2, G3, G5, G9, G11).
 
-Kills under load, and paused actors: `tests/fault/test_kills.py`.
+For kills under load and paused actors, see `tests/fault/test_kills.py`.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from .conftest import COPIES, PARTITIONS, back, eventually, owner_of, pid_of, ru
 
 
 class NoBars:
-    """Progress that nobody looks at."""
+    """A progress display that shows nothing."""
 
     def advance(self, part: str, done: int, total: int) -> None:
-        """Nothing is shown."""
+        """Ignore the progress."""
 
 
 async def _send_through_a_kill(session: str, kill_it: Callable[[], int]) -> tuple[int, list[int], list[bytes]]:
@@ -41,13 +41,13 @@ async def _send_through_a_kill(session: str, kill_it: Callable[[], int]) -> tupl
 
 
 def _about(system: Any, partition: int = 0) -> dict[str, Any]:
-    """What the status says of the partition."""
+    """Return the partition's entry in the status."""
     about: dict[str, Any] = system.status()["partitions"][partition]
     return about
 
 
 def _whole(system: Any) -> bool:
-    """Whether every partition is one range again, each member of which holds it from its first frame to the last committed."""
+    """Return whether every partition has a single range whose replicas all hold every committed frame."""
     status = system.status()
     for number, about in enumerate(status["partitions"]):
         owner = status["actors"].get(about["actor"], {})
@@ -60,13 +60,13 @@ def _whole(system: Any) -> bool:
 
 
 def _session_of(about: str, partition: int = 0) -> str:
-    """A session of the partition."""
+    """Return a session name that maps to the partition."""
     candidates = (f"killed-{about}-{k}" for k in range(1000))
     return next(session for session in candidates if partition_of(session, PARTITIONS) == partition)
 
 
 @pytest.mark.parametrize("partition", range(PARTITIONS))
-def test_the_spare_goes_on_where_a_killed_owner_stopped_and_the_killed_one_is_the_next_spare(
+def test_the_spare_takes_over_from_a_killed_owner_which_restarts_as_the_spare(
     system: Any, kill: Callable[[str], int], partition: int
 ) -> None:
     """G2, G3, G4, G5, G11."""
@@ -83,10 +83,8 @@ def test_the_spare_goes_on_where_a_killed_owner_stopped_and_the_killed_one_is_th
     assert status["spare_sessions"] == [owner]
 
 
-def test_a_killed_member_is_replaced_by_the_spare_store_which_gets_all_older_frames_too(
-    system: Any, kill: Callable[[str], int]
-) -> None:
-    """G1, G2, G11: the killed one is the next spare."""
+def test_a_killed_replica_is_replaced_by_the_spare_store_which_is_backfilled(system: Any, kill: Callable[[str], int]) -> None:
+    """G1, G2, G11: the killed store becomes the next spare."""
     about = well(system)["partitions"][0]
     (spare,), victim = about["spares"], about["stores"][0]
     pid, seqs, _ = run(_send_through_a_kill(_session_of("member"), lambda: kill(victim)))
@@ -97,8 +95,10 @@ def test_a_killed_member_is_replaced_by_the_spare_store_which_gets_all_older_fra
     assert _about(system)["spares"] == [victim]
 
 
-def test_a_killed_supervisor_learns_who_serves_what_and_changes_nothing(system: Any, kill: Callable[[str], int]) -> None:
-    """G9: it holds no truth, so that its end costs nothing."""
+def test_a_restarted_supervisor_rediscovers_the_assignments_and_changes_nothing(
+    system: Any, kill: Callable[[str], int]
+) -> None:
+    """G9: the Supervisor holds no authoritative state, so killing it has no effect."""
     before = [(one["actor"], one["epoch"]) for one in system.status()["partitions"]]
     pid = kill("supervisor")
     eventually(back(system, "supervisor", pid), "the Supervisor is back")
@@ -106,8 +106,8 @@ def test_a_killed_supervisor_learns_who_serves_what_and_changes_nothing(system: 
     assert [(one["actor"], one["epoch"]) for one in system.status()["partitions"]] == before
 
 
-def test_an_actor_that_ray_has_given_up_is_created_again_by_the_supervisor(system: Any) -> None:
-    """The desired state is kept even when Ray regards the actor as dead for good."""
+def test_the_supervisor_recreates_an_actor_that_ray_no_longer_restarts(system: Any) -> None:
+    """The desired state is kept even when Ray considers the actor permanently dead."""
     import ray
 
     pid = pid_of(system, "session-1")
@@ -133,8 +133,8 @@ def test_a_restarted_actor_keeps_its_address(system: Any, kill: Callable[[str], 
     assert system.status()["actors"]["store-3"]["address"] == before
 
 
-def test_after_all_that_every_frame_on_every_store_is_right(system: Any) -> None:
-    """G2, G3, G4, G5: judged on the stores themselves."""
+def test_every_frame_on_every_store_is_valid_after_all_restarts(system: Any) -> None:
+    """G2, G3, G4, G5: checked directly on the stores."""
     run_file = find_run_file(system.data)
     assert run_file is not None
     report = run(verify(Known(run_file.addresses, run_file.token(), run_file), NoBars()))

@@ -24,7 +24,7 @@ from .conftest import run
 NAMES = [f"read-{k}" for k in range(9)]
 
 
-def test_table_of_a_session_is_its_history_whoever_sent_it_and_with_what_key(system: Any) -> None:
+def test_table_matches_the_session_history_for_all_senders_and_keys(system: Any) -> None:
     async def talk() -> None:
         async with Client(sender="ann") as ann, Client(sender="bob") as bob:
             for k in range(50):
@@ -45,7 +45,7 @@ def test_table_of_a_session_is_its_history_whoever_sent_it_and_with_what_key(sys
     run(talk())
 
 
-def test_table_of_a_trimmed_session_says_where_it_begins_and_so_does_the_list_of_sessions(system: Any) -> None:
+def test_table_and_session_list_report_the_first_seq_of_a_trimmed_session(system: Any) -> None:
     async def talk() -> None:
         async with Client(sender="ann") as client:
             await asyncio.gather(*(client.send("trimmed-table", b"%d" % k) for k in range(10)))
@@ -61,7 +61,7 @@ def test_table_of_a_trimmed_session_says_where_it_begins_and_so_does_the_list_of
     run(talk())
 
 
-def test_each_partition_tells_its_sessions_in_order_and_all_together_have_all(system: Any) -> None:
+def test_each_partition_lists_its_sessions_in_order_and_no_session_is_missing(system: Any) -> None:
     async def talk() -> None:
         names = [f"listed-{k}" for k in range(30)]
         async with Client(sender="ann") as client:
@@ -80,7 +80,7 @@ def test_each_partition_tells_its_sessions_in_order_and_all_together_have_all(sy
 
 
 def test_ray_dataset_has_every_message_once_in_order_within_its_session(system: Any) -> None:
-    """G3, over all partitions, while nobody says in which order tasks end."""
+    """G3 holds over all partitions, in whatever order the tasks finish."""
 
     async def talk() -> dict[str, list[tuple[int, bytes]]]:
         async with Client(sender="ann") as client:
@@ -105,7 +105,7 @@ def test_ray_dataset_has_every_message_once_in_order_within_its_session(system: 
             read_sessions(**wrong)
 
 
-def test_ray_dataset_has_every_message_once_though_a_task_is_killed_and_fails_if_it_cannot_be_read_again_G3_G8(
+def test_ray_dataset_survives_a_killed_task_and_fails_if_the_data_was_trimmed_meanwhile_G3_G8(
     system: Any, tmp_path: Path
 ) -> None:
     import ray.data
@@ -126,9 +126,9 @@ def test_ray_dataset_has_every_message_once_though_a_task_is_killed_and_fails_if
 
 
 def dying(parts: list[Any], mark: str, trims: str | None = None) -> Any:
-    """A datasource whose task is killed the first time that it has given four blocks; before that it may trim the session.
+    """Return a datasource whose task is killed once, after four blocks. It may trim the session first.
 
-    All within a function: Ray carries that to its workers whole, which cannot import tests.
+    The class is local so that Ray pickles it by value, because Ray's workers cannot import the tests.
     """
     from trilogue.actors.protocol.limits import Limits
     from trilogue.cluster.export.datasource import ReadTask, SessionsDatasource, read_in_task

@@ -1,4 +1,4 @@
-"""Messages that are let go, by hand and by age, through real processes: nobody reads them, no number changes (G3, G5, G8)."""
+"""With real processes, messages trimmed explicitly or by age become unreadable, and no seq changes (G3, G5, G8)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PATIENCE_S = 600
 
 @pytest.fixture(scope="module")
 def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BareSystem]:
-    """It keeps everything."""
+    """Yield a system without a retention limit."""
     with serving(tmp_path_factory.mktemp("system"), limits=LOOKS_OFTEN) as system:
         yield system
 
@@ -30,14 +30,14 @@ def body_of(seq: int) -> bytes:
 
 
 async def write(client: Client, session: str, count: int = MESSAGES) -> list[Ack]:
-    """So many messages in a new session; all are acked."""
+    """Send `count` messages to a new session and return their acks."""
     acks = await asyncio.gather(*[client.post(session, body_of(seq)) for seq in range(1, count + 1)])
     assert [ack.seq for ack in acks] == list(range(1, count + 1))
     return acks
 
 
 async def are_repeated(system: BareSystem, owner: str, *acks: Ack) -> bool:
-    """Whether senders that hand these very messages over again get the original seqs."""
+    """Return whether resubmitting these messages returns their original seqs."""
     found = await system.retried(owner, [(ack, body_of(ack.seq)) for ack in acks])
     return found == {(ack.session, ack.sender_id, ack.n): (ack.seq, True) for ack in acks}
 
@@ -48,7 +48,7 @@ async def seqs(client: Client, session: str, after: int) -> list[int]:
     return [message.seq for message in page]
 
 
-def test_what_was_trimmed_is_gone_for_all_readers_and_no_number_changes_G3_G5_G7_G8(system: BareSystem) -> None:
+def test_trimmed_messages_are_hidden_from_all_readers_and_no_seq_changes_G3_G5_G7_G8(system: BareSystem) -> None:
     async def work() -> None:
         async with asyncio.timeout(PATIENCE_S), system.client("alice") as client:
             acks = await write(client, "room")
@@ -69,15 +69,15 @@ def test_what_was_trimmed_is_gone_for_all_readers_and_no_number_changes_G3_G5_G7
                 assert found == list(range(101, MESSAGES + 1))
                 assert await client.trim("room", before=MESSAGES + 1) == MESSAGES + 1
                 assert (await client.send("room", body_of(MESSAGES + 1))).seq == MESSAGES + 1
-                assert (await anext(messages)).seq == MESSAGES + 1, "who has everything misses nothing"
+                assert (await anext(messages)).seq == MESSAGES + 1, "a caught-up reader must be unaffected"
             assert await are_repeated(system, "session-0", acks[0], acks[99], acks[-1])
             assert await seqs(client, "room", MESSAGES) == [MESSAGES + 1]
 
     asyncio.run(work())
 
 
-def test_a_takeover_changes_nothing_of_it_and_what_is_too_old_goes_by_itself_G5_G8(system: BareSystem) -> None:
-    """The next writer is told to keep a second: it lets all of that go, and answers retries of it all the same."""
+def test_trims_survive_a_takeover_and_old_messages_expire_automatically_G5_G8(system: BareSystem) -> None:
+    """The next writer has a retention of one second. It expires all messages, but still deduplicates their retries."""
 
     async def before() -> list[Ack]:
         async with asyncio.timeout(PATIENCE_S), system.client("bob") as client:

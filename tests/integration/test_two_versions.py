@@ -1,9 +1,9 @@
-"""Processes of two adjacent versions are one system: real ones without Ray, some of the version to come (``next_version``)."""
+"""Processes of the current and the next version (``next_version``) work as one system. They are real processes, without Ray."""
 
 from __future__ import annotations
 
 import json
-import pickle  # noqa: TID251  # what Ray does
+import pickle  # noqa: TID251  # Ray uses pickle
 import subprocess
 import sys
 from collections.abc import Awaitable
@@ -48,12 +48,12 @@ pickle.dump([replace(one, phase="new") for one in (store, session, desired)], sy
 
 @pytest.fixture
 def later(tmp_path: Path) -> Path:
-    """The code of the next version."""
+    """Install the next version and return its directory."""
     return next_version.install(tmp_path / "next")
 
 
 def say_later(system: BareSystem, later: Path, body: str) -> list[bytes]:
-    """A client of the next version sends this; what it reads then."""
+    """Send `body` from a client of the next version, and return the bodies that it then reads."""
     command = [sys.executable, "-c", CLIENT, ",".join(system.addresses), TOKEN, body]
     done = subprocess.run(command, env=next_version.environment(later), capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr
@@ -78,7 +78,7 @@ def test_stores_writers_and_clients_of_two_versions_work_together_and_take_over_
             assert read(system) == said
             system.kill(session)
     logs = "".join(log.read_text() for log in tmp_path.glob("*.log"))
-    assert "unknown shape" not in logs, "nobody says what the other one does not know"
+    assert "unknown shape" not in logs, "no process may send a message that its peer cannot parse"
 
 
 @pytest.mark.long
@@ -114,17 +114,17 @@ def test_large_bodies_wait_for_the_upgrade_and_the_released_version_reads_them(t
         assert say_later(system, released, "read") == [b"small", large, b"again", b"read"]
 
 
-def test_what_ray_hands_over_arrives_in_both_versions_though_the_later_one_has_a_field_more(later: Path) -> None:
+def test_objects_passed_through_ray_load_in_both_versions_despite_an_added_field(later: Path) -> None:
     store = StoreConfig("store-1", "/data/store-1", "c", 7, 1, TOKEN, "127.0.0.1:0")
     session = SessionConfig("session-0", 1, "c", 7, ("store-1",), 1, 1, TOKEN, "127.0.0.1:0")
     desired = Desired(NEW._replace(places=Places({}, {})), "/data", TOKEN, "127.0.0.1", ())
     sent, command = pickle.dumps([store, session, desired]), [sys.executable, "-c", SENDS_BACK]
     done = subprocess.run(command, env=next_version.environment(later), input=sent, stdout=subprocess.PIPE, timeout=600)
-    kept = desired.record._replace(later={"phase": "new"})  # for the later version
+    kept = desired.record._replace(later={"phase": "new"})  # The unknown field is kept for the later version.
     assert pickle.loads(done.stdout) == [store, session, replace(desired, record=kept)]  # noqa: S301
 
 
-def test_without_a_common_version_the_person_is_told_what_to_upgrade(tmp_path: Path) -> None:
+def test_without_a_common_version_the_error_names_what_to_upgrade(tmp_path: Path) -> None:
     with BareSystem(tmp_path, stores=1) as system:
         system.start("store-1", code=next_version.install(tmp_path / "next", alone=True))
         eventually(lambda: "too old" in problem_of(gather(Known(system.addresses, TOKEN, None))), "`trilogue status` says it")
@@ -133,7 +133,7 @@ def test_without_a_common_version_the_person_is_told_what_to_upgrade(tmp_path: P
 
 
 def problem_of(work: Awaitable[Any]) -> str:
-    """What it raises."""
+    """Return the message of the error that `work` raises."""
     with pytest.raises(TrilogueError) as error:
         run(work)
     return str(error.value)

@@ -1,4 +1,4 @@
-"""What the servers' wall clocks say for a moment, or said once, through real processes (G5)."""
+"""Real processes cope with server wall clocks that are briefly wrong, or were wrong in the past (G5)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def newest(system: BareSystem) -> Message:
     return asyncio.run(read())
 
 
-def test_clocks_that_are_a_year_ahead_for_a_moment_change_nothing_even_if_a_writer_is_replaced_then_G5(
+def test_clocks_briefly_a_year_ahead_have_no_effect_even_during_a_takeover_G5(
     system: BareSystem,
 ) -> None:
     assert not order(system, "7").duplicate
@@ -63,10 +63,10 @@ def test_clocks_that_are_a_year_ahead_for_a_moment_change_nothing_even_if_a_writ
     assert order(system, "8").duplicate
 
 
-def test_log_that_was_written_with_a_clock_a_year_ahead_keeps_its_young_keys_and_says_so_G5(system: BareSystem) -> None:
+def test_log_written_with_a_clock_a_year_ahead_keeps_recent_keys_and_reports_the_skew_G5(system: BareSystem) -> None:
     order(system, "7")
     system.kill(*system.stores, *system.sessions)
-    system.set_clocks(YEAR_S)  # all of them come up with it, and nobody knows better
+    system.set_clocks(YEAR_S)  # All processes start with the wrong time, so none can detect it.
     start(system, "session-0")
     order(system, "8")
     system.kill(*system.stores, *system.sessions)

@@ -1,7 +1,7 @@
-"""Writes ``BUGS.md``: which planted bug is noticed as what, and after how many seeds. `make bugs` runs it.
+"""Write ``BUGS.md``, which lists how each planted bug is detected and after how many seeds. `make bugs` runs this.
 
-The first run of a bug is with the product's own invariants, as in production; the second without them, so that the judge alone
-has to find it.
+Each bug runs first with the product's invariants enabled, as in production, and then without them, so that the checker alone
+has to detect it.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ ALONE_SEEDS_MAX = 400
 HEAD = """\
 # Planted bugs, and what finds them
 
-Each bug takes one rule out of the product; the simulation plays the stories of one profile, from seed 0 on, until something is
-wrong. *Seeds* is how many stories that took, *at most* how many the test allows. *By the judge alone*: the same with the
-product's own invariants taken out (400 stories at most), so that only what clients, readers and the witness see can find it.
-The register's bugs have a simulation of their own (`test_register_simulation.py`), always judged without the invariants.
+Each planted bug removes one rule from the product. The simulation runs the seeds of one profile, starting at 0, until it detects an
+anomaly. *Seeds* is the number of runs needed, and *at most* is the limit that the test allows. *By the checker alone* repeats this
+with the product's invariants disabled (at most 400 runs), so only the observations of clients, readers and the witness count.
+The register's bugs have their own simulation (`test_register_simulation.py`), which always runs without the invariants.
 The shells' bugs are planted in the real processes (`test_real_shells.py`).
-Made by `make bugs` (`tests/simulation/bug_table.py`); a test compares the names with the code.
+`make bugs` (`tests/simulation/bug_table.py`) generates this page, and a test compares the bug names with the code.
 
 """
 
@@ -60,7 +60,7 @@ REAL_COLUMNS = """\
 
 
 class Found(NamedTuple):
-    """How many stories it took, and what was wrong then; 0: nothing was."""
+    """The number of seeds needed to detect a bug (0 if it was not detected), and the anomaly found."""
 
     seeds: int
     anomaly: str
@@ -70,10 +70,9 @@ class Found(NamedTuple):
 
 
 def first_anomaly(name: str, without_invariants: bool = False, known: int = 0) -> Found:
-    """Plays the bug's stories until one shows it, first the one that is known to. Leaves the bug planted: call it in a process
-    of its own.
+    """Run seeds until one detects the bug, starting with the `known` one. The bug stays planted, so use a separate process.
 
-    An exception is no merit of the net's: a patch may be at odds with what it was put into.
+    An exception does not count as detection, because the patch may just be incompatible with the code around it.
     """
     bug = planted.BUGS[name]
     planted.plant(bug, setattr)
@@ -87,7 +86,7 @@ def first_anomaly(name: str, without_invariants: bool = False, known: int = 0) -
 
 
 def row(name: str) -> tuple[bool, str]:
-    """Whether it was found, and one line of the table. Leaves the bug planted: call it in a process of its own."""
+    """Return whether the bug was detected, and its table row. The bug stays planted, so use a separate process."""
     bug, found, alone = planted.BUGS[name], first_anomaly(name), first_anomaly(name, without_invariants=True)
     what = bug.what + (" (in the glue)" if bug.glue else "")
     seeds = f"{found.seeds or '**none**'} ({bug.seeds})"
@@ -95,7 +94,7 @@ def row(name: str) -> tuple[bool, str]:
 
 
 def register_row(name: str) -> tuple[bool, str]:
-    """As `row`, for the register's table."""
+    """Like `row`, for a bug in the register."""
     bug = REGISTER_BUGS[name]
     plant_in_register(name, setattr)
     seeds, anomaly = first_register_anomaly(name)
@@ -103,14 +102,14 @@ def register_row(name: str) -> tuple[bool, str]:
 
 
 def real_row(name: str) -> tuple[bool, str]:
-    """As `row`, for the shells' table."""
+    """Like `row`, for a bug in the shells."""
     bug, (seeds, anomaly) = REAL_BUGS[name], first_real_anomaly(name)
     cells = f"{bug.what} | {bug.promise} | {seeds or '**none**'} ({bug.seeds}) | {kind_of(anomaly)}"
     return seeds > 0, f"| `{name}` | {cells} |"
 
 
 def table(rows: dict[str, str]) -> str:
-    """The whole page."""
+    """Render the whole page."""
     parts = [HEAD]
     for title, names in (
         ("The log's model's twenty", planted.LOG_MODEL),
@@ -125,20 +124,20 @@ def table(rows: dict[str, str]) -> str:
 
 
 def known_seeds(page: str) -> dict[str, int]:
-    """After how many stories each bug was found when the page was made."""
+    """Return the number of seeds that each bug needed, according to an existing page."""
     seeds = {name: line.split(" | ")[3].partition(" ")[0] for name, line in rows_of(page).items()}
     return {name: int(seed) for name, seed in seeds.items() if seed.isdigit()}
 
 
 def rows_of(page: str) -> dict[str, str]:
-    """The rows of a page that was made before."""
+    """Return the rows of an existing page by bug name."""
     return {line.split("`")[1]: line for line in page.splitlines() if line.startswith("| `")}
 
 
 def main() -> int:
-    """0: all were found; 1: some were not."""
+    """Return exit code 0 if all bugs were detected, and 1 otherwise."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("names", nargs="*", metavar="BUG", help="these alone; the other rows stay (default: all)")
+    parser.add_argument("names", nargs="*", metavar="BUG", help="update only these bugs' rows (default: all)")
     parser.add_argument("--processes", type=int, default=2)
     asked = parser.parse_args()
     every = [*planted.BUGS, *REGISTER_BUGS, *REAL_BUGS]

@@ -1,4 +1,4 @@
-"""Makes the simulated worlds importable, which serve this floor only, and gives their stories processes of their own."""
+"""Make the simulation packages importable for this test level, and provide a process pool for seeded runs."""
 
 from __future__ import annotations
 
@@ -17,6 +17,6 @@ PROCESSES = 2
 
 @pytest.fixture(scope="module")
 def pool() -> Iterator[ProcessPoolExecutor]:
-    """Each task gets a process of its own, so a bug that was planted in one is gone in the next."""
+    """Yield a pool that runs each task in a new process, so that a planted bug cannot leak into the next task."""
     with ProcessPoolExecutor(PROCESSES, mp_context=get_context("spawn"), max_tasks_per_child=1) as pool:
         yield pool

@@ -1,12 +1,12 @@
-"""Replays a story of the simulation with its whole trace, shrinks one that fails, or plays many.
+"""Replay a seeded run of the simulation with its trace, shrink a failing run, or run a range of seeds.
 
-.venv/bin/python tests/simulation/replay.py 1234                    the whole trace
-.venv/bin/python tests/simulation/replay.py 1234 --shrink           few steps with which it still fails, and their trace
-.venv/bin/python tests/simulation/replay.py 1234 --only 3,17,101    the story with these steps alone
-.venv/bin/python tests/simulation/replay.py 0-5000                  a line for each that breaks a promise
-With --profile NAME the story is of that profile; with --bug NAME a bug of `simulated/bugs.py` is planted first.
-With --real it is a story of the real processes (``real_shells``), and its bugs are those of `real_shells/bugs.py`.
-With --handlers it is one of handlers (``handled``), which is short: all that it has stored is printed.
+.venv/bin/python tests/simulation/replay.py 1234                    print the full trace
+.venv/bin/python tests/simulation/replay.py 1234 --shrink           find a few steps that still fail, and print their trace
+.venv/bin/python tests/simulation/replay.py 1234 --only 3,17,101    run only these steps
+.venv/bin/python tests/simulation/replay.py 0-5000                  print one line per failing seed
+--profile NAME selects the fault profile. --bug NAME first plants a bug from `simulated/bugs.py`.
+--real simulates the real processes (``real_shells``), and takes bugs from `real_shells/bugs.py`.
+--handlers simulates handlers (``handled``). These runs are short, so all stored messages are printed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from simulated.story import Story
 
 
 def replay(seed: int, profile: str, only: set[int] | None) -> bool:
-    """One story, line by line; whether a promise was broken."""
+    """Print the trace of one seeded run, and return whether it violated a guarantee."""
     story = Story(seed, profile, only)
     story.keep_trace = True
     print(f"seed {seed}, profile {story.profile}, the plan:")
@@ -46,9 +46,9 @@ def replay(seed: int, profile: str, only: set[int] | None) -> bool:
 
 
 def shrink_and_replay(seed: int, profile: str) -> bool:
-    """The story with as few steps as may be."""
+    """Shrink a failing run to few steps and replay it."""
     if not anomalies_of(seed, profile):
-        print(f"seed {seed} breaks no promise: there is nothing to shrink")
+        print(f"seed {seed} violates no guarantee: there is nothing to shrink")
         return False
     before = len(Story(seed, profile).steps)
     left, _ = shrink(seed, profile)
@@ -58,24 +58,24 @@ def shrink_and_replay(seed: int, profile: str) -> bool:
 
 
 def play_many(first: int, last: int, profile: str) -> bool:
-    """Many stories; a line for each that broke a promise."""
+    """Run a range of seeds, and print one line per failure."""
     broken = 0
     for seed in range(first, last):
         if found := anomalies_of(seed, profile):
             broken += 1
             print(f"seed {seed}: {found[0]}", flush=True)
-    print(f"{last - first} stories, {broken} broke a promise")
+    print(f"{last - first} runs, {broken} failed")
     return broken > 0
 
 
 def replay_real(first: int, last: int | None, bug: str | None, only: set[int] | None, shrinks: bool) -> bool:
-    """The same for stories of the real processes: one with its trace, or a line for each that broke a promise."""
+    """Replay one seed of the real processes with its trace, or run a range and print one line per failure."""
     before = REAL_BUGS[bug].plant if bug is not None else lambda: None
     if last is not None:
         failed = [outcome for seed in range(first, last) if (outcome := play(seed, before=before)).anomalies]
         for outcome in failed:
             print(f"seed {outcome.seed}: {outcome.anomalies[0]}")
-        print(f"{last - first} stories, {len(failed)} broke a promise")
+        print(f"{last - first} runs, {len(failed)} failed")
         return bool(failed)
     if shrinks:
         kinds = [kind_of(one) for one in play(first, before=before).anomalies[:1]]
@@ -93,7 +93,7 @@ def replay_real(first: int, last: int | None, bug: str | None, only: set[int] | 
 
 
 def replay_handlers(seed: int) -> bool:
-    """The same for a story of handlers."""
+    """Replay one seed of the handler simulation."""
     story = handled.Story(seed)
     anomalies = story.play()
     print(*story.trace(), *(f"ANOMALY {anomaly}" for anomaly in anomalies), sep="\n")
@@ -101,7 +101,7 @@ def replay_handlers(seed: int) -> bool:
 
 
 def main() -> int:
-    """0: every promise held; 1: one was broken."""
+    """Return exit code 0 if all guarantees held, and 1 otherwise."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seed", help="a seed, or FIRST-LAST")
     parser.add_argument("--profile", default="", choices=["", *PROFILES])
@@ -109,7 +109,7 @@ def main() -> int:
     parser.add_argument("--handlers", action="store_true")
     parser.add_argument("--bug", choices=sorted([*BUGS, *REAL_BUGS]))
     parser.add_argument("--shrink", action="store_true")
-    parser.add_argument("--only", help="numbers of steps, with commas")
+    parser.add_argument("--only", help="comma-separated step numbers")
     asked = parser.parse_args()
     only = {int(number) for number in asked.only.split(",")} if asked.only is not None else None
     first, _, last = asked.seed.partition("-")

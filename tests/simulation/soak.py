@@ -1,11 +1,11 @@
-"""Plays stories until it is stopped, on all cores, and says what happened in them.
+"""Run simulation seeds on all cores until stopped, and report their coverage.
 
-.venv/bin/python tests/simulation/soak.py                    until Ctrl-C; the first seed follows from the clock
-.venv/bin/python tests/simulation/soak.py --real             those of the real processes (``real_shells``)
-.venv/bin/python tests/simulation/soak.py --handlers         those of handlers (``handled``)
-.venv/bin/python tests/simulation/soak.py --seeds 20000      so many, from seed 0
+.venv/bin/python tests/simulation/soak.py                    run until Ctrl-C; the first seed is derived from the clock
+.venv/bin/python tests/simulation/soak.py --real             simulate the real processes (``real_shells``)
+.venv/bin/python tests/simulation/soak.py --handlers         simulate handlers (``handled``)
+.venv/bin/python tests/simulation/soak.py --seeds 20000      run 20,000 seeds, starting at 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
-Exit code 1: a story broke a promise. Each that did is printed with the command that replays it.
+The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ REPLAY = ".venv/bin/python tests/simulation/replay.py"
 
 
 class Played(NamedTuple):
-    """What some stories came to."""
+    """The combined result of several seeded runs."""
 
     seeds: int
     covered: Counter[str]
@@ -44,7 +44,7 @@ class Played(NamedTuple):
 
 
 def play_chunk(first: int, count: int) -> Played:
-    """Stories one after the other."""
+    """Run `count` consecutive seeds, starting at `first`."""
     covered: Counter[str] = Counter()
     failed: list[tuple[int, str]] = []
     for seed in range(first, first + count):
@@ -52,7 +52,7 @@ def play_chunk(first: int, count: int) -> Played:
         try:
             anomalies = story.play().anomalies
         except Exception:
-            anomalies = anomalies_of(seed)  # again, for its words
+            anomalies = anomalies_of(seed)  # Rerun the seed to format its exception as an anomaly.
         covered.update(story.covered)
         covered["simulated ms in all"] += story.now
         covered.update(f"history: {fact[0]}" for fact in story.history)
@@ -62,7 +62,7 @@ def play_chunk(first: int, count: int) -> Played:
 
 
 def play_real_chunk(first: int, count: int) -> Played:
-    """As `play_chunk`, of the real processes."""
+    """Like `play_chunk`, for the real processes."""
     outcomes = [play(seed) for seed in range(first, first + count)]
     covered: Counter[str] = Counter()
     for outcome in outcomes:
@@ -71,7 +71,7 @@ def play_real_chunk(first: int, count: int) -> Played:
 
 
 def play_handlers_chunk(first: int, count: int) -> Played:
-    """As `play_chunk`, of handlers."""
+    """Like `play_chunk`, for handlers."""
     played = Played(count, Counter(), [])
     for seed in range(first, first + count):
         anomalies, covered = handled.play(seed)
@@ -84,7 +84,7 @@ KINDS = {"": play_chunk, " --real": play_real_chunk, " --handlers": play_handler
 
 
 def report(seeds: int, covered: Counter[str], failed: int, took_s: float) -> str:
-    """The whole account, for people."""
+    """Format the final report."""
     hours = covered["simulated ms in all"] / 3_600_000
     lines = [f"{seeds} stories, {hours:.2f} simulated hours, in {took_s:.0f} s; {failed} broke a promise"]
     for prefix, title in (("fault: ", "faults injected"), ("history: ", "the history"), ("", "transitions covered")):
@@ -97,7 +97,7 @@ def report(seeds: int, covered: Counter[str], failed: int, took_s: float) -> str
 
 
 def soak(first: int, seeds: int | None, minutes: float | None, processes: int, option: str) -> bool:
-    """Play until the seeds or the time are over, or Ctrl-C; whether a promise was broken."""
+    """Run until the seed or time limit, or Ctrl-C. Return whether any run violated a guarantee."""
     began = said = time.monotonic()
     end = began + 60 * minutes if minutes is not None else None
     last = first + seeds if seeds is not None else None
@@ -106,7 +106,7 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, o
     chunks = itertools.count(first, CHUNK) if last is None else iter(range(first, last, CHUNK))
     running: set[Future[Played]] = set()
     gc.freeze()
-    gc.set_threshold(200_000)  # a sixth faster
+    gc.set_threshold(200_000)  # Less frequent garbage collection saves a sixth of the time.
     with ProcessPoolExecutor(processes) as pool:
         try:
             while True:
@@ -125,7 +125,7 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, o
                         print(f"seed {seed}: {anomaly}\n    {REPLAY} {seed}{option}", flush=True)
                 if time.monotonic() - said > SAY_EVERY_S:
                     said = time.monotonic()
-                    print(f"{played} stories, {failed} broke a promise, {said - began:.0f} s", flush=True)
+                    print(f"{played} runs, {failed} failed, {said - began:.0f} s", flush=True)
         except (KeyboardInterrupt, BrokenProcessPool) as stopped:
             print(f"stopped: {type(stopped).__name__}", flush=True)
             for future in running:
@@ -135,11 +135,11 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, o
 
 
 def main() -> int:
-    """0: every promise held; 1: one was broken."""
+    """Return exit code 0 if all guarantees held, and 1 otherwise."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, what in (("--real", "the real processes"), ("--handlers", "handlers")):
         parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"stories of {what}")
-    parser.add_argument("--seeds", type=int, help="so many stories (default: until Ctrl-C)")
+    parser.add_argument("--seeds", type=int, help="the number of seeds to run (default: until Ctrl-C)")
     parser.add_argument("--minutes", type=float)
     parser.add_argument("--first", type=int, help="the first seed")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)

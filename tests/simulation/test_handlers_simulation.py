@@ -1,4 +1,4 @@
-"""Handlers in the simulation: no story breaks a promise, and each rule that is left out is noticed."""
+"""The handler simulation: no seeded run violates a guarantee, and each planted bug is detected."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from soak import play_handlers_chunk
 MET = ["Read", "Rest", "Trim", "Resume", "Check", "Cancel", "written: code 20", "written: code 0, duplicate"]
 
 
-def test_each_message_timer_and_send_counts_once_and_no_step_changes() -> None:
+def test_each_message_timer_and_send_takes_effect_once_and_step_results_never_change() -> None:
     played = play_handlers_chunk(0, 400)
     assert played.failed == []
     assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MET) if not played.covered[name]] == []
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_a_rule_that_is_left_out_is_noticed(name: str) -> None:
+def test_each_planted_bug_is_detected(name: str) -> None:
     found = first_anomaly(BUGS[name])
     assert found is not None
-    assert play(found[0])[0] == [], "the same story holds without the bug"
+    assert play(found[0])[0] == [], "the same seed must pass without the bug"

@@ -1,4 +1,4 @@
-"""The product's own processes under faults, on a virtual clock: a whole system from one seed, in one thread."""
+"""Simulate the product's real processes under faults, in one thread on a virtual clock, from one seed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ REPLAY = Path(__file__).with_name("replay.py")
 MET = ["takeover", "ack: 2 copies", "ack: 3 copies"]
 
 
-def test_no_story_of_the_real_processes_breaks_a_promise_G1_G2_G3_G4_G5_G6_G7_G8_G9_G10_G11(pool: ProcessPoolExecutor) -> None:
+def test_no_seeded_run_of_the_real_processes_violates_a_guarantee_G1_G2_G3_G4_G5_G6_G7_G8_G9_G10_G11(
+    pool: ProcessPoolExecutor,
+) -> None:
     covered: Counter[str] = Counter()
     broken: list[str] = []
     for played in pool.map(play_real_chunk, range(0, CHUNKS * CHUNK_SEEDS, CHUNK_SEEDS), [CHUNK_SEEDS] * CHUNKS):
@@ -35,39 +37,39 @@ def test_no_story_of_the_real_processes_breaks_a_promise_G1_G2_G3_G4_G5_G6_G7_G8
     assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MET) if not covered[name]] == []
 
 
-def test_real_workers_handle_everything_once_under_the_same_faults_G5(pool: ProcessPoolExecutor) -> None:
+def test_real_workers_handle_each_event_once_under_faults_G5(pool: ProcessPoolExecutor) -> None:
     outcomes = [*pool.map(partial(play, kind=HandlersStory), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert min(one.covered["events handled"] for one in outcomes) >= 80
 
 
-def test_real_gateways_answer_as_their_model_under_the_same_faults_G3_G5_G7_G8(pool: ProcessPoolExecutor) -> None:
+def test_real_gateways_match_their_model_under_faults_G3_G5_G7_G8(pool: ProcessPoolExecutor) -> None:
     outcomes = [*pool.map(partial(play, kind=GatewaysStory), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["requests"] for one in outcomes) >= 100 * HANDLERS_SEEDS
 
 
-def test_each_bug_planted_in_relays_is_noticed(pool: ProcessPoolExecutor) -> None:
+def test_each_bug_planted_in_mutations_is_detected(pool: ProcessPoolExecutor) -> None:
     assert [
         name for name, found in zip(GATEWAY_BUGS, pool.map(first_anomaly_with, GATEWAY_BUGS), strict=True) if not found
     ] == []
 
 
-def test_recent_messages_are_read_as_they_were_left_by_edits_and_trims_under_the_same_faults_G7(pool) -> None:
+def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults_G7(pool) -> None:
     outcomes = [*pool.map(partial(play, kind=RecentStory), range(HANDLERS_SEEDS // 4))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["recent reads"] for one in outcomes) >= 50 * len(outcomes)
     assert all(pool.map(first_anomaly_with_cache_bug, CACHE_BUGS))
 
 
-def test_first_ack_after_a_store_was_given_up_says_how_many_copies_there_are_G1_G8(pool: ProcessPoolExecutor) -> None:
-    """With some seeds the store is back before the writer has given it up."""
+def test_first_ack_after_a_store_is_dropped_reports_the_actual_number_of_copies_G1_G8(pool: ProcessPoolExecutor) -> None:
+    """With some seeds the store returns before the writer drops it."""
     outcomes = [*pool.map(play, range(3), [A_STORE_IS_GIVEN_UP] * 3)]
     assert [one.anomalies for one in outcomes] == [[], [], []]
     assert any(one.covered.get("ack: 2 copies") and one.covered.get("ack: 3 copies") for one in outcomes)
 
 
-def test_same_seed_tells_the_same_story_of_the_real_processes_whatever_the_hash_seed() -> None:
+def test_same_seed_gives_the_same_run_of_the_real_processes_for_any_hash_seed() -> None:
     last_lines = set()
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
@@ -77,7 +79,7 @@ def test_same_seed_tells_the_same_story_of_the_real_processes_whatever_the_hash_
 
 
 @pytest.mark.timeout(5_400)
-def test_each_bug_planted_in_the_shells_is_noticed_within_its_seeds(pool: ProcessPoolExecutor) -> None:
+def test_each_bug_planted_in_the_shells_is_detected_within_its_seed_limit(pool: ProcessPoolExecutor) -> None:
     known = known_seeds(TABLE.read_text())
     found = dict(
         zip(REAL_BUGS, pool.map(first_real_anomaly, REAL_BUGS, [known.get(name, 0) for name in REAL_BUGS]), strict=True)

@@ -1,6 +1,6 @@
-"""The register under lost, late and repeated messages, crashes, an emptied directory and moves of its charter, from one seed.
+"""Simulate the register under lost, delayed and duplicated messages, crashes, a wiped directory and voter set changes.
 
-Every planted bug must be noticed within its seeds: a net that no bug was ever caught in proves nothing.
+Every planted bug must be detected within its seed limit, which shows that the simulation is able to find bugs.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def test_no_schedule_breaks_the_register_G2_G11(chunk: int) -> None:
     assert [f"seed {seed}: {anomaly}" for seed in seeds for anomaly in World(seed).play()[:1]] == []
 
 
-def test_schedules_are_as_bad_as_they_claim() -> None:
+def test_schedules_cover_every_kind_of_fault() -> None:
     done = refused = reads = moves = charters_seen = 0
     for seed in range(80):
         world = World(seed)
@@ -43,13 +43,13 @@ def test_same_seed_makes_the_same_schedule() -> None:
 
 
 @pytest.mark.parametrize("name", REGISTER_BUGS)
-def test_planted_bug_is_caught_by_the_judge_alone(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_is_detected_by_the_checker_alone(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant_in_register(name, monkeypatch.setattr)
     seeds, _ = first_register_anomaly(name)
-    assert seeds, f"{name!r} was not noticed in {REGISTER_BUGS[name].seeds} seeds"
+    assert seeds, f"{name!r} was not detected in {REGISTER_BUGS[name].seeds} seeds"
 
 
-# ---------------------------------------------------------------------- the judge itself
+# ---------------------------------------------------------------------- the checker itself
 
 B1, B2 = (1, "p"), (2, "q")
 
@@ -65,7 +65,7 @@ def in_force(key: str, version: int, data: bytes, ballot: Any = B1, number: int 
     return [("accepted", acceptor, number, key, ballot, (version, data, False)) for acceptor in "ab"]
 
 
-def test_judge_finds_nothing_in_a_good_history() -> None:
+def test_checker_finds_nothing_in_a_good_history() -> None:
     told = [("found", "x", 1, b"d", 1), ("set", "x", 0, b"d", 1), ("not_in_force", "x", 0, b"e", 1, b"d", False, 0)]
     assert judged(*in_force("x", 1, b"d"), *told) == ""
 
@@ -84,5 +84,5 @@ def test_judge_finds_nothing_in_a_good_history() -> None:
         ("which is in force", [*in_force("x", 1, b"d"), ("not_in_force", "x", 1, b"e", 1, b"d", True, 1)]),
     ],
 )
-def test_judge_finds_each_kind_of_anomaly(what: str, facts: list[tuple[Any, ...]]) -> None:
+def test_checker_finds_each_kind_of_anomaly(what: str, facts: list[tuple[Any, ...]]) -> None:
     assert what in judged(*facts)

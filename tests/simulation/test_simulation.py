@@ -1,6 +1,6 @@
-"""A whole partition under faults, from one seed (G1–G7, G9–G11), and the proof that the net catches what it is there for.
+"""Simulate a whole partition under faults from one seed (G1–G7, G9–G11), and verify that planted bugs are detected.
 
-Stories run in two processes: this machine's cores are few, and a story needs one for 50 ms. `make soak` runs them for hours.
+A seeded run takes about 50 ms of one core, and the tests use two processes. `make soak` runs seeds for hours.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ SCENARIOS: dict[str, tuple[int, str]] = {
     "a store was declared that lacked what was committed while it joined": (52, "joins"),
     "ranges were merged on the word of a copy that was ordered before the store was cut": (42, "joins"),
 }
-"""Stories that once broke a promise, and do again without the rule (`declare_behind`, `any_fill`): (seed, profile)."""
+"""Regression runs as (seed, profile). They fail if the bug `declare_behind` or `any_fill` is planted."""
 
 
-# ---------------------------------------------------------------------- the stories
+# ---------------------------------------------------------------------- seeded runs
 
 
 @pytest.mark.timeout(5_400)
-def test_no_story_breaks_a_promise_G1_G2_G3_G4_G5_G6_G7_G9_G10_G11(pool: ProcessPoolExecutor) -> None:
+def test_no_seeded_run_violates_a_guarantee_G1_G2_G3_G4_G5_G6_G7_G9_G10_G11(pool: ProcessPoolExecutor) -> None:
     covered: Counter[str] = Counter()
     broken: list[str] = []
     for played in pool.map(play_chunk, range(0, CHUNKS * CHUNK_SEEDS, CHUNK_SEEDS), [CHUNK_SEEDS] * CHUNKS):
@@ -74,12 +74,12 @@ TRANSITIONS = [
 
 
 def assert_as_bad_as_claimed(covered: Counter[str]) -> None:
-    """Every kind of fault, and every branch that the machines can take, was met."""
+    """Assert that the runs covered every kind of fault and every branch of the state machines."""
     faults = [f"fault: {fault.replace('_', ' ')}" for fault in FAULTS]
     assert [name for name in (*faults, *TRANSITIONS) if not covered[name]] == []
 
 
-def test_same_seed_tells_the_same_story_whatever_the_hash_seed() -> None:
+def test_same_seed_gives_the_same_run_for_any_hash_seed() -> None:
     outputs = set()
     for hash_seed in ("1", "2"):
         run = subprocess.run(
@@ -96,23 +96,23 @@ def test_same_seed_tells_the_same_story_whatever_the_hash_seed() -> None:
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_a_story_that_once_broke_a_promise_breaks_none_now(name: str) -> None:
+def test_regression_seeds_violate_no_guarantee(name: str) -> None:
     assert anomalies_of(*SCENARIOS[name]) == []
 
 
-def test_steps_can_be_left_out_and_the_rest_stays_what_it_was() -> None:
+def test_removing_steps_leaves_the_other_steps_unchanged() -> None:
     steps = Story(3).steps
     few = Story(3, only={step.number for step in steps[::3]}).steps
     assert few == steps[::3]
     assert {step.what for step in steps if not step.who} <= set(FAULTS)
 
 
-def test_shrinking_keeps_what_is_needed_and_little_else() -> None:
+def test_shrinking_keeps_the_required_steps_and_few_others() -> None:
     assert shrunk(list(range(100)), lambda only: {7, 93} <= only) == [7, 93]
 
 
-def test_a_link_that_is_up_2_s_and_down_5_s_for_5_minutes_under_steady_sending_g4_g5() -> None:
-    """Design's flapping link. The judge counts what was begun without an answer, and what was stored."""
+def test_steady_sending_survives_a_link_that_flaps_for_5_minutes_g4_g5() -> None:
+    """The link is up for 2 s and down for 5 s. The checker counts failed connection attempts and stored messages."""
     story = Story(0, "weather", only=())
     up_ms, down_ms, end_ms = 2_000, 5_000, 300_000
     for when in range(0, end_ms, up_ms + down_ms):
@@ -129,15 +129,15 @@ def test_a_link_that_is_up_2_s_and_down_5_s_for_5_minutes_under_steady_sending_g
     begun = [fact[1] for fact in story.history if fact[0] == "begun" and fact[2] == "c1"]
     assert handed == 2 * end_ms // 500
     assert len(begun) <= (end_ms // (up_ms + down_ms) + 1) * (attempts_max(down_ms / 1000) + 1)
-    assert len(begun) >= end_ms // (up_ms + down_ms) * 10, "it does try"
+    assert len(begun) >= end_ms // (up_ms + down_ms) * 10, "the client must keep reconnecting"
 
 
 # ---------------------------------------------------------------------- the planted bugs
 
 
 @pytest.mark.timeout(5_400)
-def test_each_planted_bug_is_noticed_within_its_seeds(pool: ProcessPoolExecutor) -> None:
-    """The story that the table names is played first: a minute instead of three. Where a change has moved it, all are."""
+def test_each_planted_bug_is_detected_within_its_seed_limit(pool: ProcessPoolExecutor) -> None:
+    """Trying the seed from BUGS.md first takes one minute instead of three. If it misses the bug, all seeds are tried."""
     names, known = list(BUGS), known_seeds(TABLE.read_text())
     seeds = [known.get(name, 0) for name in names]
     found = dict(zip(names, pool.map(first_anomaly, names, [False] * len(names), seeds), strict=True))
@@ -145,13 +145,13 @@ def test_each_planted_bug_is_noticed_within_its_seeds(pool: ProcessPoolExecutor)
 
 
 @pytest.mark.timeout(5_400)
-def test_the_judge_finds_it_without_the_products_own_invariants(pool: ProcessPoolExecutor) -> None:
+def test_the_checker_detects_the_bug_without_the_products_invariants(pool: ProcessPoolExecutor) -> None:
     names = CAUGHT_BY_THE_JUDGE_ALONE
     found = dict(zip(names, pool.map(first_anomaly, names, [True] * len(names)), strict=True))
     assert [name for name in names if not found[name].seeds] == []
 
 
-def test_the_table_of_bugs_names_those_of_the_code() -> None:
+def test_the_bug_table_lists_the_same_bugs_as_the_code() -> None:
     lines = TABLE.read_text().splitlines()
     named = [line.split("`")[1] for line in lines if line.startswith("| `")]
     assert named == [*BUGS, *REGISTER_BUGS, *REAL_BUGS]
@@ -161,7 +161,7 @@ def test_the_table_of_bugs_names_those_of_the_code() -> None:
     assert "none" not in "".join(line for line in lines if line.startswith("| `"))
 
 
-# ---------------------------------------------------------------------- the judge itself
+# ---------------------------------------------------------------------- the checker itself
 
 S, A, B = "s", "a/" + "0" * 32, "b/" + "1" * 32
 
@@ -191,7 +191,7 @@ def three(frames: list[bytes]) -> dict[str, list[bytes]]:
     return {"store-1": frames, "store-2": frames, "store-3": frames}
 
 
-def test_judge_finds_nothing_in_a_good_history() -> None:
+def test_checker_finds_nothing_in_a_good_history() -> None:
     read = [("read", 9, "c", S, 1, A, 1, b"x")]
     assert judge([*HANDED, *ACKED, *read], three(GOOD), 0) == []
 
@@ -218,11 +218,11 @@ def test_judge_finds_nothing_in_a_good_history() -> None:
         ("damaged", HANDED, [GOOD[1]]),
     ],
 )
-def test_judge_finds_each_kind_of_anomaly(kind: str, history: list[tuple[object, ...]], frames: list[bytes]) -> None:
+def test_checker_finds_each_kind_of_anomaly(kind: str, history: list[tuple[object, ...]], frames: list[bytes]) -> None:
     assert kind in {anomaly.partition(":")[0] for anomaly in judge(history, three(frames), 0)}
 
 
-def test_judge_finds_stores_that_disagree_and_messages_that_wait_for_ever() -> None:
+def test_checker_finds_stores_that_disagree_and_messages_that_are_never_acked() -> None:
     other = frames_of([run_record(1, 1, b"other")])
     assert judge(HANDED, {**three(GOOD), "store-3": other}, 0)[0].startswith("disagree: store-3")
     assert judge(HANDED, three(GOOD), 4) == ["stuck: 4 messages were never answered"]

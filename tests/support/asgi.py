@@ -1,4 +1,4 @@
-"""Asks an ASGI callable, without a socket."""
+"""Send requests to an ASGI application without a socket."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 
 
 class Asked:
-    """A request that is under way: await it. A `value` that is not bytes is sent as JSON; headers have _ for -."""
+    """An awaitable request in flight. A `value` that is not bytes is sent as JSON. In header names, `_` stands for `-`."""
 
     def __init__(self, app: Any, method: str, path: str, value: Any = b"", peer: str = "127.0.0.1", **headers: object) -> None:
         self.status, self.headers, self.body = 0, dict[str, str](), b""
-        self.has_room = asyncio.Event()  # clear it, and the socket is full
+        self.has_room = asyncio.Event()  # Clear this event to simulate a full socket buffer.
         self.has_room.set()
         self._incoming = asyncio.Queue[dict[str, Any]]()
         self._incoming.put_nowait(
@@ -43,7 +43,7 @@ class Asked:
 
     @property
     def was_read(self) -> bool:
-        """Whether the application has taken the body."""
+        """Whether the application has read the request body."""
         return self._incoming.empty()
 
     @property
@@ -52,10 +52,10 @@ class Asked:
 
     @property
     def values(self) -> list[Any]:
-        """What a stream has brought so far."""
+        """The values that a streaming response has delivered so far."""
         return [value for line in self.body.splitlines() if line.startswith(b"data:[") for value in json.loads(line[5:])]
 
 
 def producer(seq: int, epoch: int = 0) -> dict[str, object]:
-    """The headers of a numbered POST."""
+    """Return the headers of a POST with a producer sequence number."""
     return {"producer_id": "p", "producer_epoch": epoch, "producer_seq": seq}

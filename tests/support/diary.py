@@ -1,7 +1,7 @@
-"""A wayward handler that writes all that it does into its state, and the judge of what has come of it.
+"""A nondeterministic handler that records all its actions in its state, and a checker for the result.
 
-It throws dice: so two attempts at one event differ, and it shows which one has counted. The judge knows only the diaries, the
-stored messages, and which results of steps the handler has seen.
+The handler makes random choices, so two attempts at one event differ and the state shows which attempt was committed. The
+checker sees only the states, the stored messages and the step results that the handler observed.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from random import Random
 from typing import Any
 
 DOINGS = (b"plain", b"send", b"self", b"timer", b"cancel", b"steps", b"flaky")
-"""What a message may ask for. One that says b"poison" always fails."""
+"""The actions that a message body can request. The body b"poison" always fails."""
 HOPELESS = (b"poison", b"deadly", b"hang")
-"""Messages that are never handled."""
+"""Message bodies that the handler never processes successfully."""
 TARGETS = ("out-1", "out-2", "out-3")
 
 
 class Diary:
-    """Its entries are [seq or the timer's name, mark, sends, {timer: mark or None}]."""
+    """The handler's state. Each entry is [seq or timer name, mark, sends, {timer: mark or None}]."""
 
     def __init__(self, dice: Random, longest_s: float) -> None:
         self._dice, self._longest_s = dice, longest_s
@@ -67,9 +67,10 @@ def anomalies_of(
     begins: Mapping[str, int] | None = None,
     given_up: Collection[tuple[str, int]] = (),
 ) -> list[str]:
-    """What is wrong when all should be handled. `begins`: so many messages of a session came before the group.
+    """Return the anomalies found after all messages should have been handled.
 
-    `given_up`: the sessions and seqs of dead letters.
+    `begins` is the number of messages in each session that predate the group. `given_up` holds the sessions and seqs of dead
+    letters.
     """
     found: list[str] = []
     sent, arrived = defaultdict(list), defaultdict(list)

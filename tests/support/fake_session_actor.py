@@ -1,7 +1,7 @@
-"""A SessionActor made of one dictionary: what a client's tests talk to.
+"""An in-memory fake SessionActor for client tests.
 
-It keeps messages in memory, honours numbers and credit, and does on request what goes wrong in the world: it waits, holds acks
-back, refuses, hangs up, moves, forgets. One instance is one process with one partition; several share a `Cluster`.
+It honours sender numbers and credit, and injects faults on request: it can report WAITING, withhold acks, refuse requests,
+disconnect, lose its partition or lose data. One instance is one process with one partition; several share a `Cluster`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Test = Callable[..., Coroutine[Any, Any, None]]
 
 
 def in_loop(test: Test) -> Callable[..., None]:
-    """Run an async test in an event loop of its own, with a deadline."""
+    """Run an async test in its own event loop, with a deadline."""
 
     @functools.wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
@@ -38,7 +38,7 @@ def in_loop(test: Test) -> Callable[..., None]:
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
-    """Go on when `condition` holds; fail, saying `what`, if it does not within the deadline."""
+    """Wait until `condition` holds. Fail with the message `what` at the deadline."""
     loop = asyncio.get_running_loop()
     begun = loop.time()
     while not condition():
@@ -49,7 +49,7 @@ async def until(condition: Callable[[], object], what: str) -> None:
 
 @contextlib.contextmanager
 def threaded_actor() -> Iterator[FakeSessionActor]:
-    """A SessionActor in a thread of its own, for clients of plain code."""
+    """Run a fake SessionActor in its own thread, for tests of the synchronous client."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
@@ -79,7 +79,7 @@ async def systems(
     trimmed: Mapping[str, int] | None = None,
     **settings: Any,
 ) -> AsyncIterator[tuple[Client, list[FakeSessionActor]]]:
-    """An open client, a SessionActor for each partition, and so many messages of "ann" in each session: b"1", b"2", …"""
+    """Yield an open client and one SessionActor per partition. Each session is preloaded by "ann" with b"1", b"2", …"""
     cluster = Cluster(partitions)
     for session, count in messages.items():
         cluster.sessions[session] = [(f"ann/{'0' * 32}", n, b"%d" % n + body) for n in range(1, count + 1)]
@@ -96,18 +96,18 @@ async def systems(
 
 @contextlib.asynccontextmanager
 async def system(messages: int = 0, **settings: Any) -> AsyncIterator[tuple[Client, FakeSessionActor]]:
-    """As `systems`, with one partition and so many messages in "room"."""
+    """Like `systems`, with one partition and `messages` messages in the session "room"."""
     async with systems({"room": messages} if messages else {}, 1, **settings) as (client, [actor]):
         yield client, actor
 
 
 def opened(actor: FakeSessionActor, **settings: Any) -> SyncClient:
-    """A client of this actor, to be entered or opened."""
+    """Return a synchronous client for `actor`. The caller must open it."""
     return SyncClient("ann", address=actor.server.address, token=TOKEN, **settings)
 
 
 class Cluster:
-    """What all actors know: who writes which partition, and what was stored."""
+    """State shared by all fake actors: each partition's writer and the stored messages."""
 
     def __init__(self, partitions: int = 1) -> None:
         self.partitions = partitions
@@ -116,10 +116,10 @@ class Cluster:
         self.skips: set[tuple[str, str, int]] = set()
         self.keys: dict[tuple[str, str], int] = {}  # (session, key) -> seq
         self.aliases: dict[tuple[str, str, int], int] = {}  # -> seq
-        self.trimmed: dict[str, int] = {}  # session -> the first seq that is there
+        self.trimmed: dict[str, int] = {}  # session -> first seq that is not trimmed
 
     def numbers(self, session: str, sender_id: str) -> dict[int, int]:
-        """n -> seq (0: a skip)."""
+        """Return the sender's mapping from n to seq. A skipped n maps to 0."""
         found = {n: seq for seq, (i, n, _) in enumerate(self.sessions.get(session, []), 1) if i == sender_id}
         aliases = {n: seq for (s, i, n), seq in self.aliases.items() if (s, i) == (session, sender_id)}
         return found | aliases | {n: 0 for s, i, n in self.skips if (s, i) == (session, sender_id)}
@@ -134,35 +134,36 @@ class Cluster:
 
 
 class NotYet(Exception):
-    """What a test's own `answer` raises: it will answer later."""
+    """Raised by a test's custom `answer` to defer the response."""
 
 
 class FakeSessionActor:
-    """One listening actor. Set its attributes to make trouble."""
+    """One listening actor. Set its attributes to inject faults."""
 
     def __init__(self, cluster: Cluster, partition: int = 0, limits: Limits = DEFAULT_LIMITS) -> None:
         self.cluster = cluster
         self.partition = partition
         self.epoch = 1
-        self.is_spare = False  # it owns nothing, and says so
-        self.waiting_text: str | None = None  # set: it says WAITING instead of OPEN
-        self.holding = False  # acks are kept back until `release`
-        self.silent = False  # nothing is answered at all
+        self.is_spare = False  # If true, the actor reports that it owns no partition.
+        self.waiting_text: str | None = None  # If set, the actor reports WAITING instead of OPEN.
+        self.holding = False  # If true, acks are withheld until `release`.
+        self.silent = False  # If true, the actor never responds.
         self.refuse: Callable[[str, str, int], tuple[int, str, int] | None] = lambda session, sender_id, n: None
-        self.refuse_requests: list[tuple[int, str]] = []  # the next requests are refused so
+        self.refuse_requests: list[tuple[int, str]] = []  # The refusals to return for the next requests.
         self.page_messages = 1000
         self.answer_head: Callable[[str, int], int] = lambda session, head: head
         self.heard: list[list[Any]] = []
         self.submitter: Connection | None = None  # the last connection that submitted something
-        self.subscriptions: dict[tuple[int, str], tuple[Connection, int]] = {}  # id, session -> connection, at
-        self.credit: dict[int, list[int]] = {}  # of each subscription, in messages and in bytes
+        # (subscription id, session) -> (connection, position)
+        self.subscriptions: dict[tuple[int, str], tuple[Connection, int]] = {}
+        self.credit: dict[int, list[int]] = {}  # Remaining credit per subscription: [messages, bytes].
         self._held: list[tuple[Connection, list[Any]]] = []
         info = {"role": "session", "name": f"session-{partition}", "cluster": "test"}
         self.server = Server(TOKEN, info, self._on_message, self._on_opened, lambda connection, reason: None, limits)
         self.limits = limits
 
     async def start(self, address: str = "127.0.0.1:0", writes: bool = True) -> str:
-        """Listen; with `writes`, be known as the partition's writer."""
+        """Start listening. With `writes`, also register as the partition's writer."""
         self._loop = asyncio.get_running_loop()
         await self.server.listen(address)
         if writes:
@@ -170,34 +171,34 @@ class FakeSessionActor:
         return self.server.address
 
     async def kill(self) -> None:
-        """End as a process that is killed: nothing more is said, all connections end, nobody listens any more."""
+        """Simulate a killed process: send nothing more, drop all connections and stop listening."""
         for connection in list(self.server.connections):
             connection.close()
         await self.server.close()
 
     def take_over(self) -> None:
-        """Be the writer, in an epoch above the last one."""
+        """Become the partition's writer in a higher epoch."""
         self.is_spare = False
         self.epoch = max(self.epoch, self.cluster.writers.get(self.partition, (0, ""))[0] + 1)
         self.cluster.writers[self.partition] = (self.epoch, self.server.address)
 
     def open(self) -> None:
-        """Say OPEN to everybody."""
+        """Send OPEN on all connections."""
         self.waiting_text = None
         self.greet()
 
     def wait(self, why: str) -> None:
-        """Say WAITING to everybody."""
+        """Send WAITING on all connections."""
         self.waiting_text = why
         self.greet()
 
     def greet(self) -> None:
-        """Tell everybody how it is, as a new connection is told."""
+        """Send the current state on all connections, as if they were new."""
         for connection in self.server.connections:
             self._on_opened(connection)
 
     def in_its_thread(self, do: Callable[[], object]) -> None:
-        """Have the actor's event loop do this, from another thread."""
+        """Run `do` on the actor's event loop from another thread."""
         self._loop.call_soon_threadsafe(do)
 
     def hang_up(self) -> None:
@@ -209,22 +210,22 @@ class FakeSessionActor:
             connection.close("a test hangs up")
 
     def release(self) -> None:
-        """Send what was held back."""
+        """Send the withheld acks."""
         self.holding = False
         held, self._held = self._held, []
         for connection, message in held:
             connection.send(message)
 
     def runs(self, session: str, after: int, limit: int) -> list[list[Any]]:
-        """The session's messages as runs of one."""
+        """Return the session's messages as single-message runs."""
         entries = self.cluster.sessions.get(session, [])[after : after + limit]
         return [[1, session, i, n, seq, 7, [5], [body]] for seq, (i, n, body) in enumerate(entries, after + 1)]
 
     def said(self, what: Say) -> list[list[Any]]:
-        """All messages of that kind that were heard."""
+        """Return all received messages of type `what`."""
         return [message for message in self.heard if message[0] == what]
 
-    # ------------------------------------------------------------------ inside
+    # ------------------------------------------------------------------ internals
 
     def _on_opened(self, connection: Connection) -> None:
         if self.is_spare:
@@ -284,7 +285,7 @@ class FakeSessionActor:
             case Say.HEADS, [sessions]:
                 return [self._head(session) for session in sessions]
             case Say.HOLDERS, [_]:
-                return [1, [self.server.address]]  # it is its own store
+                return [1, [self.server.address]]  # The fake also acts as the store.
             case Say.RECORDS, [_, _, pieces]:
                 records = [run for session, after, last, _ in pieces for run in self.runs(session, after, last - after)]
                 return [b"".join(map(msgpack.packb, records[: self.page_messages])), None]
@@ -300,7 +301,7 @@ class FakeSessionActor:
                 for session, after in sessions:
                     begun.append(self._head(session) if after is None else after)
                     self.subscriptions[number, session] = (connection, begun[-1])
-                self._feed()  # before the answer: a client must cope
+                self._feed()  # The client must cope with pushed messages that precede the response.
                 return begun
         if self.is_spare:
             return ["session", f"session-{self.partition}", -1, 0, "spare"]
@@ -358,7 +359,7 @@ class FakeSessionActor:
     def _feed(self) -> None:
         for (number, session), (connection, at) in list(self.subscriptions.items()):
             if number not in self.credit:
-                continue  # it has ended
+                continue  # The subscription has ended.
             credit, due = self.credit[number], []
             first = self.cluster.first(session)
             if at + 1 < first and at < len(self.cluster.sessions[session]) and min(credit) > 0:

@@ -21,7 +21,7 @@ ROOT = "@ROOT@"
 """Stands for the enclosing directory in JSON files that name absolute paths."""
 WRITTEN_AT_S = 1_767_225_600
 SOON_AFTER_S = WRITTEN_AT_S + 2 * 3600
-"""At this time the idempotency keys are still valid, and the timer "soon" is due."""
+"""A time at which the idempotency keys are still valid and the timer "soon" is due."""
 BLOCK_BYTES = 1 << 16
 
 
@@ -57,7 +57,7 @@ class Golden(NamedTuple):
     cursor: dict[str, Any]
     """A cursor in the outbox: its "name", its "session", and the "next" seq that it must deliver."""
     features: list[str]
-    """What else the release could store: "edits", "writes", "handlers", "backup"."""
+    """The optional features that the release could store: "edits", "writes", "handlers", "backup"."""
 
     @property
     def data(self) -> Path:
@@ -98,7 +98,8 @@ def unpack(release: str, root: Path, parts: Iterable[str] = ("data", "outbox", "
 
 
 def clock(directory: Path, now_s: int = SOON_AFTER_S) -> Path:
-    """Create and return a directory for PYTHONPATH: processes that have it there run on a wall clock that shows `now_s` now."""
+    """Create and return a directory for PYTHONPATH. Processes that use it get a wall clock that is set to `now_s` at this
+    call."""
     directory.mkdir(parents=True, exist_ok=True)
     shift_ns = now_s * 1_000_000_000 - time.time_ns()
     (directory / "sitecustomize.py").write_text(
@@ -112,7 +113,7 @@ def _decode_bytes(value: dict[str, Any]) -> Any:
 
 
 def _write_sparse(content: IO[bytes], path: Path) -> None:
-    """A journal file is mostly reserved space, which need not be written."""
+    """Write a sparse file, because a journal file is mostly preallocated zeros."""
     zeros = bytes(BLOCK_BYTES)
     with path.open("wb") as file:
         while block := content.read(BLOCK_BYTES):

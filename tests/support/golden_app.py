@@ -1,4 +1,5 @@
-"""The handlers whose states are in the golden files. Each release runs them to write its files, and today's code continues."""
+"""The handlers whose states are in the golden files. Each release runs them to write its files; the current code resumes
+them."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Frames of numbered records, and the same as plain lists: what an index is compared with."""
+"""Frames of numbered records, with a reference model in plain lists to compare an index with."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ SESSIONS, SENDERS = ("s", "t", "ü"), ("a/" + "0" * 32, "b/" + "1" * 32)
 SMALL = Limits(index_recent_bytes_max=1 << 20, index_resting_bytes_max=1, index_merge_segments_max=2)
 FOR_EVER = float("inf")
 Step = tuple[int, int, int]
-"""(which session, which sender, how many messages; 0: a skip). After an odd number the frame ends."""
+"""(session index, sender index, message count or 0 for a skip). An odd count ends the frame."""
 
 
 class Log:
-    """Frames, and what is in them."""
+    """A list of frames and a model of their contents."""
 
     def __init__(self, steps: list[Step]) -> None:
         self.frames: list[bytes] = []
         self.messages: dict[str, list[Message]] = {name: [] for name in SESSIONS}
-        self.numbers: dict[tuple[str, str], dict[int, tuple[int, bytes]]] = {}  # n -> (seq, body); of a skip: (0, b"")
+        self.numbers: dict[tuple[str, str], dict[int, tuple[int, bytes]]] = {}  # n -> (seq, body); (0, b"") for a skip
         self.keys: dict[str, dict[str, tuple[int, int, bytes]]] = {name: {} for name in SESSIONS}  # key -> (seq, time, digest)
         records: list[Any] = []
         for session_at, sender_at, count in steps:
@@ -55,7 +55,7 @@ class Log:
         return (KEYED, *record[1:], keys) if any(keys) else record
 
     def append(self, records: list[Any]) -> None:
-        """Another frame, of these records."""
+        """Append a frame with these records."""
         self.frames.append(
             encode_frame(
                 log_id=1, partition=0, epoch=1, index=len(self.frames) + 1, prev_crc=0, count=len(records), committed_upto=0,
@@ -64,7 +64,7 @@ class Log:
         )  # fmt: skip
 
     def last_n(self, session: str) -> dict[str, int]:
-        """{sender_id: last n} of a session."""
+        """Return {sender_id: last n} for a session."""
         return {sender_id: len(own) for (name, sender_id), own in self.numbers.items() if name == session}
 
     def crc_at(self, partition: int, index: int) -> int | None:
@@ -74,7 +74,7 @@ class Log:
         return decode_frame(self.frames[index - 1], 1 << 30).header_crc
 
     def keeper(self, directory: Path | None = None, mark: str = "mark") -> IndexKeeper:
-        """The indexes of a store that has this log."""
+        """Return an `IndexKeeper` for a store that holds this log."""
         return IndexKeeper(directory, mark, self.crc_at, SMALL)
 
     def frame(self, index: int) -> bytes:
@@ -86,7 +86,7 @@ class Log:
         return self.frames[place.frame_index - 1][place.offset : place.offset + place.size]
 
     def index(self, keeper: IndexKeeper | None = None, upto: int | None = None) -> PartitionIndex:
-        """The partition's index, up to there."""
+        """Return the partition's index, built up to the frame `upto`."""
         keeper = keeper or self.keeper()
         keeper.advance(0, len(self.frames) if upto is None else upto, self.frame, FOR_EVER)
         return keeper.of(0)

@@ -1,6 +1,6 @@
-"""One open flow with an outbox, and callers who wait: what the tests of the outbox need.
+"""A harness for outbox tests: one open `Flow` with an outbox and waiting callers.
 
-It shows what would be submitted, and plays the SessionActor's answers.
+It exposes the runs that would be submitted, and simulates the SessionActor's responses.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ FIRST_ID = f"{1:032x}"
 
 
 class Caller:
-    """Stands for a future."""
+    """A stand-in for the future that a caller awaits."""
 
     def __init__(self) -> None:
         self.outcome: Any = None
@@ -34,7 +34,7 @@ class Caller:
 
 
 def file_outbox(limits: Limits = LIMITS, stored: Stored | None = None) -> tuple[FileOutbox, list[Commit]]:
-    """An outbox in a file that a test plays: what it wants committed, in order."""
+    """Return a `FileOutbox` without a real file, and the list that collects its requested commits in order."""
     commits: list[Commit] = []
     ids = itertools.count(1)
     outbox = FileOutbox(limits, lambda: f"{next(ids):032x}", lambda: None, commits.append, lambda: None)
@@ -43,7 +43,7 @@ def file_outbox(limits: Limits = LIMITS, stored: Stored | None = None) -> tuple[
 
 
 class Bench:
-    """The flow of the only partition, which is open, with an outbox."""
+    """An outbox and the open `Flow` of its only partition."""
 
     def __init__(self, outbox: Outbox | None = None, limits: Limits = LIMITS) -> None:
         ids = itertools.count(1)
@@ -60,7 +60,7 @@ class Bench:
         return callers
 
     def submitted(self, now: float = 0.0) -> list[tuple[str, int, list[bytes]]]:
-        """What goes out now: (sender_id, first_n, bodies), and ("give up", n, [])."""
+        """Return the items that would be sent now: (sender_id, first_n, bodies) or ("give up", n, [])."""
         found: list[tuple[str, int, list[bytes]]] = []
         while (taken := self.flow.take(now)) is not None:
             runs, given_up = taken

@@ -18,12 +18,12 @@ def watch(directory):
 
 
 def installed(directory):
-    """The fingerprint of the trilogue that is in the directory now."""
+    """Return the fingerprint of the trilogue version currently installed in `directory`."""
     return _fingerprint(directory / "trilogue")
 
 
 def loaded_by(directory, pid):
-    """The fingerprint that the trilogue had which this process imported, at the time of the import."""
+    """Return the fingerprint of the trilogue version that the process `pid` imported, as of the import."""
     return (directory / "loaded" / str(pid)).read_text()
 
 

@@ -1,6 +1,6 @@
-"""A store's log and the book that is kept of it, with a judge of what damage may do to it.
+"""A store's log with a ledger of everything appended to it, and a checker for recovery from damage.
 
-The judge shares nothing with the scan that it judges: it goes by the book, and by what the checker's own reader sees.
+The checker shares no code with the recovery scan. It relies on the ledger and on the history checker's own parser.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ KINDS = {
 
 
 class Written(NamedTuple):
-    """One line of the book."""
+    """One ledger entry."""
 
     key: Key
     position: Position
 
 
 def key_of(entry: Entry) -> Key:
-    """What a replayed entry says, without where it lies."""
+    """Return the contents of a replayed entry without its location."""
     if isinstance(entry, FramesFilled):
         return ("fills", *key_of(entry.frames)[1:])
     if isinstance(entry, FramesFound):
@@ -71,40 +71,40 @@ def key_of(entry: Entry) -> Key:
 
 
 def fence(partition: int, epoch: int) -> FenceRecord:
-    """A fence of that epoch's writer."""
+    """Return a fence record for the writer of `epoch`."""
     return FenceRecord(partition, epoch, f"writer-{epoch}", "127.0.0.1:9")
 
 
 def without_s(partition: int, index: int, place: Position, frame: bytes) -> bytes:
-    """What is left of a frame when the session "s" is gone."""
+    """Return the frame compacted as if the session "s" had been trimmed."""
     return compact_frame(frame, lambda item: item[1] == "s", 0)
 
 
 def with_bytes(files: Files, at: int, data: bytes, segment: int = 1) -> Files:
-    """The same, but for these bytes of a segment."""
+    """Return a copy of `files` with `data` written at offset `at` of a segment."""
     old = files[segment_name(segment)]
     return {**files, segment_name(segment): old[:at] + data + old[at + len(data) :]}
 
 
 def seen_in(files: Files) -> Seen:
-    """What the checker's own reader sees in a log."""
+    """Parse a log with the history checker's independent parser."""
     seen = Seen("", identity=(STORE, 0))
     read_segments([(number, data) for name, data in sorted(files.items()) if (number := number_of(name))], LOG_ID, seen)
     return seen
 
 
 class Store:
-    """A log at a place, with the book of what was appended to it."""
+    """A log on a storage backend, with a ledger of everything appended to it."""
 
     def __init__(self, place: Place, file_bytes: int = 8192) -> None:
         self.place, self.directory, self.file_bytes = place, place.directory, file_bytes
         self.book: list[Written] = []
-        self.chains: dict[int, list[int]] = {}  # the CRCs of each partition's whole log, be it here or not
-        self.frames: dict[tuple[int, int, int], bytes] = {}  # (partition, index, CRC) -> all that were ever made
+        self.chains: dict[int, list[int]] = {}  # partition -> CRCs of its whole log, including frames not stored here
+        self.frames: dict[tuple[int, int, int], bytes] = {}  # (partition, index, CRC) -> every frame ever created
         self.journal: Journal | None = None
         self.medium: Medium | None = None
         self.held = StoreContents(LOG_ID, DEFAULT_LIMITS)
-        self.places: list[Position] = []  # of the frames that were replayed
+        self.places: list[Position] = []  # The positions of the replayed frames.
         self.files: Files = {}
         self.truth = Seen("")
         self.incarnation = 0
@@ -112,7 +112,7 @@ class Store:
     # ------------------------------------------------------------------ the log
 
     def open(self, *, summaries: bool = False) -> list[Key]:
-        """Open the log; returns what it replays."""
+        """Open the log and return the replayed entries."""
         self.close()
         replayed: list[Key] = []
         held, places = self.held, self.places = StoreContents(LOG_ID, DEFAULT_LIMITS), []
@@ -129,7 +129,7 @@ class Store:
         return replayed
 
     def close(self) -> None:
-        """Let go of the log."""
+        """Close the log."""
         if self.medium is not None:
             self.medium.close()
         if self.journal is not None:
@@ -144,7 +144,7 @@ class Store:
 
     @property
     def keys(self) -> list[Key]:
-        """What a replay gives of all that was appended."""
+        """Return the entries that a replay should yield."""
         return [written.key for written in self.book]
 
     def frame(
@@ -157,8 +157,10 @@ class Store:
         index: int = 0,
         record: Any = None,
     ) -> bytes:
-        """The partition's next frame, or the one that supersedes `index`; the chain goes on behind it. `record`: instead of a
-        body."""
+        """Build the partition's next frame, or one that supersedes `index`. Later frames chain onto it.
+
+        If `record` is given, it is used instead of a body.
+        """
         chain = self.chains.setdefault(partition, [])
         if index:
             del chain[index - 1 :]
@@ -171,12 +173,12 @@ class Store:
         return data
 
     def join(self, partition: int, epoch: int, number: int, first: int, *kept: tuple[int, int]) -> JoinRecord:
-        """A join at this frame of the partition's log."""
+        """Return a join record that starts at frame `first` of the partition's log."""
         prev_crc = self.chains[partition][first - 2]
         return JoinRecord(partition, epoch, f"writer-{epoch}", "127.0.0.1:9", number, first, prev_crc, kept)
 
     def append(self, *entries: Appended) -> list[Position]:
-        """Append, and write it in the book once it is durable."""
+        """Append entries, and record them in the ledger once they are durable."""
         positions = self.opened.append(entries)
         for entry, position in zip(entries, positions, strict=True):
             if isinstance(entry, FenceRecord | JoinRecord):
@@ -189,13 +191,13 @@ class Store:
         return positions
 
     def ask(self, event: Event) -> None:
-        """Let the open store decide on a request, and write what it decides."""
+        """Pass a request to the open store's state machine, and write the resulting records."""
         writes = [effect for effect in self.held.state.handle(event) if not isinstance(effect, Tell)]
         records = [write.frame if isinstance(write, WriteFrame) else record_of(write) for write in writes]
         self.held.stored(writes, self.opened.append(records) if records else [])
 
     def fill_small(self) -> None:
-        """All that may lie in a log: two partitions, fences, a superseded tail, a shared write."""
+        """Write a varied log: two partitions, fences, a superseded tail and a write shared between partitions."""
         self.append(fence(0, 1), fence(1, 1))
         self.append(self.frame(0, body=b"one"))
         self.append(self.frame(0, committed=1, body=b"two" * 5), self.frame(1, body=b"eins" * 2))
@@ -207,7 +209,7 @@ class Store:
         self.append(self.frame(0, epoch=2, committed=4, body=b"five" * 9))
 
     def fill_joined(self) -> None:
-        """The log of a store that was taken in late, twice: joins, and older frames that were filled in."""
+        """Write the log of a store that joined late twice: join records and backfilled frames."""
         self.append(fence(0, 1), fence(1, 1), *(self.frame(0, committed=k - 1, body=bytes([k])) for k in (1, 2, 3)))
         self.append(self.frame(0, committed=2, body=b"junk"), self.frame(1, body=b"eins"))
         missed = [self.frame(0, epoch=2, index=4, committed=3, body=b"four"), self.frame(0, epoch=2, body=b"five")]
@@ -222,7 +224,7 @@ class Store:
         self.append(self.frame(0, epoch=4, committed=11), self.frame(1, committed=2, body=b"drei" * 5))
 
     def fill_mended(self) -> None:
-        """The log of a store that had lost something, was taken in again, and given what it lacked."""
+        """Write the log of a store that lost data, rejoined and was backfilled."""
         self.fill_small()
         files = self.whole()
         self.open_damaged(with_bytes(files, self.book[8].position.offset + 20, b"?", self.book[8].position.segment))
@@ -230,7 +232,7 @@ class Store:
         self.append(self.frame(0, epoch=3, committed=5, body=b"and on"))
 
     def fill_compacted(self) -> None:
-        """A log of which all closed segments were compacted: the session "s" is gone."""
+        """Write a log whose closed segments are all compacted, with the session "s" trimmed."""
         self.append(fence(0, 1))
         for k in range(12):
             run = (RUN, "st"[k % 2], ANN, k // 2 + 1, k // 2 + 1, 5, [1], [bytes([k]) * 200])
@@ -238,37 +240,37 @@ class Store:
         self.open()
         for number in self.opened.closed_segments():
             self.compact(number, without_s)
-        self.book.clear()  # they lie elsewhere now
+        self.book.clear()  # Compaction moved the entries.
 
-    # ------------------------------------------------------------------ its bytes
+    # ------------------------------------------------------------------ raw bytes
 
     def restore(self, files: Files) -> None:
-        """Make the place hold exactly this."""
+        """Replace the stored bytes with `files`."""
         self.close()
         self.place.restore(files)
 
     def overwrite(self, segment: int, offset: int, data: bytes) -> None:
-        """Damage the log where it lies, also while it is open."""
+        """Overwrite bytes of the log in place, even while it is open."""
         self.place.restore(with_bytes(self.place.snapshot(), offset, data, segment))
 
     @property
     def segments(self) -> int:
-        """How many there are."""
+        """The number of segments."""
         return sum(map(bool, map(number_of, self.place.snapshot())))
 
     def each(self, offsets: range) -> range:
-        """All of the offsets, or some of them where opening a log takes longer."""
+        """Return all the offsets, or a sample on backends where opening a log is slow."""
         return offsets[:: self.place.step * (7 if self.file_bytes < 8192 else 1)]
 
     @property
     def extents(self) -> list[tuple[int, int, int]]:
-        """Each line's segment, first byte, and the first one behind it. A filled frame lies inside its record."""
+        """Return (segment, start, end) for each ledger entry. A backfilled frame is nested inside its record."""
         return [(segment, offset - 64 * (key[0] == "filled"), offset + size) for key, (segment, offset, size) in self.book]
 
-    # ------------------------------------------------------------------ the judge
+    # ------------------------------------------------------------------ checking
 
     def whole(self) -> Files:
-        """The bytes of the log as it is now. What `open_damaged` finds is held against it from now on."""
+        """Return the log's current bytes, and make them the baseline for `open_damaged`."""
         self.close()
         self.files, self.incarnation = self.place.snapshot(), 0
         self.truth = seen_in(self.files)
@@ -277,9 +279,9 @@ class Store:
         return self.files
 
     def open_damaged(self, files: Files, *, strays: bool = False) -> list[Key]:
-        """Open the log with these bytes. Fails unless it is a correct log with holes, says so, and stays so.
+        """Open the log with these bytes. Assert that it is correct apart from holes, reports them, and reopens identically.
 
-        `strays`: whole records lie where they do not belong. Then an intact frame may be left out, too.
+        `strays` means that intact records are misplaced. In that case recovery may also drop an intact frame.
         """
         self.restore(files)
         seen = seen_in(self.place.snapshot())
@@ -291,15 +293,15 @@ class Store:
         for partition, whole in truth.partitions.items():
             self._judge(partition, whole, {} if strays else files)
         was = {partition: _as_seen(holding) for partition, holding in self.truth.partitions.items()}
-        assert self.opened.damage or truth is seen or holdings == was, "it says what cannot be read"
+        assert self.opened.damage or truth is seen or holdings == was, "unreadable data must be reported"
         incarnation, on_disk = self.opened.incarnation, self.place.snapshot()
-        assert self.open() == replayed, "the next opening finds the same"
+        assert self.open() == replayed, "reopening must replay the same entries"
         assert (self.opened.incarnation, self.holdings()) == (incarnation, holdings)
-        assert self.place.snapshot() == on_disk, "and changes nothing"
+        assert self.place.snapshot() == on_disk, "reopening must not change the log"
         return replayed
 
     def _judge(self, partition: int, whole: Holding, files: Files) -> None:
-        """Judge what is held of a partition by what was there."""
+        """Check the recovered frames of a partition against the undamaged baseline."""
         now = self.held.state.partition(partition)
         for index in range(1, now.last_index + 1):
             crc = now.crc_at(index)
@@ -315,20 +317,20 @@ class Store:
         intact = {index: frame.crc for index, frame in _frames(whole) if self._is_intact(frame.extent, files)}
         known = max((frame.committed_upto for frame in whole.chain if self._is_intact(frame.extent, files)), default=0)
         for index, crc in intact.items():
-            assert index > known or now.crc_at(index) == crc, f"frame {index} is intact and committed, and is gone"
+            assert index > known or now.crc_at(index) == crc, f"frame {index} is intact and committed, but was dropped"
         assert not now.certain or self.opened.incarnation == self.incarnation
         if now.certain:
             end = (now.last_index, now.last_crc, now.fence.epoch)
-            assert end == (whole.last, whole.crc_before(whole.last + 1), whole.fence), "it knows how far it was, or says so"
+            assert end == (whole.last, whole.crc_before(whole.last + 1), whole.fence), "a lost log end must be reported"
 
     def read(self, partition: int, index: int) -> int:
-        """The CRC of the frame that can be read there."""
+        """Read the frame at `index` and return its CRC."""
         position = self.held.places[partition].at(index)
         assert position is not None
         return header_of(self.opened.read(position), position.size).header_crc
 
     def holdings(self) -> dict[int, Any]:
-        """What is held of each partition, in the checker's words."""
+        """Return the frames held for each partition, in the history checker's representation."""
         held = {}
         for partition, state in self.held.state.partitions.items():
             chain = state.chain
@@ -343,14 +345,14 @@ class Store:
         return files.get(name, b"")[start:end] == self.files[name][start:end]
 
     def _lacks_last_write(self, files: Files) -> bool:
-        """Whether the last segment ends earlier, at zeros, and nothing else is different."""
+        """Return whether the only difference is that the last segment ends earlier, followed by zeros."""
         last = segment_name(self.segments)
         both = zip(files[last], self.files[last], strict=False)
         kept = next((at for at, (byte, was) in enumerate(both) if byte != was), len(files[last]))
         return {**files, last: b""} == {**self.files, last: b""} and not files[last][kept:].strip(b"\0")
 
     def refill(self) -> None:
-        """Do what a writer does with the damaged store: take it in again if it cannot tell, and give it all that it lacks."""
+        """Repair the damaged store as a writer would: rejoin it if its state is uncertain, then backfill the missing frames."""
         for partition, whole in self.truth.partitions.items():
             state = self.held.state.partition(partition)
             who = partition, whole.fence + 1, f"writer-{whole.fence + 1}"
@@ -363,15 +365,15 @@ class Store:
             self.ask(AppendAsked(None, *who, [self.frames[partition, i, whole.crc_before(i + 1)] for i in behind]))
             while (lacks := state.lacks) is not None:
                 self.ask(FillAsked(None, 1, *who, [self.frames[partition, *lacks]]))
-                assert state.lacks != lacks, "it takes what it lacks"
+                assert state.lacks != lacks, "the store must accept the missing frames"
             assert (state.base, state.last_index, state.last_crc) == (1, whole.last, whole.crc_before(whole.last + 1))
             assert state.certain
 
     def compact_damaged(self) -> None:
-        """Do what a store does that has everything again, and find it whole at the next opening."""
+        """Compact the repaired store's damaged segments, and assert that it then reopens without damage."""
         held, incarnation = self.holdings(), self.opened.incarnation
         self.chains.pop(9, None)
-        self.opened.append([self.frame(9, body=bytes(self.file_bytes))])  # the last segment is closed by it
+        self.opened.append([self.frame(9, body=bytes(self.file_bytes))])  # This append closes the last segment.
         for number in {damage.segment for damage in self.opened.damage}.intersection(self.opened.closed_segments()):
             self.compact(number)
         self.open()
@@ -384,7 +386,7 @@ class Store:
                 assert self.read(partition, index) == self.held.crc_at(partition, index)
 
     def compact(self, number: int, left_of: LeftOf = lambda *found: found[3]) -> Compaction:
-        """Compact a closed segment. The log must be opened again to know where its frames lie then."""
+        """Compact a closed segment. Reopen the log afterwards to get the frames' new positions."""
         compaction = self.opened.compaction(number, left_of, self._is_held)
         deque(compaction.write())
         compaction.take_place()

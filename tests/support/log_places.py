@@ -1,7 +1,7 @@
-"""Where the logs of tests lie: in files, in memory, on a real Redis server. A test that uses one runs on all three.
+"""Storage backends for test logs: files, memory and a real Redis server. A test that uses one runs on all three.
 
-A place stays when its journal is closed. Tests read and change its bytes as "files", with the names that they have in a
-directory, whatever the medium is.
+A `Place` outlives its journal. On every backend, tests read and modify its bytes as "files", under the names that they would
+have in a directory.
 """
 
 from __future__ import annotations
@@ -34,32 +34,32 @@ def segment_name(number: int) -> str:
 
 
 def number_of(name: str) -> int:
-    """The number of the segment with this name; 0 if it is none."""
+    """Return the segment number in this file name, or 0 if the file is not a segment."""
     return int(name[8:16]) if name.endswith(".trl") else 0
 
 
 class Place(Protocol):
-    """Where one log lies."""
+    """The storage of one log."""
 
     directory: Path
     step: int
-    """Tests that try each byte do so in memory, and take one of so many where opening a journal takes longer."""
+    """The stride for tests that try each byte: 1 in memory, and larger on backends where opening a journal is slow."""
 
     def medium(self, segment_bytes: int) -> Medium:
-        """A new user of the log, as another process would be."""
+        """Return a new handle to the log, like the one another process would open."""
         ...
 
     def snapshot(self) -> Files:
-        """All bytes of the log, its identity and its summaries."""
+        """Return all bytes of the log, including its identity and summaries."""
         ...
 
     def restore(self, files: Files) -> None:
-        """Let the log have exactly these bytes."""
+        """Replace the log's bytes with `files`."""
         ...
 
 
 class FilesPlace:
-    """A directory."""
+    """A log in a directory."""
 
     step = 7
 
@@ -81,7 +81,7 @@ class FilesPlace:
 
 
 class _WithSummaries:
-    """Summaries lie in the store's directory, on whatever medium its log is."""
+    """Keeps summaries in the store's directory, regardless of the log's storage backend."""
 
     directory: Path
 
@@ -97,7 +97,7 @@ class _WithSummaries:
 
 
 class MemoryPlace(_WithSummaries):
-    """A disk in memory."""
+    """A log on an in-memory disk."""
 
     step = 1
 
@@ -119,7 +119,7 @@ class MemoryPlace(_WithSummaries):
 
 
 class RedisPlace(_WithSummaries):
-    """A store of its own on a server that others use, too. A string is not preallocated, and looks here as if it were."""
+    """A log on a shared Redis server. Redis strings are not preallocated, so snapshots pad them like files."""
 
     step = 31
 
@@ -130,7 +130,7 @@ class RedisPlace(_WithSummaries):
         self._client: Any = redis.Redis.from_url(server.url)
         self._key = store_key(CLUSTER, self.name)
         self._segment_bytes = 0
-        self._prefix = ""  # of the segments' keys
+        self._prefix = ""  # The prefix of the segments' keys.
 
     def medium(self, segment_bytes: int) -> Medium:
         self._segment_bytes = segment_bytes
@@ -167,7 +167,7 @@ class RedisPlace(_WithSummaries):
             self._vouch(files[IDENTITY])
 
     def _vouch(self, identity: bytes) -> None:
-        """Let the store believe that its server has lost nothing."""
+        """Make the store believe that its server has lost no data."""
         owner, changes = self._client.hmget(self._key, "owner", "changes")
         with contextlib.suppress(ValueError, KeyError, TypeError):
             said = json.loads(identity)

@@ -1,7 +1,7 @@
-"""The next version of trilogue, which does not exist yet: this one's files, changed as a later version may change them.
+"""A simulated next version of trilogue: the current files, patched as a later release might change them.
 
-It has a field more in all that Ray hands over, says more to peers of its own version, and speaks the version of today, too. Who
-has its directory first in PYTHONPATH runs it.
+It adds a field to every object passed through Ray, sends extra data to peers of its own version, and also supports the current
+wire version. A process runs it if its directory is first in PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SHOWN = '"version": VERSION, "phase": [self._config.phase, self._limits.phase_ms
 
 CHANGES = (
     ("actors/handshake.py", f"\nVERSION: Final = {VERSION}\n", f"\nVERSION: Final = {NEXT}\n"),
-    # what Ray hands over
+    # Objects passed through Ray.
     ("actors/config.py", "    credentials: Credentials = NOBODY\n", f"    credentials: Credentials = NOBODY\n{FIELD}"),
     ("actors/config.py", "    keep_bytes: int = 0\n", f"    keep_bytes: int = 0\n{FIELD}"),
     ("actors/protocol/limits.py", "    tick_ms: int = 50\n", "    tick_ms: int = 50\n    phase_ms: int = 7\n"),
@@ -30,7 +30,7 @@ CHANGES = (
     ("actors/store/actor.py", '"version": VERSION,', SHOWN),
     ("actors/session/actor.py", '"version": VERSION,', SHOWN),
     ("cluster/actor_classes.py", "            url=server,\n", "            url=server,\n            phase='new',\n"),
-    # a new message, from a SessionActor to a client
+    # A new message type from a SessionActor to a client.
     ("actors/protocol/vocabulary.py", "    ENDED = 16\n", "    ENDED = 16\n    PHASE = 17\n"),
     (
         "actors/session/actor.py",
@@ -43,7 +43,7 @@ CHANGES = (
         "            case Say.REFUSED:\n",
         "            case Say.PHASE:\n                assert message[1:] == ['full']\n            case Say.REFUSED:\n",
     ),
-    # an item more at the end of a message, from a SessionActor to a store
+    # An extra trailing item in a message from a SessionActor to a store.
     (
         "actors/replication/replicated_log.py",
         "self.writer, key in warm])",
@@ -59,7 +59,7 @@ CHANGES = (
 
 
 def install_today(directory: Path) -> None:
-    """Put this version into the directory, in the place of what is there."""
+    """Install the current version into `directory`, replacing its contents."""
     here = Path(next(iter(trilogue.actors.__path__))).parent
     releases.uninstall(directory)
     for room in ROOMS:
@@ -67,18 +67,18 @@ def install_today(directory: Path) -> None:
 
 
 def install(directory: Path, *, alone: bool = False) -> Path:
-    """Put the next version there, and return the directory. `alone`: it does not speak today's version any more."""
+    """Install the next version into `directory` and return it. With `alone`, it drops support for the current wire version."""
     install_today(directory)
     forgets = [("actors/handshake.py", f"\nOLDEST: Final = {OLDEST}\n", f"\nOLDEST: Final = {NEXT}\n")] * alone
     for name, was, becomes in (*CHANGES, *forgets):
         path = directory / "trilogue" / name
         text = path.read_text()
-        assert text.count(was) == 1, f"{name} has changed: say in CHANGES how the next version differs from it ({was!r})"
+        assert text.count(was) == 1, f"{name} has changed: update its patch in CHANGES ({was!r})"
         path.write_text(text.replace(was, becomes))
     return directory
 
 
 def environment(code: Path | None) -> dict[str, str]:
-    """This process's environment, for a process that runs the version in `code`; None: today's."""
+    """Return the environment for a process that runs the version in `code`, or the current version if `code` is None."""
     path = filter(None, [str(code or ""), os.environ.get("PYTHONPATH")])
     return {**os.environ, "PYTHONPATH": os.pathsep.join(path)}

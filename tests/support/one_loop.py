@@ -32,7 +32,7 @@ DEADLINE_S = 200.0
 
 
 class System:
-    """`client` is an open one."""
+    """A running in-process system. `client` is already open."""
 
     client: Client
 
@@ -53,7 +53,7 @@ class System:
     async def working(
         self, app: App, place: int = 0, places: int = 1, *, limits: Limits = DEFAULT_LIMITS, is_rival: bool = False
     ) -> AsyncIterator[asyncio.Task[None]]:
-        """A worker, which is stopped when the block is left. Cancel its task to kill it."""
+        """Run a worker inside the block. Cancel its task to simulate a kill."""
         ready, client = asyncio.Event(), self.new_client(limits)
         one = worker.Worker(app.group, client, Seat("rival" if is_rival else app.group.name, f"w{place}", place, places))
 
@@ -76,7 +76,7 @@ class System:
 
 
 def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Makes a test of an async function, whose first argument is a `System`."""
+    """Turn an async function whose first argument is a `System` into a test."""
     names = ["tmp_path", "monkeypatch", *list(inspect.signature(test).parameters)[1:]]
 
     @functools.wraps(test)

@@ -1,4 +1,4 @@
-"""A real Prometheus."""
+"""Run a real Prometheus server for tests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DEADLINE_S = 600.0
 
 
 def program(name: str) -> Path:
-    """`prometheus` or `promtool`; without it the test is skipped, or fails in CI."""
+    """Return the path of `prometheus` or `promtool`. If it is missing, skip the test, or fail in CI."""
     if (found := find_server(name)) is None:
         missing(name)
     return found
@@ -29,7 +29,7 @@ def program(name: str) -> Path:
 
 @contextlib.contextmanager
 def prometheus(root: Path, jobs: dict[str, dict[str, Any]], rules: Path) -> Iterator[Callable[..., Any]]:
-    """Gives a function that asks its API: ``ask("query", query="up")``. `jobs` say how each one finds its targets."""
+    """Run Prometheus and yield an API function: ``ask("query", query="up")``. `jobs` configures each job's targets."""
     address, opener = (
         f"127.0.0.1:{free_port(random.sample(PORTS, 50))}",
         urllib.request.build_opener(urllib.request.ProxyHandler({})),

@@ -1,16 +1,15 @@
-"""Real Redis servers for tests: which are there, and a fixture that starts them with given settings.
+"""Fixtures that find Redis binaries and start real servers with given settings.
 
-Owns the choice of the binaries and the loud word when there is none; the process itself is `trilogue.bench.redis_server`. The
-fixtures are there for every test::
+`trilogue.bench.redis_server` manages the process itself. The fixtures are available to every test::
 
-    def test_a_server_that_is_killed_has_what_it_acked(new_server: NewServer) -> None:
+    def test_a_killed_server_keeps_acked_data(new_server: NewServer) -> None:
         server = new_server(appendonly="yes", appendfsync="always", maxmemory_policy="noeviction")
         server.kill()
         server.restart()
 
-A test that uses `new_server` runs for each server of `SERVERS` that is on this machine: for the first in `make test`, for the
-others in `make fault`. One that needs a certain server is parametrised over `redis_binary` with `indirect=True`. The set-up
-fetches both (`tests/support/fetch_servers.sh`, `make servers`); REDIS_SERVER and VALKEY_SERVER name others.
+A test that uses `new_server` runs once per installed server in `SERVERS`: the first in `make test`, the others in `make fault`.
+A test that needs a specific server parametrises `redis_binary` with `indirect=True`. The set-up fetches both servers
+(`tests/support/fetch_servers.sh`, `make servers`). REDIS_SERVER and VALKEY_SERVER override their paths.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ import pytest
 from trilogue.bench.redis_server import RedisServer, find_server
 
 SERVERS = ("redis-server", "valkey-server")
-"""A Redis of 7.0, which has no WAITAOF, and a Valkey of 7.2 or newer, which has."""
+"""Redis 7.0, which lacks WAITAOF, and Valkey 7.2 or newer, which supports it."""
 
 NewServer = Callable[..., RedisServer]
-"""Starts a server with these settings, `_` for `-` in their names, and ends it with the test. A setting of None is left out."""
+"""Starts a server that is stopped after the test. In setting names, `_` stands for `-`. Settings that are None are omitted."""
 
 
 def missing(name: str) -> None:
-    """Skip the test with a loud word; in CI it fails, because there the set-up should have fetched the server."""
+    """Skip the test with a warning. In CI, fail instead, because the set-up should have fetched the server."""
     word = f"NOT TESTED: no {name} on this machine. `make servers` fetches it, or name one in {name.upper().replace('-', '_')}"
     if os.environ.get("CI"):
         pytest.fail(word, pytrace=False)
@@ -39,7 +38,7 @@ def missing(name: str) -> None:
 
 
 def binaries() -> list[str]:
-    """The servers to test with: those that are there; when none is, the first, so that its tests say that they are skipped."""
+    """Return the installed servers. If there are none, return the first, so that its tests are reported as skipped."""
     return [name for name in SERVERS if find_server(name)] or [SERVERS[0]]
 
 
@@ -55,7 +54,7 @@ def redis_binary(request: pytest.FixtureRequest) -> Path:
 
 @pytest.fixture
 def new_server(redis_binary: Path, tmp_path: Path) -> Iterator[NewServer]:
-    """Servers with directories of their own; all that a test started ends with it."""
+    """Yield a factory of servers, each with its own directory. All are stopped after the test."""
     servers: list[RedisServer] = []
 
     def start(**settings: str | None) -> RedisServer:

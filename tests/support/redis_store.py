@@ -1,6 +1,6 @@
-"""A store's journal on a real Redis server, and the book that is kept of what it said is durable.
+"""A store's journal on a real Redis server, with a ledger of the entries that it confirmed as durable.
 
-The judge shares nothing with the replay that it judges: it compares what is read back with the book.
+Tests compare a replay with the ledger, which shares no code with the replay.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _numbers = itertools.count(1)
 
 
 class RedisStore:
-    """A store named store-1 on the server; `book` is what it has called durable, as a replay tells it."""
+    """A store named store-1 on the server. `book` lists its durable entries in replay form."""
 
     def __init__(self, server: RedisServer, directory: Path, limits: Limits = DEFAULT_LIMITS, options: str = "") -> None:
         self.server, self.directory, self.limits, self.options = server, directory, limits, options
@@ -49,14 +49,14 @@ class RedisStore:
         directory.mkdir(exist_ok=True)
 
     def medium(self, url: str = "", owner: str = "") -> RedisMedium:
-        """Another connection to its log."""
+        """Return a new connection to the store's log."""
         place = parse_place(url or f"redis://{self.server.address}/0{self.options}")
         return RedisMedium(
             place, self.credentials, self.directory, CLUSTER, "store-1", self.limits, owner=owner, jump=JUMP if owner else 0
         )
 
     def open(self, url: str = "", also: Callable[[Entry], None] = lambda _: None) -> list[Any]:
-        """Open the journal as another process would; what it replays, which `also` is told, too."""
+        """Open the journal as another process would, and return the replayed entries. `also` is called with each entry."""
         replayed: list[Any] = []
 
         def replay(entry: Entry) -> None:
@@ -80,7 +80,7 @@ class RedisStore:
     def frame(
         self, partition: int = 0, body: bytes = b"body", committed: int = 0, index: int = 0, prev_crc: int = 0, count: int = 1
     ) -> bytes:
-        """The partition's next frame; with an `index`, one that lies elsewhere."""
+        """Build the partition's next frame, or a frame at `index` if given."""
         chain = self.chains.setdefault(partition, [])
         data, crc = encode_frame(
             log_id=LOG_ID, partition=partition, epoch=1, index=index or len(chain) + 1,
@@ -91,7 +91,7 @@ class RedisStore:
         return data
 
     def append(self, *entries: Appended) -> list[Position]:
-        """Append, and write it down once it is durable."""
+        """Append entries, and record them in the ledger once they are durable."""
         positions = self.opened.append(entries)
         for entry, position in zip(entries, positions, strict=True):
             if isinstance(entry, FillRecord):
@@ -104,7 +104,7 @@ class RedisStore:
 
 
 def fence(partition: int, epoch: int) -> FenceRecord:
-    """A fence of that epoch's writer."""
+    """Return a fence record for the writer of `epoch`."""
     return FenceRecord(partition, epoch, f"writer-{epoch}", "127.0.0.1:9")
 
 

@@ -1,8 +1,8 @@
-"""A program that reads one session, and stops reading for a while: run by tests as a process of its own.
+"""A program that reads one session and pauses on request. Tests run it as a subprocess.
 
-``python slow_reader.py ADDRESS SESSION LAST_SEQ`` with the token as the first line of standard input. It checks that each
-message comes once, in order, and holds its own number; with the next line it stops taking messages, and with the one after it
-goes on. It writes a line every 10,000 messages, and "done" after LAST_SEQ.
+Run ``python slow_reader.py ADDRESS SESSION LAST_SEQ`` with the token as the first line of standard input. It checks that each
+message arrives once, in order, and contains its own seq. The second input line pauses reading, and the third resumes it. It
+prints a line every 10,000 messages, and "done" after LAST_SEQ.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What the unit tests of a partition's writer share: five stores by name, frames that chain, and a store on a small desk.
+"""Helpers for unit tests of a partition's writer: five named stores, chained frames and an in-memory store.
 
-Owns no judgement. `Desk` is the store's own state machine, with a disk that has stored at once what it was told: it answers
-what a real store would, so that a test need not write answers by hand.
+`Desk` wraps the real store state machine with a disk that completes writes immediately. It responds as a real store would, so
+tests need no handwritten responses.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ LIMITS = Limits(frames_in_flight_max=3, join_frames_max=6)
 
 
 def damaged(member: Member) -> Member:
-    """The same store after it cut a damaged tail: it has raised its incarnation."""
+    """Return the same store with a raised incarnation, as after truncating a damaged tail."""
     return member._replace(incarnation=member.incarnation + 1)
 
 
 def emptied(member: Member) -> Member:
-    """Another store, in an empty directory at the place of the member."""
+    """Return a new store with the same name, as after losing the directory."""
     return member._replace(store=f"{member.store}-anew", incarnation=1)
 
 
@@ -48,7 +48,7 @@ def head(frame: bytes) -> Header:
 
 
 def chain(*epochs: int, before: Sequence[bytes] = (), committed: int = 0, salt: bytes = b"") -> list[bytes]:
-    """`before`, and behind it a frame of each epoch. All carry `committed`; another `salt` makes other frames."""
+    """Return `before` followed by one frame per epoch. Each carries `committed`. A different `salt` yields different frames."""
     frames = list(before)
     for epoch in epochs:
         frame, _ = encode_frame(
@@ -61,7 +61,8 @@ def chain(*epochs: int, before: Sequence[bytes] = (), committed: int = 0, salt: 
 
 
 def answer(frames: Sequence[bytes], committed_upto: int = 0, certain: bool = True, base: int = 1) -> FenceAnswer:
-    """What a store says that holds `frames` (from the log's first one on) from `base` on, and no others."""
+    """Return the fence response of a store that holds only the frames from `base` on. `frames` starts at the log's first
+    frame."""
     first = max(base, min(committed_upto, len(frames)))
     tail = [TailEntry(h.index, h.epoch, h.header_crc) for h in map(head, frames[first - 1 :])]
     if first == base > 1:
@@ -70,10 +71,10 @@ def answer(frames: Sequence[bytes], committed_upto: int = 0, certain: bool = Tru
 
 
 class Desk:
-    """One store of one partition. Whatever it is told is on its disk before it answers."""
+    """An in-memory store for one partition. Each write is durable before the store responds."""
 
     def __init__(self, member: Member, frames: Sequence[bytes] = (), epoch: int = 0) -> None:
-        """It holds `frames`, and obeys a writer of `epoch` that is long gone."""
+        """Create a store that holds `frames` and is fenced by a former writer of `epoch`."""
         self._replay(member, frames, Fence(epoch, f"writer of {epoch}", ""))
 
     def _replay(self, member: Member, frames: Sequence[bytes], fence: Fence) -> None:
@@ -106,22 +107,22 @@ class Desk:
         return self._state.partition(PARTITION).highest_epoch
 
     def cut(self, last: int) -> None:
-        """It was restarted, and found its frames after `last` damaged."""
+        """Simulate a restart that finds the frames after `last` damaged."""
         self.lose(*range(last + 1, self.last_index + 1))
 
     def lose(self, *indexes: int) -> None:
-        """It was restarted, and found these frames damaged."""
+        """Simulate a restart that finds these frames damaged."""
         fence = self._state.partition(PARTITION).fence
         left = [frame for index, frame in sorted(self._bytes.items()) if index <= self.last_index and index not in indexes]
         self._replay(damaged(self.member), left, fence)
         self._state.replay_incarnation()
 
     def crc(self, index: int) -> int | None:
-        """The CRC of its frame at `index`."""
+        """Return the CRC of the frame at `index`."""
         return self._state.partition(PARTITION).crc_at(index)
 
     def read(self, first: int, last: int) -> list[bytes]:
-        """Its frames from `first` on, as far as it has them without a hole."""
+        """Return the consecutive frames from `first` up to `last` or the first hole."""
         frames: list[bytes] = []
         for index in range(first, last + 1):
             frame = self._bytes.get(index)
@@ -152,11 +153,11 @@ class Desk:
         raise AssertionError(message)
 
     def lacks(self) -> list[int]:
-        """[base, index, CRC]: which frame it lacks, the newest first; index 0 for none."""
+        """Return [base, index, CRC] of the newest missing frame. The index is 0 if no frame is missing."""
         return self._state.lacks(PARTITION)
 
     def fill(self, epoch: int, writer: str, frames: list[bytes]) -> list[int]:
-        """What it lacks after it took in these frames."""
+        """Backfill these frames, and return the next missing frame as `lacks` does."""
         code, value = self._reply(FillAsked(None, 1, PARTITION, epoch, writer, frames))
         assert code == 0, value
         assert isinstance(value, list)

@@ -1,7 +1,7 @@
-"""A store without its connections, whose messages are trimmed: journal, places, indexes and thinner together.
+"""A store without networking, for trim tests: its journal, frame locations, indexes and compactor.
 
-Owns what a StoreActor does between them; trims are made as a SessionActor would. The journal is a real one in a temporary
-directory, with small files.
+This module connects those parts as a StoreActor does, and creates trims as a SessionActor does. It uses a real journal with
+small files in a temporary directory.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from trilogue.actors.store.places import FramePlaces
 
 LOG_ID, EPOCH = 7, 1
 FILLER = 2, "w"
-"""The writer that fills in what is missing: its epoch, its name."""
+"""The epoch and name of the writer that backfills missing frames."""
 ANN = "ann/" + "0" * 32
 SMALL = Limits(
     body_bytes_max=4 * KIB, submit_bytes_max=8 * KIB, frame_bytes_target=4 * KIB, frame_bytes_max=96 * KIB,
@@ -36,10 +36,10 @@ FOR_EVER = float("inf")
 
 
 class Store:
-    """A store without its connections: what it appends is committed at once."""
+    """A store without networking. Appended frames are committed immediately."""
 
     def __init__(self, directory: Path, *, summaries: bool = True, medium: Callable[[], Medium] | None = None) -> None:
-        """`medium`: connects to where its log lies, if it does not lie in files."""
+        """`medium` connects to the storage backend. By default the log is in files."""
         self.directory = directory
         directory.mkdir(exist_ok=True)
         self._medium = medium or (lambda: FilesMedium(directory, SMALL.journal_file_bytes))
@@ -59,7 +59,7 @@ class Store:
         return self.held.places[0]
 
     def append(self, *records: Any) -> int:
-        """The frame's index."""
+        """Append a frame with these records and return its index."""
         state = self.held.state.partition(0)
         frame, _ = encode_frame(
             log_id=LOG_ID, partition=0, epoch=EPOCH, index=state.last_index + 1, prev_crc=state.last_crc, count=len(records),
@@ -72,13 +72,13 @@ class Store:
         return header.index
 
     def found_bad(self, partition: int, index: int, problem: str) -> None:
-        """A frame cannot be read any more."""
+        """Mark a frame as unreadable."""
         position = self.held.places[partition].at(index)
         if self.held.found_bad(partition, index) and position is not None:
             self.compactor.damaged.add(position.segment)
 
     def fill(self, *frames: bytes) -> list[int]:
-        """A writer brings frames. What the store lacks then: [base, index, CRC]."""
+        """Backfill frames as a writer would. Return the next missing frame as [base, index, CRC]."""
         for event in (FenceAsked(None, 1, 0, *FILLER, ""), FillAsked(None, 1, 0, *FILLER, list(frames))):
             *writes, tell = self.held.state.handle(event)
             self.held.stored(writes, self.journal.append([record_of(write) for write in writes]))
@@ -100,7 +100,7 @@ class Store:
         return record
 
     def thin(self) -> None:
-        """As much as is due."""
+        """Run all compaction that is due."""
         self.catch_up()
         while self.compactor.work(FOR_EVER):
             pass
@@ -109,7 +109,7 @@ class Store:
         return self.indexes.of(0).runs(session, after, 10_000, 1 << 30, self.read)
 
     def originals(self, session: str, first_n: int, last_n: int) -> dict[int, int]:
-        """n -> seq, as a retry would be answered."""
+        """Return the mapping from n to seq that a retry would receive."""
         found: dict[int, int] = {}
         for record in self.indexes.of(0).recall(session, ANN, first_n, last_n, self.read):
             count = len(record.bodies) if isinstance(record, Run) else record.messages if isinstance(record, Gone) else 0
@@ -122,7 +122,7 @@ class Store:
         return sum(path.stat().st_size for path in self.directory.glob("journal-*.trl"))
 
     def write_index(self) -> None:
-        """All that its index has in memory is written to the catalogue, as a segment."""
+        """Flush the in-memory index to a new segment of the on-disk index."""
         while self.indexes._write_a_little(FOR_EVER) and self.indexes._flush is not None:
             pass
 
@@ -140,7 +140,7 @@ def run(session: str, n: int, count: int = 4, at_us: int = 5) -> tuple[Any, ...]
 
 
 def filled(directory: Path, frames: int = 200) -> Store:
-    """Two sessions by turns, four messages a frame: some 800 KiB in several files."""
+    """Return a store with about 800 KiB in several files: two alternating sessions, four messages per frame."""
     store = Store(directory)
     for k in range(frames):
         store.append(run("st"[k % 2], k // 2 * 4 + 1))

@@ -1,15 +1,15 @@
-"""Event loops on a clock of their own, for tests that may not know how fast the machine is.
+"""Event loops on a virtual clock, for tests that must not depend on the machine's speed.
 
-The clock stands still while anybody works. When all wait, it jumps to the next timer. So "20 ms" are long enough for whatever
-needs no waiting, on the slowest machine, and ten seconds of retries take no time. Each turn of a loop counts as 10 µs, so that
-waiting by spinning comes to an end, too.
+The clock is stopped while any thread is working, and jumps to the next timer when all are waiting. So 20 ms is always enough
+for work that involves no waiting, and ten seconds of retries take no real time. Each loop iteration counts as 10 µs, so
+busy-waiting also terminates.
 
-1. All loops of a test share one clock, also loops in other threads. `monotonic` in the project's modules tells its time, too.
-2. A loop waits when it has nothing to do and nothing to read. Any other thread waits when it is in `Condition.wait` (so in
-   `Queue.get`, `Event.wait`, `Future.result`) and was not notified, or joins a thread that still runs. Everything else is work,
-   also a call of SQLite and waiting for a process.
-3. The network is a table of listeners. A connection is a pair of Unix sockets: what was written can be read at once, which a
-   busy kernel does not promise for TCP. Nobody else can be reached, and nobody else can reach a listener.
+1. All loops of a test share one clock, including loops in other threads. `monotonic` in the project's modules uses it too.
+2. A loop is waiting when it has no callbacks to run and nothing to read. Any other thread is waiting when it is blocked in
+   `Condition.wait` (including `Queue.get`, `Event.wait` and `Future.result`) and has not been notified, or when it joins a
+   running thread. Everything else counts as work, including SQLite calls and waiting for a process.
+3. The network is a table of listeners, isolated from the real network in both directions. A connection is a Unix socket pair,
+   so written data is readable immediately, which TCP does not guarantee on a busy kernel.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from weakref import WeakKeyDictionary
 import pytest
 import uvloop
 
-LOOK_AGAIN_S = 0.001  # real time: how soon a loop looks again whether others still work
+LOOK_AGAIN_S = 0.001  # The real-time interval at which a loop checks whether other threads are still working.
 TESTS = str(Path(__file__).parents[1])
 TURN_S = 1e-5
 BEGIN_S = 1_000_000.0
@@ -45,7 +45,7 @@ NO_SLEEP = "a unit test never sleeps: wait for a condition in an event loop, who
 # Threads record what they wait for. Reading their stacks instead (`sys._current_frames`) can crash Python 3.11, when another
 # thread has released the GIL while it leaves a function.
 _blocked: WeakKeyDictionary[threading.Thread, Callable[[], bool]] = WeakKeyDictionary()
-"""For each thread, a function that says whether its last wait still lasts."""
+"""Maps each thread to a function that returns whether the thread is still blocked in its last wait."""
 _join = threading.Thread.join
 
 
@@ -70,26 +70,26 @@ threading.Thread.join = _recorded_join
 
 
 class Clock:
-    """The time of one test. It goes on when everybody waits."""
+    """The virtual clock of one test. It advances when all threads are waiting."""
 
     def __init__(self) -> None:
         self.now = BEGIN_S
         self.listeners: dict[int, Listener] = {}
         self.ports = itertools.count(20_001)
-        self._waiting: dict[int, tuple[Selector, float]] = {}  # by the loop's thread: until when it waits
+        self._waiting: dict[int, tuple[Selector, float]] = {}  # thread id -> (its loop's selector, wake-up time)
         self._jumping = threading.Lock()
-        # Threads of before are not this test's.
+        # Threads that already exist do not belong to this test.
         self._foreign = set(threading.enumerate()) - {threading.current_thread()}
         self.is_over = False
 
     def wait(self, selector: Selector, timeout_s: float) -> list[Any]:
-        """As `select`, in this clock's time."""
+        """Like `select`, in virtual time."""
         me, until = threading.get_ident(), self.now + timeout_s
         self._waiting[me] = selector, until
         try:
             while True:
                 if self.is_over:
-                    raise SystemExit  # ends the thread of a loop that its test has left running
+                    raise SystemExit  # Stop the thread of a loop that its test left running.
                 if events := selector.look(0):
                     return events
                 if self.now >= until:
@@ -100,9 +100,9 @@ class Clock:
             del self._waiting[me]
 
     def _jump(self, me: int) -> bool:
-        """Go on to the next timer, if everybody waits and there is one."""
+        """Advance to the next timer, if there is one and all threads are waiting."""
         with self._jumping:
-            # All waits are noted before any is checked, so a thread cannot wake another one and then begin to wait unnoticed.
+            # Snapshot all waits before checking any, so that a thread cannot wake another and then start waiting unnoticed.
             others = [
                 (thread.ident, _blocked.get(thread))
                 for thread in threading.enumerate()
@@ -110,7 +110,7 @@ class Clock:
             ]
             if not all(self._waits(*other) for other in others):
                 return False
-            if self._waiting[me][0].has_news():  # from one that has only just begun to wait
+            if self._waiting[me][0].has_news():  # A thread may have written just before it started waiting.
                 return False
             upto = min(until for _, until in list(self._waiting.values()))
             if upto < math.inf:
@@ -125,7 +125,7 @@ class Clock:
 
 
 class Selector(selectors.EpollSelector):
-    """Tells a loop what it can read; waits in virtual time."""
+    """A selector that waits in virtual time."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__()
@@ -139,11 +139,11 @@ class Selector(selectors.EpollSelector):
         return self._clock.wait(self, math.inf if timeout is None else timeout)
 
     def look(self, timeout_s: float) -> list[Any]:
-        """As `select`, in real time."""
+        """Like `select`, in real time."""
         return super().select(timeout_s)
 
     def has_news(self) -> bool:
-        """Whether `look` would find something. May be asked in any thread."""
+        """Return whether `look` would return an event. Safe to call from any thread."""
         poll = select.poll()
         poll.register(self.fileno(), select.POLLIN)
         return bool(poll.poll(0))
@@ -161,7 +161,7 @@ class Listener(asyncio.AbstractServer):
         return self._name
 
     def accept(self, theirs: socket.socket) -> None:
-        """Somebody connects. May be called in any thread."""
+        """Accept an incoming connection. Safe to call from any thread."""
         self._loop.call_soon_threadsafe(self._accept, theirs)
 
     def _accept(self, theirs: socket.socket) -> None:
@@ -180,14 +180,14 @@ class Listener(asyncio.AbstractServer):
         return self._loop
 
     async def start_serving(self) -> None:
-        """It does from the beginning."""
+        """Do nothing, because the listener serves from its creation."""
 
     async def wait_closed(self) -> None:
-        """Nothing is left to wait for."""
+        """Do nothing, because closing is immediate."""
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """An asyncio loop whose time is the clock's, and whose network is the clock's table of listeners."""
+    """An asyncio loop that uses the virtual clock and its table of listeners."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__(Selector(clock))
@@ -226,17 +226,17 @@ _sleep, _monotonic, _monotonic_ns, _SimpleQueue = time.sleep, time.monotonic, ti
 
 
 def monotonic() -> float:
-    """As `time.monotonic`; in a test on a virtual clock, that one's time."""
+    """Like `time.monotonic`, but return the virtual time if the test has a virtual clock."""
     return _monotonic() if _clock is None else _clock.now
 
 
 def monotonic_ns() -> int:
-    """As `time.monotonic_ns`, likewise."""
+    """Like `monotonic`, in nanoseconds."""
     return _monotonic_ns() if _clock is None else round(_clock.now * 1e9)
 
 
 def sleep(seconds: float) -> None:
-    """As `time.sleep`, in virtual time for the project, and really for `Popen.wait`. A test itself may not sleep."""
+    """Like `time.sleep`: virtual for the project's code, real for `Popen.wait`, and an error in test code."""
     caller = sys._getframe(1).f_globals["__name__"]
     if _clock is not None and caller.startswith("trilogue."):
         _clock.now += seconds
@@ -247,7 +247,7 @@ def sleep(seconds: float) -> None:
 
 
 def give_modules(instead: Mapping[Callable[..., Any], Any]) -> None:
-    """Give the project's modules, the tests', `time` and `queue` other functions in the place of these, for good."""
+    """Permanently replace these functions in the project's modules, the tests, `time` and `queue`."""
     for name in sys.modules.keys() - _taught:
         module = sys.modules[name]
         if module in (time, queue) or name.startswith("trilogue.") or TESTS in (getattr(module, "__file__", None) or ""):
@@ -259,7 +259,7 @@ def give_modules(instead: Mapping[Callable[..., Any], Any]) -> None:
 
 @contextmanager
 def virtual_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
-    """In here all new event loops share a virtual clock, the project's modules know no other, and `time.sleep` fails."""
+    """Give all new event loops and the project's modules one virtual clock, and make `time.sleep` fail in tests."""
     global _clock
     clock = Clock()
 

@@ -1,6 +1,6 @@
-"""The files in `deploy/` fit the project, and each other: versions, commands, paths, disks and names.
+"""The files in `deploy/` are consistent with the project and each other: versions, commands, paths, disks and names.
 
-KubeRay's schema has a megabyte and is not here. `docs/operations.md` says what the files were tried with.
+KubeRay's schema is a megabyte, so it is not included. `docs/operations.md` lists the versions that the files were tested with.
 """
 
 from __future__ import annotations
@@ -30,24 +30,24 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
 def objects() -> Iterator[dict[str, Any]]:
-    """What Kubernetes is told to make."""
+    """Yield the Kubernetes objects in the manifests."""
     for path in sorted(DEPLOY.glob("kuberay/*.yaml")):
         for document in yaml.safe_load_all(path.read_text()):
             yield from document["items"] if document["kind"] == "List" else [document]
 
 
 def named(kind: str) -> dict[str, Any]:
-    """name -> object, of one kind."""
+    """Return the objects of one kind by name."""
     return {one["metadata"]["name"]: one for one in objects() if one["kind"] == kind}
 
 
 def pods() -> list[dict[str, Any]]:
-    """The pod templates of the Ray cluster, the head's first."""
+    """Return the pod templates of the Ray cluster, starting with the head's."""
     spec = named("RayCluster")["trilogue"]["spec"]
     return [group["template"]["spec"] for group in (spec["headGroupSpec"], *spec["workerGroupSpecs"])]
 
 
-def test_versions_that_these_files_name_are_those_of_the_project() -> None:
+def test_versions_in_the_deployment_files_match_the_project() -> None:
     [ray] = set(re.findall(r"(?:rayproject/ray:|ray(?:\[\w+\])?==|rayVersion: )([\d.]+)", TEXT))
     [needed] = [one for one in map(Requirement, PROJECT["dependencies"]) if one.name == "ray"]
     assert needed.specifier.contains(ray)
@@ -56,7 +56,7 @@ def test_versions_that_these_files_name_are_those_of_the_project() -> None:
     assert set(re.findall(r"trilogue[:-](\d[\d.]*\d)", TEXT + (ROOT / "README.md").read_text())) == {RELEASE}
 
 
-def test_container_file_copies_all_that_the_package_is_built_from() -> None:
+def test_container_file_copies_all_sources_of_the_package() -> None:
     text = (DEPLOY / "Dockerfile").read_text()
     copied = {name for line in re.findall(r"^COPY (?:--\S+ )*(.+) \S+$", text, re.MULTILINE) for name in line.split()}
     folders = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-dir"].values()
@@ -71,15 +71,15 @@ def test_cluster_file_for_ray_up_fits_rays_schema() -> None:
     jsonschema.validate(yaml.safe_load((DEPLOY / "ray-up.yaml").read_text()), schema)
 
 
-def test_trilogue_commands_in_these_files_have_options_that_exist() -> None:
+def test_trilogue_commands_in_the_deployment_files_use_only_existing_options() -> None:
     commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
     lines = re.findall(r"^(?:Exec\w+=\S+/|\s*entrypoint: )trilogue (.+)$", TEXT, re.MULTILINE)
     for name, *arguments in map(shlex.split, lines):
-        commands[name].make_context(name, arguments)  # raises for an option that is none
+        commands[name].make_context(name, arguments)  # This raises for an unknown option.
     assert sorted(line.split()[0] for line in lines) == ["down", "up", "up"]
 
 
-def test_each_pod_with_stores_is_alone_in_its_group_and_has_a_disk_and_a_node_of_its_own() -> None:
+def test_each_store_pod_has_its_own_group_disk_and_node() -> None:
     groups = named("RayCluster")["trilogue"]["spec"]["workerGroupSpecs"]
     assert {group[number] for group in groups for number in ("replicas", "minReplicas", "maxReplicas")} == {1}
     claims = [volume["persistentVolumeClaim"]["claimName"] for pod in pods() for volume in pod["volumes"]]
@@ -92,7 +92,7 @@ def test_each_pod_with_stores_is_alone_in_its_group_and_has_a_disk_and_a_node_of
         assert {"name": "RAY_worker_niceness", "value": "0"} in pod["containers"][0]["env"]
 
 
-def test_rays_head_finds_its_redis_server() -> None:
+def test_the_ray_head_points_to_its_redis_server() -> None:
     address = named("RayCluster")["trilogue"]["spec"]["gcsFaultToleranceOptions"]["redisAddress"]
     [(name, service)] = named("Service").items()
     assert address == f"{name}:{service['spec']['ports'][0]['port']}"

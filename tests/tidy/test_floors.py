@@ -1,4 +1,4 @@
-"""The floors hold: what import-linter cannot see, and what an import must not drag in."""
+"""Layering rules that import-linter cannot check, and limits on what the public imports load."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ALLOWED_IN_PROTOCOL = {
 
 
 def imported(path: Path) -> set[str]:
-    """Every module that the file names in an import, wherever it stands."""
+    """Return every module that the file imports, at any nesting level."""
     found: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
@@ -35,14 +35,14 @@ def imported(path: Path) -> set[str]:
 
 @pytest.mark.parametrize("path", PROTOCOL, ids=lambda path: path.name)
 def test_protocol_is_pure(path: Path) -> None:
-    """No clock, no randomness, no files, no event loop: whatever is not on the list is not for the protocol."""
+    """The protocol may import only the listed modules: no clock, randomness, files or event loop."""
     foreign = {name for name in imported(path) if not name.startswith("trilogue.actors.protocol")}
     for_warnings = {"sys", "types", "warnings"} if path.name == "deprecation.py" else set()
     assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL | for_warnings
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_each_module_says_what_it_is_for(path: Path) -> None:
+def test_each_module_has_a_docstring(path: Path) -> None:
     assert ast.get_docstring(ast.parse(path.read_text()))
 
 

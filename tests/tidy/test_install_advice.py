@@ -1,4 +1,4 @@
-"""The project is not on a package index, so nothing may tell a user to install it by name: that would fetch foreign code."""
+"""The project is not on a package index, so no text may advise installing it by name, which would fetch foreign code."""
 
 import re
 import shlex
@@ -21,7 +21,7 @@ BY_NAME = r"""trilogue(?![\w./:-]|(?:\[[\w,]+\])?\s*@)"""
 WORD = r"""(?:[^\s`#&;|]+[ \t]+)"""
 INSTALLS_BY_NAME = re.compile(
     rf"""(?:\b(?:pip[3x]?|uv\s+tool|conda)\s+(?:install|download|upgrade|run)|\b(?:uv|poetry|pdm)\s+add|\buvx)\s+{WORD}*?['"]?{BY_NAME}"""
-    r"|\btrilogue\[[\w,]+\](?!\s*@)"  # A reader would hand this to pip.
+    r"|\btrilogue\[[\w,]+\](?!\s*@)"  # A reader would pass this to pip.
 )
 
 
@@ -47,7 +47,7 @@ def test_no_page_message_or_deployment_file_installs_trilogue_by_name():
         ("pip install /tmp/trilogue && trilogue up", False),
     ],
 )
-def test_installing_by_name_is_told_from_installing_a_file_or_a_url(text, is_by_name):
+def test_installing_by_name_is_distinguished_from_installing_a_file_or_a_url(text, is_by_name):
     assert bool(INSTALLS_BY_NAME.search(text)) == is_by_name
 
 

@@ -1,4 +1,4 @@
-"""Each promise of docs/guarantees.md is proved on two floors, and each fault that ARCHITECTURE.md lists has its test."""
+"""Each guarantee in docs/guarantees.md is tested on two levels, and each fault listed in ARCHITECTURE.md has a test."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ FAULTS = re.findall(r"^\| ([^|]+) \|[^|]*\|[^|]*\| ([^|]*) \|$", TABLE, re.MULTI
 OF_THE_ROW_ABOVE = "the same"
 
 
-def test_the_promises_are_eleven() -> None:
+def test_there_are_eleven_guarantees() -> None:
     assert len(set(PROMISES)) == 11
 
 
 @pytest.mark.parametrize("promise", PROMISES)
-def test_each_promise_is_in_the_names_of_tests_on_two_floors(promise: str) -> None:
+def test_each_guarantee_appears_in_test_names_on_two_levels(promise: str) -> None:
     named = re.compile(rf"def test_\w*_{promise}(?:_|\()", re.IGNORECASE)
     floors = {path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py") if named.search(path.read_text())}
     assert len(floors) >= 2

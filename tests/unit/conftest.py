@@ -1,4 +1,4 @@
-"""The floor without waiting: every event loop here has a virtual clock, and `time.sleep` fails."""
+"""Unit tests never wait in real time: every event loop has a virtual clock, and `time.sleep` fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker's own reader of journals, held against journals that trilogue's own code wrote."""
+"""The checker's independent journal parser, tested against journals that trilogue wrote."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def run_of(n: int, seq: int, *bodies: bytes) -> list[Any]:
 
 
 class Writer:
-    """Makes frames that chain, as a SessionActor does."""
+    """Builds chained frames, as a SessionActor does."""
 
     def __init__(self) -> None:
         self.crcs: dict[int, list[int]] = {}
@@ -67,7 +67,7 @@ def journal(tmp_path: Path) -> Journal:
         lock.release()
 
 
-def test_what_was_appended_is_read_with_its_partitions_and_commits(journal: Journal, tmp_path: Path) -> None:
+def test_appended_frames_are_read_with_their_partitions_and_commit_indexes(journal: Journal, tmp_path: Path) -> None:
     writer = Writer()
     journal.append([FenceRecord(0, 1, "w" * 32, "127.0.0.1:1"), writer.frame(0, run_of(1, 1, b"a", b"b"))])
     journal.append([writer.frame(3, [2, "other", SENDER, 1, 5]), writer.frame(0, run_of(3, 3, b"c"), upto=1)])
@@ -95,7 +95,7 @@ def test_a_journal_of_several_files_is_read_to_its_end(journal: Journal, tmp_pat
     assert (len(contents.partitions[0].chain), contents.damage, contents.torn) == (100, [], "")
 
 
-def test_a_frame_of_a_higher_epoch_replaces_what_stood_there(journal: Journal, tmp_path: Path) -> None:
+def test_a_frame_of_a_higher_epoch_replaces_the_frame_at_its_index(journal: Journal, tmp_path: Path) -> None:
     writer = Writer()
     journal.append([writer.frame(0, run_of(1, 1, b"kept")), writer.frame(0, run_of(2, 2, b"gone")), writer.frame(0)])
     journal.append([FenceRecord(0, 2, "v" * 32, "127.0.0.1:1"), writer.frame(0, run_of(2, 2, b"new"), epoch=2, at=2)])
@@ -106,7 +106,7 @@ def test_a_frame_of_a_higher_epoch_replaces_what_stood_there(journal: Journal, t
 
 
 @pytest.mark.parametrize("what", ["header", "payload", "zeros"])
-def test_damage_ends_what_is_believed(journal: Journal, tmp_path: Path, what: str) -> None:
+def test_damage_ends_the_valid_part_of_the_log(journal: Journal, tmp_path: Path, what: str) -> None:
     writer = Writer()
     journal.append([writer.frame(0, run_of(1, 1, b"a"))])
     [position] = journal.append([writer.frame(0, run_of(2, 2, b"b"))])
@@ -122,7 +122,7 @@ def test_damage_ends_what_is_believed(journal: Journal, tmp_path: Path, what: st
     assert bool(contents.torn) == (what != "zeros")
 
 
-def test_damage_in_an_older_file_is_no_torn_write(journal: Journal, tmp_path: Path) -> None:
+def test_damage_in_an_older_file_is_not_a_torn_write(journal: Journal, tmp_path: Path) -> None:
     writer = Writer()
     for k in range(60):
         journal.append([writer.frame(0, run_of(k + 1, k + 1, bytes(4 * KIB)))])
@@ -132,10 +132,10 @@ def test_damage_in_an_older_file_is_no_torn_write(journal: Journal, tmp_path: Pa
     first.write_bytes(data)
     contents = read_store(tmp_path)
     assert any("segment 1 at byte" in damage for damage in contents.damage)
-    assert contents.partitions[0].last == 60, "what is missing is a hole"
+    assert contents.partitions[0].last == 60, "parsing must resume after the hole"
 
 
-def test_a_missing_file_is_noticed(journal: Journal, tmp_path: Path) -> None:
+def test_a_missing_file_is_detected(journal: Journal, tmp_path: Path) -> None:
     writer = Writer()
     for k in range(60):
         journal.append([writer.frame(0, run_of(k + 1, k + 1, bytes(4 * KIB)))])
@@ -143,8 +143,8 @@ def test_a_missing_file_is_noticed(journal: Journal, tmp_path: Path) -> None:
     assert read_store(tmp_path).damage
 
 
-def test_a_frame_that_replaces_a_committed_one_is_not_believed(tmp_path: Path) -> None:
-    """trilogue's own journal refuses to write such a thing, so it is laid down by hand."""
+def test_a_frame_that_replaces_a_committed_one_is_rejected(tmp_path: Path) -> None:
+    """trilogue's journal refuses to write such a frame, so the test writes the bytes directly."""
     writer = Writer()
     frames = [writer.frame(0, run_of(1, 1, b"a")), writer.frame(0, upto=1), writer.frame(0, run_of(1, 1, b"z"), epoch=2, at=1)]
     lie_down(tmp_path, frames)
@@ -160,7 +160,7 @@ WRITER, WHERE = "w" * 32, "127.0.0.1:1"
 
 
 def frames_of(count: int) -> list[bytes]:
-    """Frames 1 … `count`, each of which says that all before it are committed."""
+    """Return frames 1 … `count`. Each marks all earlier frames as committed."""
     writer = Writer()
     return [writer.frame(0, run_of(k, k, b"m%d" % k), upto=k - 1) for k in range(1, count + 1)]
 
@@ -188,7 +188,7 @@ def test_a_store_that_joined_has_the_frames_from_its_base_on(journal: Journal, t
     assert holding.at(5) is not None
 
 
-def test_what_is_filled_in_below_the_base_is_part_of_the_chain_as_soon_as_it_connects(journal: Journal, tmp_path: Path) -> None:
+def test_backfilled_frames_join_the_chain_once_they_connect_to_the_base(journal: Journal, tmp_path: Path) -> None:
     frames = frames_of(6)
     journal.append([FenceRecord(0, 1, WRITER, WHERE), frames[0], join(2, 4, crc_of(frames[2]), (1, 1)), *frames[3:]])
     holding = held(tmp_path)
@@ -199,7 +199,9 @@ def test_what_is_filled_in_below_the_base_is_part_of_the_chain_as_soon_as_it_con
     assert [frame.crc for frame in holding.chain] == [crc_of(frame) for frame in frames]
 
 
-def test_a_join_in_the_chain_cuts_nothing_and_another_one_all_but_what_is_vouched_for(journal: Journal, tmp_path: Path) -> None:
+def test_a_join_inside_the_chain_drops_nothing_and_any_other_join_drops_unconfirmed_frames(
+    journal: Journal, tmp_path: Path
+) -> None:
     frames = frames_of(6)
     journal.append([FenceRecord(0, 1, WRITER, WHERE), *frames[:5]])
     journal.append([join(2, 3, crc_of(frames[1]))])
@@ -209,14 +211,14 @@ def test_a_join_in_the_chain_cuts_nothing_and_another_one_all_but_what_is_vouche
     assert (holding.base, holding.last, sorted(holding.older)) == (8, 7, [1, 2, 3, 4]), "frame 5 is not known to be committed"
 
 
-def test_a_join_keeps_the_intervals_that_the_record_vouches_for(journal: Journal, tmp_path: Path) -> None:
+def test_a_join_keeps_the_intervals_listed_in_its_record(journal: Journal, tmp_path: Path) -> None:
     writer = Writer()
     journal.append([writer.frame(0, run_of(k, k, b"m"), upto=0) for k in range(1, 7)])
     journal.append([join(3, 8, 77, (2, 3))])
     assert sorted(held(tmp_path).older) == [2, 3]
 
 
-def test_a_fill_of_what_was_not_missing_a_frame_above_its_fence_and_a_late_fence_are_noticed(tmp_path: Path) -> None:
+def test_a_needless_backfill_a_frame_above_its_fence_and_a_stale_fence_are_detected(tmp_path: Path) -> None:
     frames = frames_of(6)
     other = Writer().frame(0, run_of(1, 1, b"another"), epoch=9)
     lie_down(tmp_path, frames[:5], join(3, 8, 77), FillRecord(0, other))
@@ -228,7 +230,7 @@ def test_a_fill_of_what_was_not_missing_a_frame_above_its_fence_and_a_late_fence
 
 
 def lie_down(directory: Path, frames: list[bytes], *records: Any) -> None:
-    """A journal by hand: trilogue's own refuses to write what must not be."""
+    """Write a journal directly, because trilogue's own writer refuses invalid records."""
     data = b"".join([encode_control(HEAD, log_id=LOG_ID, segment=1, offset=0), *frames])
     for record in records:
         data += record if isinstance(record, bytes) else encode_control(record, log_id=LOG_ID, segment=1, offset=len(data))
@@ -236,11 +238,11 @@ def lie_down(directory: Path, frames: list[bytes], *records: Any) -> None:
     (directory / "journal-00000001.trl").write_bytes(data + bytes(640))
 
 
-# ---------------------------------------------------------------------- files that were written anew
+# ---------------------------------------------------------------------- compacted files
 
 
 def trimmed(directory: Path) -> Store:
-    """A store whose session "s" was trimmed, all but its last hundred messages; "t" was not."""
+    """Return a store in which session "s" is trimmed to its last hundred messages and session "t" is untrimmed."""
     store = filled(directory)
     store.append((TRIM, "s", 301, 9))
     store.thin()
@@ -250,7 +252,7 @@ def trimmed(directory: Path) -> Store:
     return store
 
 
-def test_thin_frames_are_read_and_what_is_gone_has_its_place(tmp_path: Path) -> None:
+def test_compacted_frames_are_read_and_trimmed_messages_keep_their_seqs(tmp_path: Path) -> None:
     trimmed(tmp_path)
     contents = read_store(tmp_path)
     assert (contents.damage, contents.torn) == ([], "")
@@ -265,7 +267,7 @@ def test_thin_frames_are_read_and_what_is_gone_has_its_place(tmp_path: Path) -> 
     assert not [one for one in truth.sessions["t"] if one.is_gone]
 
 
-def test_what_one_store_gave_up_is_read_from_another_one_that_has_it(tmp_path: Path) -> None:
+def test_a_message_compacted_on_one_store_is_read_from_another(tmp_path: Path) -> None:
     trimmed(tmp_path / "thin")
     whole = filled(tmp_path / "whole")
     whole.append((TRIM, "s", 301, 9))
@@ -276,8 +278,8 @@ def test_what_one_store_gave_up_is_read_from_another_one_that_has_it(tmp_path: P
     assert not [one for one in truth.sessions["s"] if one.is_gone]
 
 
-def test_a_product_that_thins_without_asking_what_is_gone_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The planted bug: every run of a file that is written anew is taken for gone."""
+def test_compaction_of_untrimmed_messages_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The planted bug treats every run in a compacted file as trimmed."""
     monkeypatch.setattr(PartitionIndex, "gone", lambda _: lambda *_: True)
     trimmed(tmp_path)
     _, anomalies = truth_of([read_store(tmp_path)], copies=1)
@@ -285,7 +287,7 @@ def test_a_product_that_thins_without_asking_what_is_gone_is_caught(tmp_path: Pa
     assert {one.kind for one in anomalies} == {Kind.NOT_TRIMMED}
 
 
-def test_a_thin_frame_inside_a_fill_is_read(journal: Journal, tmp_path: Path) -> None:
+def test_a_compacted_frame_inside_a_backfill_record_is_read(journal: Journal, tmp_path: Path) -> None:
     writer = Writer()
     frames = [writer.frame(0, run_of(k, k, b"m%d" % k * 100), upto=k - 1) for k in range(1, 7)]
     thin = compact_frame(frames[2], lambda item: True, 0)
@@ -298,7 +300,7 @@ def test_a_thin_frame_inside_a_fill_is_read(journal: Journal, tmp_path: Path) ->
     assert holding.chain[2].records == [[7, "room", SENDER, 3, 3, 5, 1, []]]
 
 
-def test_a_file_that_was_written_anew_and_ends_too_early_is_damage(tmp_path: Path) -> None:
+def test_a_truncated_compacted_file_is_damage(tmp_path: Path) -> None:
     trimmed(tmp_path)
     path = tmp_path / "journal-00000001.trl"
     data = path.read_bytes()
@@ -311,7 +313,7 @@ def test_a_file_that_was_written_anew_and_ends_too_early_is_damage(tmp_path: Pat
     assert any("should go on to byte" in damage for damage in read_store(tmp_path).damage)
 
 
-def test_a_thin_frame_elsewhere_than_it_says_is_damage(tmp_path: Path) -> None:
+def test_a_compacted_frame_at_the_wrong_offset_is_damage(tmp_path: Path) -> None:
     writer = Writer()
     thin = compact_frame(writer.frame(0, run_of(1, 1, bytes(500))), lambda item: True, 0)
     at = control_bytes(HEAD)
@@ -331,7 +333,7 @@ ACCEPTORS = {f"store-{k}": f"acceptor {k}" for k in (1, 2, 3)}
 
 
 def found(tmp_path: Path, votes: dict[int, list[tuple[int, str, int, PartitionRecord | None]]]) -> list[Path]:
-    """Acceptors 1, 2, 3 of charter 1, each of which has accepted (n, key, version, record)."""
+    """Create acceptors 1, 2 and 3 of voter set 1, with the accepted values (n, key, version, record) in `votes`."""
     for k, accepted in votes.items():
         directory = tmp_path / f"store-{k}"
         directory.mkdir()
@@ -349,7 +351,7 @@ def found(tmp_path: Path, votes: dict[int, list[tuple[int, str, int, PartitionRe
     return [tmp_path / f"store-{k}" for k in votes]
 
 
-def test_the_record_of_the_highest_ballot_is_in_force(tmp_path: Path) -> None:
+def test_the_record_with_the_highest_ballot_is_current(tmp_path: Path) -> None:
     old = PartitionRecord(1, WRITER, WHERE, (Range(1, MEMBERS),))
     new = PartitionRecord(2, WRITER, WHERE, (Range(1, MEMBERS), Range(8, MEMBERS[:2])))
     ours, other = "partition/0", "partition/1"
@@ -367,7 +369,7 @@ def test_the_record_of_the_highest_ballot_is_in_force(tmp_path: Path) -> None:
     assert [said.of(index).first for index in (1, 7, 8, 9)] == [1, 1, 8, 8]
 
 
-def test_a_register_that_has_lost_its_majority_says_so(tmp_path: Path) -> None:
+def test_a_register_without_a_majority_is_reported(tmp_path: Path) -> None:
     record = PartitionRecord(1, WRITER, WHERE, (Range(1, MEMBERS),))
     directories = found(tmp_path, {k: [(1, "partition/0", 1, record)] for k in (1, 2)})
     assert read_register(directories).problems == []

@@ -1,1 +1,1 @@
-"""Stories of handlers: the real dispatchers and calls, on real sequencers, feeds and indexes, with any order of their steps."""
+"""A simulation of handlers: real dispatchers, calls, sequencers, feeds and indexes, with their steps in random order."""

@@ -1,4 +1,4 @@
-"""Each rule of the handlers, left out: one piece of one function's text is replaced. Stories must notice."""
+"""Planted bugs for the handler simulation. Each removes one rule by patching a function's source, and must be detected."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SEEDS = 20_000
 
 
 class Bug(NamedTuple):
-    """`seed` has found it the last time, and is played first."""
+    """A source patch. `seed` detected the bug last time, so it is tried first."""
 
     seed: int
     owner: Any
@@ -92,10 +92,10 @@ BUGS = {
 
 @contextmanager
 def planted(bug: Bug) -> Iterator[None]:
-    """Inside the block the product has this bug."""
+    """Plant the bug in the product for the duration of the block."""
     right = getattr(bug.owner, bug.function)
     text = textwrap.dedent(inspect.getsource(right))
-    assert text.count(bug.right) == 1, f"{bug.function} has changed: say anew how its rule is left out"
+    assert text.count(bug.right) == 1, f"{bug.function} has changed: update the bug's patch"
     made: dict[str, Any] = {}
     code = compile(text.replace(bug.right, bug.wrong), "<planted>", "exec")
     exec(code, vars(sys.modules[bug.owner.__module__]), made)
@@ -107,6 +107,6 @@ def planted(bug: Bug) -> Iterator[None]:
 
 
 def first_anomaly(bug: Bug, seeds: int = SEEDS) -> tuple[int, str] | None:
-    """The seed of a story that notices the bug, and as what."""
+    """Return the first seed that detects the bug and the anomaly found, or None if no seed does."""
     with planted(bug):
         return next(((seed, found[0]) for seed in (bug.seed, *range(seeds)) if (found := play(seed)[0])), None)

@@ -1,4 +1,4 @@
-"""One seed, one story: messages come, workers die, stand still and are doubled, and in the end all must be handled once."""
+"""A seeded run of handlers: workers die, pause and compete while messages arrive. Each message must be handled exactly once."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ FAULTS = {
     "pause": 1, "unpark": 1, "expire": 1, "die_at_work": 4, "deploy": 4,
 }  # fmt: skip
 CALM = {"message": 3, "deploy": 2}
-"""The only events of some seeded runs, in which no step may run twice."""
-DEATHS_MAX = 12  # that one message may cause, on average
+"""The only events in fault-free runs, in which no step may run twice."""
+DEATHS_MAX = 12  # The average number of worker crashes that one message may cause.
 POLICIES = (
     RetryPolicy(2), RetryPolicy(2), RetryPolicy(4, first_delay_s=2, backoff=20),
     RetryPolicy(3, first_delay_s=5, dead_letter="dead"),
@@ -43,11 +43,11 @@ TIGHT = Limits(
 
 
 class Endless(Exception):
-    """The workers do not come to rest."""
+    """The workers never become idle."""
 
 
 class Story:
-    """`play` it once."""
+    """One seeded run. Call `play` only once."""
 
     def __init__(self, seed: int) -> None:
         self.dice = dice = Random(seed)
@@ -62,13 +62,14 @@ class Story:
             self._doings.append(dice.choice((b"deadly", b"hang")))
         self._deaths = 0
         self._workers: list[Worker] = []
-        self._patterns = ["a-*"] if dice.random() < 0.1 and not self._is_calm else ["a-*", "b-*"]  # the second may come later
+        # The second pattern may be added later.
+        self._patterns = ["a-*"] if dice.random() < 0.1 and not self._is_calm else ["a-*", "b-*"]
         self._count = 0
         self._happened: list[str] = []
         self._begins: dict[str, int] = {}
 
     def play(self) -> list[str]:
-        """Every anomaly."""
+        """Run the simulation and return all anomalies."""
         world, dice = self.world, self.dice
         try:
             self._begin()
@@ -91,7 +92,7 @@ class Story:
         return self._judge()
 
     def trace(self) -> Iterator[str]:
-        """What has happened, and what was stored."""
+        """Yield lines that describe the run's events and the stored messages."""
         yield from self._happened
         for number, one in enumerate(self.world.partitions):
             for index, record in ((index, record) for index, frame in enumerate(one.records, 1) for record in frame):
@@ -102,7 +103,7 @@ class Story:
                 yield f"partition {number}, frame {index}: {said}"
 
     def _begin(self) -> None:
-        """Some groups begin "now", when messages are there already."""
+        """Start the group. Some groups start at "now", when messages already exist."""
         if self.dice.random() < 0.2:
             for _ in range(3):
                 self.message()
@@ -143,7 +144,7 @@ class Story:
         while await self.world.write(session, sender_id, 1, [body]) is None:
             pass
 
-    # ------------------------------------------------------------------ what happens
+    # ------------------------------------------------------------------ events
 
     def message(self) -> None:
         self.world.spawn(self._insist(self.dice.choice(SESSIONS), self.dice.choice(self._doings)))
@@ -159,7 +160,7 @@ class Story:
             self._start(GROUP)
 
     def deploy(self) -> None:
-        """A new worker starts, and an old one leaves gracefully."""
+        """Start a new worker, and stop an old one gracefully."""
         leaving = self.dice.choice([one for one in self._workers if one.held is None and not one.is_leaving])
         self._start(GROUP)
         self._steps(self.dice.choice((0, 8)))
@@ -167,13 +168,13 @@ class Story:
             leaving.leave()
 
     def die_at_work(self) -> None:
-        """A checkpoint falls due while a message is handled, and the worker dies soon after."""
+        """Make a checkpoint due while a message is being handled, and kill the worker soon after."""
         for then in (self.message, lambda: self.wait(1.1), self.kill):
             then()
             self._steps(self.dice.randint(3, 14))
 
     def rival(self) -> None:
-        """One that gets a feed of its own, and so believes that it has everything."""
+        """Start a competing worker with its own feed, which believes that it owns every partition."""
         if len(self._workers) < 3:
             self._start(f"rival-{self._count}")
 
@@ -206,7 +207,7 @@ class Story:
         self.world.spawn(self._operate(self.dice.choice(SESSIONS), pauses=True))
 
     def unpark(self) -> None:
-        """The operator knows of parked sessions only by their notes."""
+        """Unpark sessions as an operator would, who learns of them only from their notes."""
         for number, one in enumerate(self.world.partitions):
             name = self._names(number).parked
             for session in sorted({body for frame in one.records for run in frame if run[1] == name for body in run[7]}):
@@ -230,7 +231,7 @@ class Story:
             await self._insist(names.parked, session.encode())
 
     def _is_hopeless(self, session: str, commit: Any) -> bool:
-        """Whether the parked event is a message that can never be handled."""
+        """Return whether the parked event is a message that can never be handled."""
         waiting = self._messages().get(session, [])[commit.cursor :]
         return not (commit.parked.timer or commit.parked.refused) and bool(waiting) and waiting[0].body in HOPELESS
 
@@ -243,13 +244,13 @@ class Story:
         return bool(hung)
 
     def expire(self) -> None:
-        """Retention removes old frames, long after all in them was handled. Workers that stand still have seen nothing."""
+        """Expire old frames, long after they were handled. Paused workers miss the expiry."""
         self._come_to_rest()
         one = self.dice.choice(self.world.partitions)
         if one.records:
             self.world.spawn(one.note(Floor(FLOOR, self.dice.randint(len(one.records) // 2 + 1, len(one.records)), 0)))
 
-    # ------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------ checking
 
     def _steps(self, count: int) -> None:
         while self.world.pool and (count := count - 1) >= 0:
@@ -258,7 +259,7 @@ class Story:
     def _drain(self) -> None:
         self._steps(STEPS_MAX)
         if self.world.pool:
-            raise Endless("something is done again and again")
+            raise Endless("the workers never become idle")
 
     def _come_to_rest(self) -> None:
         if len(self._patterns) == 1:
@@ -277,10 +278,10 @@ class Story:
             self._drain()
             if not has_hung and before == self.world.covered["Handle"] + self.world.covered["Load"]:
                 return
-        raise Endless("sessions are parked again and again")
+        raise Endless("sessions are parked repeatedly")
 
     def _messages(self) -> dict[str, list[Any]]:
-        """All that was ever stored."""
+        """Return every message that was ever stored, by session."""
         found: dict[str, list[Any]] = {}
         for record in (record for one in self.world.partitions for frame in one.records for record in frame):
             if record[0] == RUN:
@@ -288,7 +289,7 @@ class Story:
         return found
 
     def _judge(self) -> list[str]:
-        """A state may begin anew only after retention has removed its last commit."""
+        """Return the anomalies. A state may be reset only after retention has removed its last commit."""
         messages, expired = self._messages(), set[tuple[str, int]]()
         for one in self.world.partitions:
             floor = max((record[1] for frame in one.records for record in frame if record[0] == FLOOR), default=0)
@@ -330,6 +331,6 @@ class Story:
 
 
 def play(seed: int) -> tuple[list[str], Counter[str]]:
-    """The story's anomalies, and what has happened in it."""
+    """Run one seed, and return its anomalies and event counts."""
     story = Story(seed)
     return story.play(), story.world.covered

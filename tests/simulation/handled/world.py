@@ -1,8 +1,8 @@
-"""Partitions and workers in one thread. Whatever may happen next is in one pool, and dice choose: so anything may overtake
-anything, and a worker may die or stand still between any two steps.
+"""Simulated partitions and workers in one thread.
 
-The log's own replication is not played here (``simulated`` and ``real_shells`` do that): a frame is committed when its turn
-comes, and a takeover keeps some of the frames that were on their way.
+The next step is drawn at random from a pool of runnable steps. So steps can be reordered arbitrarily, and a worker can die or
+pause between any two of them. Log replication is not simulated here (see ``simulated`` and ``real_shells``): a frame is
+committed when its step is drawn, and a takeover keeps some of the frames in flight.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ BEGIN_US = 1_766_000_000_000_000
 
 
 class Answer:
-    """What a coroutine waits for. One that is made with a value lets others have a turn first."""
+    """An awaitable result. Even if created with a value, it yields to other steps first."""
 
     def __init__(self, *value: Any) -> None:
         self.value, self.wake = value, lambda: None
@@ -48,7 +48,7 @@ class Answer:
 
 
 class World:
-    """The pool, the time, and the partitions."""
+    """The pool of runnable steps, the clock and the partitions."""
 
     def __init__(self, dice: Random, limits: Limits, partitions: int) -> None:
         self.dice, self.limits, self.now_us = dice, limits, BEGIN_US
@@ -57,7 +57,7 @@ class World:
         self.covered: Counter[str] = Counter()
         self.alive: dict[str, Worker] = {}
         self.stepping: Worker | None = None
-        self.is_reliable = False  # no answer is lost
+        self.is_reliable = False  # If true, no response is lost.
         self.partitions = [Partition(self, number, partitions) for number in range(partitions)]
 
     def spawn(self, work: Coroutine[Any, Any, Any], owner: Worker | None = None) -> None:
@@ -69,7 +69,7 @@ class World:
             context.run(work.close)
 
     def step(self) -> None:
-        """One coroutine goes on until it waits."""
+        """Run one coroutine until it waits."""
         owner, work = one = self.pool.pop(int(self.dice.random() * len(self.pool)))
         self.now_us += 100
         if owner is not None and owner.held is not None:
@@ -88,7 +88,8 @@ class World:
         return self.partitions[partition_of(session, len(self.partitions))]
 
     async def write(self, session: str, sender_id: str, n: int, bodies: list[bytes]) -> Written | None:
-        """As a client: it is sent again when no answer comes, or it gives up. What it has sent arrives also after its death."""
+        """Write as a client does: retry or give up if there is no response. A sent write may arrive after its sender has
+        died."""
         while self.is_reliable or self.dice.random() < 0.98:
             answer = Answer()
             self.spawn(self.home_of(session).write([session, sender_id, n, [0] * len(bodies), bodies], answer))
@@ -102,11 +103,11 @@ class World:
 
 
 class Partition(Access):
-    """A SessionActor and its store; and how they are read."""
+    """A simulated SessionActor with its store, and the read interface to them."""
 
     def __init__(self, world: World, number: int, partitions: int) -> None:
         self._world, self._place = world, (number, partitions)
-        self.records: list[list[Any]] = []  # of each committed frame
+        self.records: list[list[Any]] = []  # The records of each committed frame.
         self._log = Log([])
         self._log.frames.clear()
         self._index = self._log.keeper().of(0)
@@ -115,7 +116,7 @@ class Partition(Access):
         self.take_over()
 
     def take_over(self) -> None:
-        """Another SessionActor has the partition: some frames that were on their way count, and nobody gets an answer."""
+        """Simulate a takeover: some frames in flight are committed, and no pending request gets a response."""
         for records in self._proposed[: self._world.dice.randint(0, len(self._proposed))]:
             self._store(records)
         for answer in self._unanswered:
@@ -148,7 +149,7 @@ class Partition(Access):
             elif isinstance(effect, submissions.Recall):
                 retry = effect.retry
                 found = index.recall(retry.session, retry.sender_id, retry.first_n, retry.last_n, self._log.read)
-                first = index.first_available(retry.session)  # what is trimmed is compacted at once
+                first = index.first_available(retry.session)  # Trimmed messages are compacted immediately.
                 found = [one if one.first_seq >= first else Gone(GONE, *one[1:6], len(one.bodies), []) for one in found]
                 self._do(sequencer.handle(submissions.Recalled(retry, found)))
         if sequencer.waiting:
@@ -189,7 +190,7 @@ class Partition(Access):
 
 
 class Worker:
-    """A worker's process. While it stands still, and when it is dead, its steps gather in `held`."""
+    """A worker process. While it is paused or dead, its steps accumulate in `held`."""
 
     def __init__(self, world: World, group: Group, seat: Seat, *, is_careful: bool) -> None:
         self.world, self.seat, self.wrong_us, self.is_careful = world, seat, 0, is_careful
@@ -199,7 +200,7 @@ class Worker:
         self.shells = [Shell(self, group, number) for number in range(len(world.partitions))]
 
     def leave(self) -> None:
-        """Give all partitions away, and finish the running calls."""
+        """Release all partitions, and finish the running calls."""
         self.is_leaving = True
         for shell, one in zip(self.shells, self.world.partitions, strict=True):
             shell.happen(shell.dispatcher.turn, False)
@@ -207,7 +208,7 @@ class Worker:
 
 
 class Shell:
-    """Carries out what one dispatcher says; the host of its calls."""
+    """Executes one dispatcher's effects and hosts its calls."""
 
     def __init__(self, worker: Worker, group: Group, number: int) -> None:
         self._worker, self._world, self.limits = worker, worker.world, worker.world.limits
@@ -259,7 +260,7 @@ class Shell:
             self.happen(self.dispatcher.handled, call.cell, result)
 
     def sweep(self) -> None:
-        """Time has passed: slow calls claim their sessions, and a worker without the partition renews its claims."""
+        """Run the periodic sweep: slow calls claim their sessions, and a worker that lost the partition renews its claims."""
         for cell, call in [*self.calls.items()]:
             if call.can_claim:
                 self._world.spawn(call.claim(), self._worker)
@@ -268,7 +269,7 @@ class Shell:
 
     async def _check(self, effect: rules.Check) -> None:
         holder = self._world.alive.get(effect.claim.worker) if effect.claim else None
-        if holder is not None:  # polling takes time, and much of it if nothing else can end the wait
+        if holder is not None:  # Polling takes time, and much more if nothing else can end the wait.
             calls = holder.shells[self._names.partition].calls if holder.held is None else ()
             self._world.now_us += 10_000 if any(cell.session == effect.cell.session for cell in calls) else 200_000
         head = (await self._home.heads([effect.cell.name]))[effect.cell.name]
@@ -302,7 +303,7 @@ class Shell:
                 self.happen(dispatcher.checkpoint_loaded, effect, *(await home.newest([session]))[0])
             case rules.LoadAlarms(first, last):
                 found = await home.alarms(self._names, first, last)
-                for _ in range(self._world.dice.choice((0, 0, 30))):  # the answer may be long on its way
+                for _ in range(self._world.dice.choice((0, 0, 30))):  # The response may be delayed for a long time.
                     await Answer(None)
                 self.happen(dispatcher.alarms_loaded, effect, *found)
 

@@ -1,8 +1,8 @@
-"""The product's own processes in one thread, on a virtual clock, all from one seed.
+"""A deterministic simulation that runs the product's real processes in one thread, on a virtual clock, from one seed.
 
-``world`` has time and processes, ``network`` their connections, ``system`` the actors, their disks and the users' programs.
-``story`` says what befalls them, and judges. The simulation beside this one (``simulated``) plays the pure rules alone.
+``world`` provides time and processes, ``network`` their connections, and ``system`` the actors, disks and client programs.
+``story`` injects faults and checks the result. The sibling package ``simulated`` runs only the pure state machines.
 
-On one core a second plays about 10 s of a system: 25,000 turns of event loops, 7,000 deliveries, and 2,500 messages that are
-acked. Python itself is the limit: three quarters of the time is the product's own code.
+One second on one core simulates about 10 s: 25,000 loop iterations, 7,000 deliveries and 2,500 acked messages. Python is the
+bottleneck, and three quarters of the time is spent in the product's own code.
 """

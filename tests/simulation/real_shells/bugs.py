@@ -1,6 +1,6 @@
-"""Bugs to plant in the product's shells: each breaks one promise, and a story must notice within its seeds.
+"""Planted bugs for the product's shells. Each violates one guarantee, and must be detected within its seed limit.
 
-The rules behind the shells have their bugs in ``simulated.bugs``.
+The bugs for the pure state machines are in ``simulated.bugs``.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from trilogue.client.outbox_file import OutboxFile, OutboxOnDisk
 from trilogue.client.subscriptions import PartitionReader
 
 A_STORE_IS_GIVEN_UP = Plan(3, 2, DEFAULT_LIMITS, [Step(0, 2.0, "vanish", "store-2", 4.0)])
-"""Two copies are allowed. One of three stores is silent for some seconds, and then its connections end."""
+"""A plan that allows two copies. One of three stores is unresponsive for a few seconds, and then its connections close."""
 
 CLIENTS_ARE_KILLED = Plan(3, 3, DEFAULT_LIMITS, [Step(k, 1 + k / 2, "kill_at_work", CLIENTS[k % 2], dice=k) for k in range(14)])
 
 
 class RealBug(NamedTuple):
-    """`patches` are put in place; an anomaly must show within the first `seeds` seeds, which may all have one `plan`."""
+    """A set of `patches` that must cause an anomaly within the first `seeds` seeds. `plan` optionally fixes the faults."""
 
     promise: str
     what: str
@@ -36,7 +36,7 @@ class RealBug(NamedTuple):
     plan: Plan | None = None
 
     def plant(self) -> None:
-        """Put it in place, for good."""
+        """Apply the patches permanently."""
         for owner, attribute, replacement in self.patches:
             setattr(owner, attribute, replacement)
 
@@ -64,7 +64,7 @@ def _numbered_anew(self: Any, load: Any = OutboxFile.load) -> Any:
 
 
 async def _saved_at_once(self: Any) -> None:
-    """It does not wait for the disk."""
+    """Report the save as complete without waiting for the disk."""
 
 
 async def _ask_anybody(self: Any, say: Any, *items: Any) -> Any:
@@ -138,7 +138,7 @@ REAL_BUGS: dict[str, RealBug] = {
 
 
 def first_real_anomaly(name: str, known: int = 0) -> tuple[int, str]:
-    """After how many stories the bug is noticed, and as what; (0, "") if it is not. The `known` one is played first."""
+    """Return the number of seeds needed to detect the bug and the anomaly, or (0, ""). The `known` seed is tried first."""
     bug = REAL_BUGS[name]
     seeds = range(bug.seeds)
     for seed in (*seeds[known - 1 : known], *seeds):

@@ -1,4 +1,4 @@
-"""The same faults for two real gateways. Each answer is compared with a plain model of its session."""
+"""Run two real gateways under the simulated faults, and compare each response with a simple model of its session."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class WithoutPrograms(System):
 
 
 class GatewaysStory(Story):
-    """Three members each have a session, and race for a fourth one."""
+    """Three users each have a private session, and compete for a fourth one."""
 
     SYSTEM = WithoutPrograms
 
@@ -125,6 +125,6 @@ GATEWAY_BUGS = {
 
 
 def first_anomaly_with(bug: str) -> str:
-    """Plant the bug, and play stories until one has an anomaly. Return that; empty if none has."""
+    """Plant the bug and try seeded runs. Return the first anomaly, or an empty string if there is none."""
     outcomes = (play(seed, before=partial(setattr, *GATEWAY_BUGS[bug]), kind=GatewaysStory) for seed in range(60))
     return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")

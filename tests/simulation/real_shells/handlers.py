@@ -1,5 +1,4 @@
-"""The same faults for real workers of handlers, on real stores and SessionActors: one is a rival of the other, or its
-neighbour."""
+"""Run two real handler workers, stores and SessionActors under the simulated faults. The workers compete or cooperate."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ GAP_S = 0.1
 
 
 class HandlersSystem(System):
-    """Its users' programs are workers."""
+    """A system whose client programs are handler workers."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -40,7 +39,7 @@ class HandlersSystem(System):
 
 
 class HandlersStory(Story):
-    """A user, to whom nothing happens, sends during the faults, and judges afterwards."""
+    """A client that suffers no faults sends during the run, and checks the results afterwards."""
 
     SYSTEM = HandlersSystem
     system: HandlersSystem

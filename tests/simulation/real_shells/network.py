@@ -1,9 +1,9 @@
-"""The network between the processes: connections that are late, are cut off, are reset, and deliver half of what was sent.
+"""The simulated network, with delays, partitions, connection resets and partial delivery.
 
-1. What was written on a connection arrives in its order, whole or in pieces, up to some byte.
-2. While two machines are cut off from each other, nothing arrives and nobody is told. Later all of it does, unless the
-   connection was reset.
-3. The end of a process ends its connections: others hear of it, at once or, when its machine has vanished, much later.
+1. A connection delivers a prefix of the written bytes in order, possibly in pieces.
+2. While two machines are disconnected, nothing is delivered and neither side is notified. All data is delivered afterwards,
+   unless the connection was reset.
+3. A process's connections close when it exits. Peers notice immediately, or much later if its machine has vanished.
 """
 
 from __future__ import annotations
@@ -24,41 +24,41 @@ from trilogue.actors.protocol.vocabulary import Say
 
 FULL_BYTES = 256 * 1024
 PIECES = 0.03
-"""So many writes arrive in two pieces."""
+"""The fraction of writes that arrive in two pieces."""
 END = b""
 PREFIX_BYTES = 12
 
 
 class Network:
-    """All connections of a world."""
+    """All connections in one simulation."""
 
     def __init__(self, world: World) -> None:
-        self.late_s = 0.0  # how much later everything arrives now, at most
+        self.late_s = 0.0  # The current maximum extra latency.
         self.connections: list[tuple[Transport, Transport]] = []
         self._world = world
         self._listeners: dict[tuple[str, int], Listener] = {}
         self._ports = itertools.count(40_001)
-        self._cut: dict[frozenset[str], float] = {}  # until when two machines do not hear each other
+        self._cut: dict[frozenset[str], float] = {}  # machine pair -> the time at which they are reconnected
 
-    # ------------------------------------------------------------------ what befalls it
+    # ------------------------------------------------------------------ faults
 
     def cut(self, one: str, other: str, seconds: float) -> None:
-        """For so long nothing passes between the two machines."""
+        """Block all traffic between the two machines for `seconds`."""
         self._cut[frozenset((one, other))] = self._world.now + seconds
 
     def reset(self, one: str, other: str) -> None:
-        """Every connection between them is lost, somewhere in what was under way."""
+        """Reset every connection between the two machines, at a random point in the data in flight."""
         for ends in self.connections:
             if {ends[0].process.name, ends[1].process.name} == {one, other}:
                 for end in ends:
                     end.lose_rest()
 
     def open_at(self, one: str, other: str) -> float:
-        """From when on the two hear each other."""
+        """Return the time from which the two machines can communicate."""
         return self._cut.get(frozenset((one, other)), 0.0)
 
     def ended(self, process: Process, silent_s: float) -> None:
-        """The kernel closes what the process had open; others hear of it so much later."""
+        """Close an exited process's sockets. Its peers notice `silent_s` seconds later."""
         self._listeners = {place: one for place, one in self._listeners.items() if one.process is not process}
         kept = []
         for ends in self.connections:
@@ -71,13 +71,13 @@ class Network:
         self.connections = kept
 
     def way_s(self, dice: Random) -> float:
-        """How long something is under way."""
+        """Return a random one-way latency in seconds."""
         return dice.uniform(5e-5, 4e-4) + self.late_s * dice.random()
 
-    # ------------------------------------------------------------------ what event loops ask
+    # ------------------------------------------------------------------ event loop interface
 
     def listen(self, process: Process, make: Callable[[], Any], host: str, port: int) -> Listener:
-        """Take connections at that place. Port 0: any."""
+        """Listen on `host` and `port`. Port 0 selects a free port."""
         place = host, port or next(self._ports)
         if place in self._listeners:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
@@ -85,7 +85,7 @@ class Network:
         return listener
 
     async def connect(self, process: Process, host: str, port: int) -> Transport:
-        """One end of a new connection, whose other end is with whoever listens there."""
+        """Connect to the listener at `host` and `port`, and return the client's end."""
         made = process.create_future()
         self._world.after(self.way_s(self._world.dice), self._knock, process, (host, port), made)
         transport: Transport = await made
@@ -110,7 +110,7 @@ class Network:
 
 
 def _settle(made: asyncio.Future[Transport], ours: Transport | None, error: OSError | None) -> None:
-    if made.done():  # nobody waits for it any more
+    if made.done():  # The caller is no longer waiting.
         if ours is not None:
             ours.close()
     elif error is not None:
@@ -121,28 +121,28 @@ def _settle(made: asyncio.Future[Transport], ours: Transport | None, error: OSEr
 
 
 def _words(data: bytes) -> str:
-    """The first message in these bytes, for people."""
+    """Format the first message in `data` for the trace."""
     try:
         message = msgpack.unpackb(data[PREFIX_BYTES : PREFIX_BYTES + int.from_bytes(data[4:8], "little")], strict_map_key=False)
         return f"{Say(message[0]).name} {str(message[1:])[:150]}"
-    except (ValueError, TypeError, LookupError):  # it is a piece, or a handshake
+    except (ValueError, TypeError, LookupError):  # The data is a partial frame or a handshake.
         return f"{len(data)} bytes" if data else "the end"
 
 
 class Listener:
-    """Takes connections for one process."""
+    """Accepts connections for one process."""
 
     def __init__(self, process: Process, make: Callable[[], Any], place: tuple[str, int]) -> None:
         self.process, self.make, self._place = process, make, place
         self.sockets = (self,)
 
     def getsockname(self) -> tuple[str, int]:
-        """Where it listens."""
+        """Return the listening address."""
         return self._place
 
 
 class Transport(asyncio.Transport):
-    """One end of a connection, with what is under way from here to the other end."""
+    """One end of a connection, with its outgoing data in flight."""
 
     other: Transport
 
@@ -152,17 +152,17 @@ class Transport(asyncio.Transport):
         self.is_lost = False
         self._network, self._world, self._peer, self._dice = network, process.world, peer, dice
         self._protocol: Any = None
-        self._under_way: deque[tuple[float, float, bytes]] = deque()  # when it left, when it arrives, what
-        self._last_s = 0.0  # when the last of it arrives
+        self._under_way: deque[tuple[float, float, bytes]] = deque()  # (send time, arrival time, data)
+        self._last_s = 0.0  # The arrival time of the last data in flight.
         self._inbox: list[bytes] = []
-        self._unread_bytes = 0  # of what was written here
+        self._unread_bytes = 0  # Bytes written here that the peer has not read.
         self._is_full = self._is_closing = self._is_held = self._reads_soon = False
-        self._breaks = False  # nothing that is written from now on arrives
+        self._breaks = False  # If true, further writes are dropped.
 
-    # ------------------------------------------------------------------ what the protocol asks
+    # ------------------------------------------------------------------ transport interface
 
     def begin(self, protocol: Any) -> None:
-        """From now on `protocol` is told what comes."""
+        """Start delivering incoming data to `protocol`."""
         self._protocol = protocol
         protocol.connection_made(self)
         self._read_soon()
@@ -202,9 +202,9 @@ class Transport(asyncio.Transport):
         return self._peer if name == "peername" else default
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """They are the network's."""
+        """Ignore the limits, because the simulated network has its own."""
 
-    # ------------------------------------------------------------------ on the way
+    # ------------------------------------------------------------------ data in flight
 
     def _send(self, data: bytes) -> None:
         if self._breaks:
@@ -220,7 +220,7 @@ class Transport(asyncio.Transport):
             self._world.at(self._last_s, self._arrive)
 
     def _arrive(self) -> None:
-        """What is due is with the other end now."""
+        """Deliver the data that is due to the peer."""
         now = self._world.now
         if not self._under_way or self._under_way[0][1] > now:
             return
@@ -232,7 +232,7 @@ class Transport(asyncio.Transport):
             self.other.take(self._under_way.popleft()[2])
 
     def lose_rest(self, all_arrives: bool = False, silent_s: float = 0.0) -> None:
-        """The connection breaks: a part of what is under way still arrives, and, so much later, the end."""
+        """Break the connection. Part of the data in flight still arrives, followed by EOF after `silent_s` seconds."""
         if self._breaks:
             return
         under_way = [one for one in self._under_way if one[0] <= self._world.now]
@@ -246,14 +246,14 @@ class Transport(asyncio.Transport):
         self._breaks = True
 
     def abandon(self, silent_s: float) -> None:
-        """Its process has ended: what has left still arrives, or a part of it, and then the end."""
+        """Close after the owning process has exited. Some or all of the sent data still arrives, followed by EOF."""
         self.is_lost = True
         self.lose_rest(all_arrives=self._dice.random() < 0.7, silent_s=silent_s)
 
-    # ------------------------------------------------------------------ at this end
+    # ------------------------------------------------------------------ receiving
 
     def take(self, data: bytes) -> None:
-        """Bytes arrive, or the end."""
+        """Receive bytes or EOF."""
         if self.process.alive and not self.is_lost:
             self._world.arrived(len(data))
             if self._world.is_traced:
@@ -279,7 +279,7 @@ class Transport(asyncio.Transport):
             self._lose(None)
 
     def was_read(self, size: int) -> None:
-        """The other end has taken so much."""
+        """Record that the peer has read `size` bytes."""
         self._unread_bytes -= size
         if self._is_full and self._unread_bytes <= FULL_BYTES // 4 and self.process.alive and not self.is_lost:
             self._is_full = False

@@ -1,4 +1,4 @@
-"""The same faults for readers of recent messages, which come from the SessionActor's cache across edits and trims."""
+"""Read recent messages from the SessionActor's cache across edits and trims, under the simulated faults."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from trilogue.cluster.files import SUPERVISOR
 
 
 class RecentStory(Story):
-    """Each session has an owner, who changes it and compares its newest messages with a model, and a second reader."""
+    """Each session has an owner, which modifies it and compares its newest messages with a model, and a second reader."""
 
     SYSTEM = WithoutPrograms
 
@@ -85,6 +85,6 @@ CACHE_BUGS = {
 
 
 def first_anomaly_with_cache_bug(bug):
-    """Plant the bug, and try seeded runs until one has an anomaly. Return it, or empty if none has."""
+    """Plant the bug and try seeded runs. Return the first anomaly, or an empty string if there is none."""
     outcomes = (play(seed, before=partial(setattr, *CACHE_BUGS[bug]), kind=RecentStory) for seed in range(10))
     return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")

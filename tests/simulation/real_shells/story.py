@@ -1,9 +1,9 @@
-"""One seed, one story: what befalls a whole system, and what must hold when that is over.
+"""A seeded run of a whole system: the faults that are injected, and the checks that must pass afterwards.
 
-Faults stay within what the promises cover: one store of a story may lose what it had synced, and no other one. **G11 for a
-story**: within `PATIENCE_S` of the last fault all that was handed over is acked and read by everybody, and each partition has
-all its copies in one range. The judge is that of the runs with real processes (``history_checker``). Besides, each ack is held
-against what was on the disks when it came.
+Faults stay within the fault model: at most one store per run may lose synced data. **G11 in a seeded run**: within `PATIENCE_S`
+of the last fault, every enqueued message is acked and read by all readers, and each partition has all its copies in one range.
+The checker is the same as for real processes (``history_checker``). In addition, each ack is compared with the disks' contents
+at the time of the ack.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ CLIENTS = ("client-1", "client-2")
 FAULTS_BEGIN_S, FAULTS_END_S = 0.5, 8.0
 PATIENCE_S = 20.0
 HANGS_S = 900
-"""A story takes a second. One that takes so long has no end."""
+"""A run takes about a second, so one that exceeds this limit is considered hung."""
 
 FAULTS = {
     "kill": 6, "kill_at_work": 4, "take_out": 2, "vanish": 2, "stand_still": 6, "cut_off": 4, "reset": 4, "flap": 2,
     "slow_network": 1, "slow_disk": 2, "fill_disk": 1, "fail_sync": 2, "tear": 3, "wipe": 1, "power_cut": 1, "jump_clock": 1,
 }  # fmt: skip
-"""How often each is chosen."""
+"""The relative weight of each fault."""
 
 
 TIGHT = Limits(
@@ -49,11 +49,11 @@ TIGHT = Limits(
     subscribe_sessions_max=1, senders_answered_max=2, index_recent_bytes_max=16 * KIB, index_resting_bytes_max=1,
     index_merge_segments_max=2, page_messages_max=16, credit_bytes_max=64 * KIB, frames_in_flight_max=2,
 )  # fmt: skip
-"""Little fits into memory: sessions are looked up again and again, and readers are fed from the stores."""
+"""Tiny caches force repeated session lookups, and make readers fetch from the stores."""
 
 
 class Step(NamedTuple):
-    """`at_s` after the beginning, `what` befalls `who`, and lasts `for_s`."""
+    """The fault `what` hits `who` at `at_s` seconds into the run, and lasts `for_s` seconds."""
 
     number: int
     at_s: float
@@ -67,7 +67,7 @@ class Step(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What is going to happen, drawn beforehand: so a part of it can be left out, and the rest stays what it was."""
+    """The faults of a run. They are drawn in advance, so that steps can be removed without changing the others."""
 
     stores: int
     min_copies: int
@@ -76,7 +76,7 @@ class Plan(NamedTuple):
 
 
 def plan_of(seed: int) -> Plan:
-    """The plan of a seed."""
+    """Generate the plan for a seed."""
     dice = Random(f"plan {seed}")
     record = _record(dice.choice((3, 4, 5)), dice.choice((2, 3)))
     stores, sessions = store_names(record), session_names(record)
@@ -101,7 +101,7 @@ def _record(stores: int, min_copies: int) -> ClusterRecord:
 
 
 class Story:
-    """A system, and its plan."""
+    """One seeded run: a system and its fault plan."""
 
     SYSTEM = System
 
@@ -114,7 +114,7 @@ class Story:
     # ------------------------------------------------------------------ the phases
 
     def suffer(self) -> None:
-        """Let all faults happen."""
+        """Inject all planned faults."""
         world, system = self.world, self.system
         for step in self.plan.steps:
             world.after(step.at_s, self._do, step)
@@ -126,7 +126,7 @@ class Story:
             process.killed_at_work = ""
 
     def play(self) -> list[str]:
-        """The whole story; every anomaly, worst first."""
+        """Run the simulation and return all anomalies, worst first."""
         world, system = self.world, self.system
         self.suffer()
         calm_ns = round(world.now * 1e9)
@@ -141,9 +141,9 @@ class Story:
         return [*world.problems, *map(str, found), *self._overstated(history), *late]
 
     def _come_to_rest(self) -> list[str]:
-        """Wait until everything is acked, read and whole; what did not come to that."""
+        """Wait until everything is acked, read and fully replicated. Return anomalies for any unmet condition."""
         system, world = self.system, self.world
-        world.run(1.0)  # who has just ended is started again
+        world.run(1.0)  # Let processes that just exited restart.
 
         async def flush(program: Program) -> None:
             for command in ("hold", "probe", "flush"):
@@ -160,7 +160,7 @@ class Story:
         found = [f"behind: {name} was not given all that it follows" for name in CLIENTS if name not in read]
         if not world.run(PATIENCE_S, until=self._is_whole):
             found.append(f"not whole: {system.register().partitions}")
-        world.run(1.0)  # each store gets its last frame
+        world.run(1.0)  # Let each store receive its last frame.
         return found
 
     def _is_whole(self) -> bool:
@@ -168,7 +168,7 @@ class Story:
         return all(len(one.ranges) == 1 and len(one.ranges[0].members) == COPIES for one in partitions)
 
     def _overstated(self, history: History) -> list[str]:
-        """Acks that claim more copies than there were when they came (G1)."""
+        """Report acks that claim more copies than existed when they arrived (G1)."""
         disks, found = [*self.system.disks.values(), *self._lost], []
         for ack in history.acked:
             word = ack.mark.partition("#")[0]
@@ -185,44 +185,44 @@ class Story:
         getattr(self, step.what)(step.who, step.for_s, Random(step.dice))
 
     def kill(self, who: str, _for_s: float, _dice: Random) -> None:
-        """`kill -9`: it is started again soon."""
+        """`kill -9` the process. It restarts shortly afterwards."""
         self.system.processes[who].end()
 
     def kill_at_work(self, who: str, _for_s: float, dice: Random) -> None:
-        """As `kill`, when it next writes a file: the outbox, a vote, an index."""
+        """Like `kill`, at the process's next file write: the outbox, a vote or an index."""
         self.system.processes[who].killed_at_work = dice.choice(("before", "after"))
 
     def take_out(self, who: str, for_s: float, _dice: Random, silent_s: float = 0.0) -> None:
-        """As `kill`, and it is not started again for a while."""
+        """Like `kill`, but delay the restart by `for_s` seconds."""
         self.system.away_until[who] = self.world.now + for_s
         self.system.processes[who].end(silent_s)
 
     def vanish(self, who: str, for_s: float, dice: Random) -> None:
-        """As `take_out`, and its connections say nothing of that."""
+        """Like `take_out`, but its peers see no connection close at first."""
         self.take_out(who, for_s, dice, silent_s=for_s)
 
     def stand_still(self, who: str, for_s: float, _dice: Random) -> None:
-        """When it goes on, another one may have its place."""
+        """Pause the process. It may have been replaced by the time it resumes."""
         self.system.processes[who].stand_still(for_s)
 
     def power_cut(self, _who: str, _for_s: float, _dice: Random) -> None:
-        """All actors end at once."""
+        """Kill all actors simultaneously."""
         for name, process in [*self.system.processes.items()]:
             if name not in CLIENTS:
                 process.end()
 
     def jump_clock(self, who: str, _for_s: float, dice: Random) -> None:
-        """Its machine's wall clock is wrong from now on."""
+        """Offset the wall clock of the process's machine from now on."""
         self.system.wrong_s[who] += dice.choice((-86_400.0, -0.5, 0.5, 3_600.0))
         self.system.processes[who].wrong_s = self.system.wrong_s[who]
 
     def cut_off(self, who: str, for_s: float, dice: Random) -> None:
-        """Some others, or all, do not hear it, and it does not hear them."""
+        """Disconnect the process from some or all others, in both directions."""
         for other in self._others(who, dice):
             self.system.network.cut(who, other, for_s)
 
     def reset(self, who: str, _for_s: float, dice: Random) -> None:
-        """Its connections to some others break."""
+        """Reset the process's connections to some others."""
         for other in self._others(who, dice):
             self.system.network.reset(who, other)
 
@@ -231,7 +231,7 @@ class Story:
         return dice.sample(others, dice.choice((1, 1, 2, len(others))))
 
     def flap(self, who: str, for_s: float, dice: Random) -> None:
-        """A client's network comes and goes."""
+        """Disconnect and reconnect a client repeatedly."""
         passed_s = 0.0
         while passed_s < for_s:
             down_s = min(dice.uniform(0.05, 0.5), for_s - passed_s)
@@ -244,48 +244,48 @@ class Story:
             self.system.network.reset(who, other)
 
     def slow_network(self, _who: str, for_s: float, dice: Random) -> None:
-        """All that is said arrives late."""
+        """Delay all network traffic."""
         self.system.network.late_s = dice.choice((0.005, 0.05, 0.3))
         self.world.after(for_s, setattr, self.system.network, "late_s", 0.0)
 
     def slow_disk(self, who: str, for_s: float, dice: Random) -> None:
-        """Each sync takes long."""
+        """Slow down each sync on a store's disk."""
         disk = self.system.disks[who]
         self.world.after(for_s, setattr, disk, "sync_s", Disk.SYNC_S)
         disk.sync_s = dice.choice((0.01, 0.1, 0.6))
 
     def fill_disk(self, who: str, for_s: float, _dice: Random) -> None:
-        """There is no room for a while."""
+        """Make a store's disk full for `for_s` seconds."""
         disk = self.system.disks[who]
         disk.bytes_free = 0
         self.world.after(for_s, setattr, disk, "bytes_free", None)
 
     def fail_sync(self, who: str, _for_s: float, _dice: Random) -> None:
-        """The next sync fails, though all was written."""
+        """Make the next sync fail, although the data was written."""
         self.system.disks[who].stops_in_write = bytes
 
     def tear(self, who: str, _for_s: float, dice: Random) -> None:
-        """The machine stops in the next write: some sectors of that are there."""
+        """Crash the machine during its next write, so that only some sectors reach the disk."""
         self.system.disks[who].stops_in_write = torn(dice)
 
     def wipe(self, who: str, _for_s: float, _dice: Random) -> None:
-        """The disk is lost: an empty one is in its place."""
+        """Replace the store's disk with an empty one."""
         self.system.processes[who].end()
         self._lost.append(self.system.disks[who])
         self.system.disks[who] = Disk()
         shutil.rmtree(self.system.directory(who))
 
 
-# ---------------------------------------------------------------------- each story in a process of its own
+# ---------------------------------------------------------------------- one process per seeded run
 
 
 class Outcome(NamedTuple):
-    """What a story came to. `covered`: how often each fault, and some of what it may lead to, was met."""
+    """The result of a seeded run. `covered` counts the faults and some of their consequences."""
 
     seed: int
     anomalies: list[str]
     fingerprint: int = 0
-    covered: dict[str, int] = {}  # noqa: RUF012  (nobody changes it)
+    covered: dict[str, int] = {}  # noqa: RUF012  (never mutated)
     took_s: float = 0.0
 
 
@@ -298,9 +298,9 @@ def play(
     trace: bool = False,
     kind: type[Story] = Story,
 ) -> Outcome:
-    """The story of `seed`, in a child process: there it takes the operating system's place. `only`: with these steps alone.
+    """Run `seed` in a child process, in which the simulation replaces the operating system.
 
-    `before` is called in that process first. With `trace`, all that happens is printed.
+    `only` restricts the plan to these steps. `before` is called first in the child. `trace` prints every event.
     """
     plan = plan or plan_of(seed)
     if only is not None:
@@ -327,7 +327,7 @@ def _play_here(
     began_s, world = clock(), None
     signal.alarm(HANGS_S)
     logging.disable(logging.NOTSET if trace else logging.WARNING)
-    logging.basicConfig(handlers=[logging.lastResort], format="%(message)s", force=True)  # why a process ends
+    logging.basicConfig(handlers=[logging.lastResort], format="%(message)s", force=True)  # Log why a process exits.
     try:
         before()
         story = kind(seed, plan, root)

@@ -1,7 +1,7 @@
-"""A whole system: its actors as the product has them, the disks that outlive their processes, and the users' programs.
+"""A simulated system: the product's real actors, disks that outlive their processes, and client programs.
 
-A journal lies on a disk in memory (``journal.media.memory``); what SQLite keeps lies in files. When a process has ended, the
-next one gets a copy of these files, which nothing of the former one can reach. What ended is started again, as Ray does.
+Journals are on in-memory disks (``journal.media.memory``), and SQLite databases are in files. A restarted process gets a copy
+of these files, which its predecessor cannot reach. Processes that exit are restarted, as Ray would do.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ SESSIONS = [f"room-{k}" for k in range(4)]
 GAP_MS = 150.0
 _MARK = re.compile(rb"(client-\d+\.\d+\.\d+) ")
 _EXPECTED = re.compile(r"partition \d+, epoch \d+: |a store has committed frames|.*JournalBroken: |.* has room again")
-"""Why a process may end by itself. Whatever else it says is a bug."""
+"""The legitimate reasons for a process to exit. Any other exit message indicates a bug."""
 
 
 class Disk(MemoryDisk):
-    """A store's disk, and which messages were ever synced on it."""
+    """A store's disk, with a record of every message that was ever synced to it."""
 
     SYNC_S = 3e-4
 
     def __init__(self) -> None:
         super().__init__()
-        self.synced: dict[str, int] = {}  # by the first word of the message's body: when, in ns
+        self.synced: dict[str, int] = {}  # first word of the message body -> sync time in ns
         self.sync_s = self.SYNC_S
 
 
 class Medium(MemoryMedium):
-    """A journal on such a disk: it takes its time."""
+    """A storage backend on a `Disk`, with simulated latency."""
 
     def __init__(self, world: World, disk: Disk, directory: Path) -> None:
         super().__init__(disk, directory, SEGMENT_BYTES)
@@ -70,7 +70,7 @@ class Medium(MemoryMedium):
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
         super().resume(segment, end, cut=cut)
-        self._note_synced(self._written.segments[segment][:end])  # a write whose sync had failed may be there
+        self._note_synced(self._written.segments[segment][:end])  # A write whose sync failed may still be on the disk.
 
     def _note_synced(self, data: bytes | bytearray) -> None:
         now = round(self._world.clock() * 1e9)
@@ -79,43 +79,40 @@ class Medium(MemoryMedium):
 
 
 class Deployment:
-    """What Ray is to the Supervisor. Nothing is changed in these stories."""
+    """A stand-in for the Supervisor's interface to Ray. The configuration never changes in these runs."""
 
     def __init__(self, system: System, desired: Desired) -> None:
         self._system, self._desired = system, desired
 
     def create(self, name: str, others: Sequence[str], *, is_needed: bool) -> str:
-        """A process of this name, unless there is one."""
+        """Start the process `name`, unless it is running."""
         self._system.start(name)
         return name
 
     def end(self, name: str) -> None:
-        """Nobody asks for it."""
-        raise AssertionError(f"{name} was to be ended")
+        raise AssertionError(f"unexpected request to stop {name}")
 
     def change(self, record: ClusterRecord) -> Desired:
-        """Nobody asks for it."""
-        raise AssertionError("the system was to be changed")
+        raise AssertionError("unexpected configuration change")
 
     def newest(self) -> Desired:
-        """What it was from the start."""
+        """Return the initial desired state."""
         return self._desired
 
     def adopt(self, record: ClusterRecord) -> Desired:
-        """Nobody asks for it."""
-        raise AssertionError("the system was to be changed")
+        raise AssertionError("unexpected configuration change")
 
     def moved(self, record: ClusterRecord) -> ClusterRecord:
-        """Nothing moves."""
+        """Return the record unchanged, because stores never move."""
         return record
 
     def machines(self) -> dict[str, bool]:
-        """Nobody looks at them here."""
+        """Machines are not tracked in this simulation."""
         return {}
 
 
 class System:
-    """All processes of one system. They are started at once."""
+    """All processes of one system. They start immediately."""
 
     def __init__(self, world: World, record: ClusterRecord, limits: Limits, root: Path, clients: Sequence[str]) -> None:
         self.world, self.record, self._limits, self._root = world, record, limits, root
@@ -123,10 +120,10 @@ class System:
         self.stores, self.sessions = store_names(record), session_names(record)
         self.clients = clients
         self.disks = {name: Disk() for name in self.stores}
-        self.processes: dict[str, Process] = {}  # the newest of each name
+        self.processes: dict[str, Process] = {}  # The latest process with each name.
         self.programs: dict[str, Program] = {}
-        self.wrong_s: defaultdict[str, float] = defaultdict(float)  # by how much the machines' wall clocks are wrong
-        self.away_until: defaultdict[str, float] = defaultdict(float)  # machines that cannot start anything now
+        self.wrong_s: defaultdict[str, float] = defaultdict(float)  # Each machine's wall clock offset.
+        self.away_until: defaultdict[str, float] = defaultdict(float)  # The time until which each machine is down.
         self._lives: defaultdict[str, int] = defaultdict(int)
         self._actors: dict[str, Any] = {}
         self._media: dict[Path, Medium] = {}
@@ -136,7 +133,7 @@ class System:
             self.start(name)
 
     def _medium(self, directory: Path, _segment_bytes: int = 0) -> Medium:
-        """In the place of a store's files: one for each of its lives."""
+        """Replace a store's file backend. Each incarnation of the store gets a new instance."""
         medium = self._media.get(directory)
         if medium is None:
             medium = self._media[directory] = Medium(self.world, self.disks[directory.name], directory)
@@ -145,7 +142,7 @@ class System:
     # ------------------------------------------------------------------ processes
 
     def start(self, name: str) -> None:
-        """A process of this name, unless there is one."""
+        """Start the process `name`, unless it is running."""
         if name in self.processes and self.processes[name].alive:
             return
         if self.away_until[name] > self.world.now:
@@ -164,7 +161,7 @@ class System:
         process.call_soon(self._begin, process)
 
     def directory(self, name: str) -> Path:
-        """Where the present process of this name has its files."""
+        """Return the directory of the current process `name`."""
         return self._root / str(self._lives[name]) / name
 
     def _begin(self, process: Process) -> None:
@@ -193,20 +190,20 @@ class System:
         if last_words and not _EXPECTED.match(last_words):
             self.world.problems.append(f"invariant: {name} ended: {last_words}")
         if name in self.disks:
-            self.disks[name].owner += 1  # nothing that its code still does reaches the disk
+            self.disks[name].owner += 1  # Block any further disk writes from the dead process.
         self.world.after(self.world.dice.uniform(0.05, 0.6), self.start, name)
 
     async def address_of(self, name: str) -> str:
-        """As Ray's directory says it."""
+        """Resolve an actor's address, as Ray's directory would."""
         await asyncio.sleep(0.002)
         if not self.processes[name].alive:
             raise Unavailable(f"{name} is restarting")
         return f"{name}:{PORT}"
 
-    # ------------------------------------------------------------------ the users' programs
+    # ------------------------------------------------------------------ client programs
 
     async def _run_program(self, name: str) -> None:
-        """One life of a user's program: it sends and reads until it is killed."""
+        """Run one incarnation of a client program, which sends and reads until it is killed."""
         life, dice = self._lives[name], self.world.dice
         readable = {session: dice.choice((0, 0, None)) for session in dice.sample(SESSIONS, 2)}
         config = Config(
@@ -223,16 +220,17 @@ class System:
         self.world.problems.append(f"error: {name} has ended by itself: {program.exception()!r}")
 
     def ask_programs(self, ask: Callable[[Program], Coroutine[Any, Any, Any]], patience_s: float) -> dict[str, Any]:
-        """What `ask` returns for each program; those that did not come to an end in this time are left out."""
-        self.world.run(patience_s, until=lambda: len(self.programs) == len(self.clients))  # some may have just been started
+        """Run `ask` on each program and return the results. Programs that do not finish within `patience_s` are omitted."""
+        # Some programs may still be starting.
+        self.world.run(patience_s, until=lambda: len(self.programs) == len(self.clients))
         tasks = {name: self.processes[name].create_task(ask(program)) for name, program in self.programs.items()}
         self.world.run(patience_s, until=lambda: all(task.done() for task in tasks.values()))
         return {name: task.result() for name, task in tasks.items() if task.done()}
 
-    # ------------------------------------------------------------------ what is left
+    # ------------------------------------------------------------------ final state
 
     def contents(self) -> list[StoreContents]:
-        """What stands on the disks."""
+        """Read the contents of the disks."""
         found = []
         for name, disk in self.disks.items():
             if disk.identity is not None:
@@ -243,5 +241,5 @@ class System:
         return found
 
     def register(self) -> Register:
-        """What the register says."""
+        """Read the contents of the register."""
         return read_register([self.directory(name) for name in self.stores])

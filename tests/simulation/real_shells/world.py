@@ -1,11 +1,10 @@
-"""Virtual time, and the processes that live in it: each has an event loop of its own, and all of them run in one thread.
+"""Virtual time and simulated processes. Each process has its own event loop, and all run in one thread.
 
-1. Time goes on from event to event. A turn of a loop takes a moment, and so does what a disk does: what is sent after that
-   leaves when it is over.
-2. What a process does in threads it does on its loop, at a later moment. A thread does one thing after the other.
-3. A process that stands still does nothing, and what comes waits for it. One that has ended is never run again, and nothing
-   of it is collected: no `finally` runs that a killed process would not have run.
-4. Clocks, random bytes and the end of a process are the operating system's. `enter` puts the world in its place.
+1. Time advances from event to event. Loop iterations and disk operations take a little time, which delays any later sends.
+2. Work that a process submits to a thread runs later on its loop. Each thread runs its jobs sequentially.
+3. A paused process does nothing, and its input is queued. A process that has exited never runs again and is never garbage
+   collected, so no `finally` block runs that would not run in a killed process.
+4. `enter` replaces the operating system's clocks, random bytes and process exit with simulated ones.
 """
 
 from __future__ import annotations
@@ -37,33 +36,33 @@ _pack = struct.Struct("<dI").pack
 
 
 class Ended(BaseException):
-    """The process that runs now has ended: nothing more of it is to run."""
+    """Raised when the current process exits, to stop the rest of its code from running."""
 
 
 class World:
-    """One story's time. All chance in it comes from `dice`."""
+    """The clock and scheduler of one seeded run. All randomness comes from `dice`."""
 
     def __init__(self, seed: int) -> None:
         self.now = BEGIN_S
         self.dice = random.Random(seed)
         self.running: Process | None = None
-        self.problems: list[str] = []  # errors that nobody expected
+        self.problems: list[str] = []  # Unexpected errors.
         self.covered: Counter[str] = Counter()
-        self.is_traced = False  # print all that happens
+        self.is_traced = False  # If true, print every event.
         self.fingerprint = 0
         self._events: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._order = itertools.count()
 
     def at(self, when: float, happen: Callable[..., object], *arguments: Any) -> None:
-        """Let something happen at this time, outside of all processes."""
+        """Schedule a call at the time `when`, outside any process."""
         heapq.heappush(self._events, (when, next(self._order), happen, arguments))
 
     def after(self, seconds: float, happen: Callable[..., object], *arguments: Any) -> None:
-        """As `at`, from now on."""
+        """Like `at`, but relative to the current time."""
         self.at(self.now + seconds, happen, *arguments)
 
     def run(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
-        """Let so much time pass, or less if `until` says so, which is asked now and then; whether it did."""
+        """Advance time by `seconds`, or until the periodically checked `until` is true. Return whether it became true."""
         end, look_at = self.now + seconds, self.now
         while self._events[0][0] <= end:
             if self.now >= look_at:
@@ -77,39 +76,39 @@ class World:
         return until()
 
     def note(self, *says: object) -> None:
-        """What happens now: it is part of the story's fingerprint."""
+        """Add an event to the run's fingerprint."""
         text = " ".join(map(str, says))
         self.fingerprint = crc32(f"{self.now:.6f} {text}".encode(), self.fingerprint)
         self.tell(text)
 
     def tell(self, text: str) -> None:
-        """Print it with the time, if all is printed."""
+        """Print `text` with a timestamp if tracing is enabled."""
         if self.is_traced:
             print(f"{self.clock() - BEGIN_S:10.6f}  {self.running.name if self.running else '':11} {text}")
 
     def arrived(self, size: int) -> None:
-        """So many bytes came somewhere: as `note`, in short."""
+        """Add a delivery of `size` bytes to the fingerprint. This is a cheaper form of `note`."""
         self.covered["deliveries"] += 1
         self.fingerprint = crc32(_pack(self.now, size), self.fingerprint)
 
-    # ------------------------------------------------------------------ in the place of the operating system
+    # ------------------------------------------------------------------ operating system replacements
 
     def clock(self) -> float:
-        """Seconds, as the process that runs now sees them."""
+        """Return the monotonic time in seconds, as seen by the current process."""
         return self.running.time() if self.running is not None else self.now
 
     def wall_clock(self) -> float:
-        """Unix time, as the machine of that process has it."""
+        """Return the Unix time on the current process's machine."""
         return self.clock() + UNIX_S + (self.running.wrong_s if self.running is not None else 0.0)
 
     def exit(self, _code: int) -> NoReturn:
-        """`os._exit`."""
+        """Simulate `os._exit`."""
         assert self.running is not None
         self.running.end()
         raise Ended
 
     def enter(self) -> None:
-        """Be the operating system for all that this one runs from now on. There is no way back: do it in a child process."""
+        """Replace the operating system's functions for this whole process. This is irreversible, so use a child process."""
         give_modules({
             time.monotonic: self.clock,
             time.monotonic_ns: lambda: round(self.clock() * 1e9),
@@ -128,13 +127,13 @@ class World:
 
 
 class _Said:
-    """What processes print before they end."""
+    """Captures the output that processes print before they exit."""
 
     def __init__(self, world: World) -> None:
         self._world, self._text = world, ""
 
     def write(self, text: str) -> None:
-        """Take whole lines."""
+        """Record each complete line."""
         *lines, self._text = (self._text + text).split("\n")
         process = self._world.running
         for line in lines:
@@ -143,24 +142,24 @@ class _Said:
                 process.said.append(line)
 
     def flush(self) -> None:
-        """Nothing waits."""
+        """Do nothing, because no flush is needed."""
 
 
 class _Jobs:
-    """The queue of the thread that writes an outbox's file."""
+    """A stand-in for the job queue of the thread that writes an outbox file."""
 
     def __init__(self, world: World) -> None:
         self._world = world
 
     def put(self, job: Callable[[], object] | None) -> None:
-        """The thread does this next; None is its end."""
+        """Schedule a job on the simulated thread. None stops the thread."""
         assert self._world.running is not None
         if job is not None:
             self._world.running.run_in_executor(self, job)
 
 
 class Task(asyncio.Task[Any]):
-    """A task whose place in a set does not depend on where it lies in memory."""
+    """A task whose hash does not depend on its memory address, so that set order is deterministic."""
 
     def __new__(cls, *_: Any, **__: Any) -> Task:
         task = super().__new__(cls)
@@ -174,44 +173,44 @@ class Task(asyncio.Task[Any]):
 
 
 class Process(asyncio.AbstractEventLoop):
-    """One process, and its event loop. `on_end` is called once, when it has ended by itself or was killed."""
+    """A simulated process and its event loop. `on_end` is called once, when it exits or is killed."""
 
     def __init__(self, world: World, name: str, on_end: Callable[[Process], None], network: Any) -> None:
         self.world, self.name = world, name
         self.alive = True
-        self.wrong_s = 0.0  # by how much its machine's wall clock is wrong
-        self.said: list[str] = []  # on standard error
-        self.killed_at_work = ""  # "before" or "after" the next thing that one of its threads does
+        self.wrong_s = 0.0  # The wall clock offset of the process's machine.
+        self.said: list[str] = []  # The lines written to standard error.
+        self.killed_at_work = ""  # Kill the process "before" or "after" its next thread job.
         self._on_end, self._network = on_end, network
         self._busy_until = self._still_until = 0.0
         self._ready: list[asyncio.Handle] = []
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._turn, self._turn_at = 0, math.inf
-        self._threads: dict[Any, float] = {}  # until when each has something to do
-        self._kept: list[Task] = []  # rule 3
+        self._threads: dict[Any, float] = {}  # thread -> the time until which it is busy
+        self._kept: list[Task] = []  # Prevents garbage collection (rule 3).
         self._keep_max = 100
 
-    # ------------------------------------------------------------------ what befalls it
+    # ------------------------------------------------------------------ faults
 
     def end(self, silent_s: float = 0.0) -> None:
-        """`kill -9`; or its machine is gone, and others notice so much later."""
+        """`kill -9` the process. Peers notice after `silent_s` seconds, which simulates a vanished machine."""
         if self.alive:
             self.alive = False
             self._network.ended(self, silent_s)
             self._on_end(self)
 
     def stand_still(self, seconds: float) -> None:
-        """SIGSTOP, and SIGCONT after so long."""
+        """SIGSTOP the process, and SIGCONT it after `seconds`."""
         self._still_until = max(self._still_until, self.world.now + seconds)
 
     def spend(self, seconds: float) -> None:
-        """What it does now takes so long."""
+        """Charge `seconds` to the process's current operation."""
         self._busy_until = self.time() + seconds
 
-    # ------------------------------------------------------------------ its turns
+    # ------------------------------------------------------------------ loop iterations
 
     def _plan(self) -> None:
-        """Take the next turn when there is something to do."""
+        """Schedule the next loop iteration for when there is work."""
         while self._timers and self._timers[0][2].cancelled():
             heapq.heappop(self._timers)
         if not self.alive or not (self._ready or self._timers):
@@ -243,14 +242,14 @@ class Process(asyncio.AbstractEventLoop):
                 if not handle.cancelled():
                     handle._run()
                 if not self.alive:
-                    self._ready += ready  # rule 3
+                    self._ready += ready  # Prevents garbage collection (rule 3).
                     break
         finally:
             asyncio._set_running_loop(None)
             world.running = None
         self._plan()
 
-    # ------------------------------------------------------------------ as an event loop
+    # ------------------------------------------------------------------ event loop interface
 
     def time(self) -> float:
         return max(self.world.now, self._busy_until)
@@ -275,7 +274,7 @@ class Process(asyncio.AbstractEventLoop):
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """It is left out when its time comes."""
+        """Do nothing. A cancelled timer is skipped when it is due."""
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
@@ -284,7 +283,7 @@ class Process(asyncio.AbstractEventLoop):
         return None
 
     def set_task_factory(self, factory: Any) -> None:
-        """Ignored: a process must know its tasks, and no simulated handler creates any."""
+        """Ignore the factory, because a process must track its tasks. No simulated handler creates any."""
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Any = None) -> Task:
         task = Task(coro, loop=self, name=name, context=context)

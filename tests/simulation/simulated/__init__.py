@@ -1,1 +1,1 @@
-"""A whole partition in one thread: network, disks, crashes and clocks from one seed, around the product's pure machines."""
+"""A deterministic simulation of one partition: the product's pure state machines with a seeded network, disks and clocks."""

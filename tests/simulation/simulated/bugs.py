@@ -1,9 +1,9 @@
-"""Bugs to plant: each takes one rule out of the product, and the simulation must notice.
+"""Planted bugs. Each removes one rule from the product, and the simulation must detect it.
 
-Owns, for each bug, what is replaced, and within how many seeds of which profile an anomaly must show. A net that no bug was
-ever caught in proves nothing. The first twenty are those of the log's model (`log_model.py`), under their names there;
-`ABSENT` says why one of them cannot be planted. Where the rule stands in a shell, which does not run here, the replaced part is
-the simulation's own glue (`glue`): it does in a few lines what the shell does.
+Each bug specifies its patches, a profile, and the number of seeds within which an anomaly must appear. This shows that the
+simulation is able to find bugs. The first twenty come from the log's model (`log_model.py`) and keep their names; `ABSENT`
+explains those that cannot be planted. Shells do not run here, so for a rule in a shell the bug patches the simulation's short
+equivalent of that shell (`glue`).
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ Patch = tuple[Any, str, Any]
 
 
 class Bug(NamedTuple):
-    """`patches` are put in place; an anomaly must show within the first `seeds` seeds of the profile."""
+    """A set of `patches` that must cause an anomaly within the first `seeds` seeds of the profile."""
 
     what: str
     patches: list[Patch]
@@ -442,7 +442,7 @@ def _evict_uncommitted(self: Any, _records: int, upto: int, evict: Any = Session
 
 
 def _committed_of_nobody(self: Any, upto: int, committed: Any = Sequencer.committed) -> list[Any]:
-    """What was evicted is not there when its frame is committed: let that pass."""
+    """Tolerate sessions that were evicted before their frame was committed."""
     hot = self._states.hot
     gone = {record[1] for _, records, _ in self._in_frames for record in records} - hot.keys()
     hot.update({session: SessionState(0, {}, False) for session in sorted(gone)})
@@ -634,7 +634,7 @@ def _given_up_in_memory(self: Any, lane: Any, n: int, tell: Any) -> None:
     tell(None)
 
 
-# ---------------------------------------------------------------------- what is trimmed
+# ---------------------------------------------------------------------- trimming
 
 
 def _one_too_many(self: Any, gone: Any = PartitionIndex.gone) -> Any:
@@ -648,7 +648,7 @@ def _without_numbers(frame: bytes, is_gone: Any, keys_from_us: int, real: Any = 
 
 
 def _only(thin: bytes, keep: Callable[[Any], bool]) -> bytes:
-    """A thin frame with some of its records."""
+    """Return the compacted frame with only the records that satisfy `keep`."""
     items = [item for item, _, _ in compaction.items_of(thin) if keep(item)]
     return compaction._encode(
         thin[HEADER_BYTES : 2 * HEADER_BYTES], thin[HEADER_BYTES : 2 * HEADER_BYTES] + pack_records(items), 0, 0
@@ -1059,17 +1059,17 @@ OWN: dict[str, Bug] = {
 BUGS = {**LOG_MODEL, **OWN}
 
 CAUGHT_BY_THE_JUDGE_ALONE = ["merge_early", "fence_unwritten", "seq_starts_again", "two_of_three"]
-"""Bugs that the product's own invariants may meet first, and that the judge finds without them, too."""
+"""Bugs that the product's invariants may catch first, but that the checker also detects without them."""
 
 
 def plant(bug: Bug, put: Callable[[Any, str, Any], None]) -> None:
-    """Put the bug's patches in place with `put`: `setattr`, or a test's own, which takes them out again."""
+    """Apply the bug's patches with `put`, which is `setattr` or a test's reversible equivalent."""
     for owner, attribute, replacement in bug.patches:
         put(owner, attribute, replacement)
 
 
 def take_out_invariants(put: Callable[[Any, str, Any], None]) -> None:
-    """From now on no invariant of the product is checked."""
+    """Disable all the product's invariant checks."""
     for module in (
         holdings,
         log,

@@ -1,9 +1,9 @@
-"""The judge: it reads a history and the bytes on three disks, and says what was broken.
+"""The simulation's checker: it compares a history with the bytes on three disks, and reports violations of G2–G7 and G9–G11.
 
-Owns the meaning of G2–G7 and G9–G11 for a history. It shares no code with what it judges: it has its own reader of frames. An
-anomaly is a line that begins with its kind: lost, duplicated, reordered, gap, sender order, real time, two answers, readers,
-given up, resurrected, hammers, key twice, key lost, alias, pushed, heads, skipped, twice, behind, disagree, forgotten, refused,
-damaged, stuck, gone, trimmed, untrimmed, hole, begins. (``witness`` adds: not held, two commits, deposed, junk.)
+It has its own frame parser and shares no code with the product. An anomaly is a line that starts with its kind: lost,
+duplicated, reordered, gap, sender order, real time, two answers, readers, given up, resurrected, hammers, key twice, key lost,
+alias, pushed, heads, skipped, twice, behind, disagree, forgotten, refused, damaged, stuck, gone, trimmed, untrimmed, hole,
+begins. ``witness`` adds: not held, two commits, deposed, junk.
 """
 
 from __future__ import annotations
@@ -21,58 +21,58 @@ NO_FACTS = {
     "trim", "trim_done", "trimmed", "page", "begins",
 }  # fmt: skip
 HEADER = "<IBBHQIQQIIIQII"
-THIN = 32  # the flag of a frame of which something is gone
+THIN = 32  # The flag of a compacted frame.
 
 
 KEY_HONOURED_US = 600_000
 
 
 class Placed(NamedTuple):
-    """A message where a disk has it."""
+    """A stored message and its position in the log."""
 
     session: str
     seq: int
     sender_id: str
     n: int
-    body: bytes | None  # None: gone
+    body: bytes | None  # None if the body was compacted.
 
 
 class Log(NamedTuple):
-    """What a log holds, in order. `aliases`: numbers that stand for the message at a seq."""
+    """A log's contents in order. `aliases` holds the sender numbers that resolve to an existing seq."""
 
     placed: list[Placed]
     skipped: set[tuple[str, str, int]]
     aliases: dict[tuple[str, str, int], int]
     wrong: list[str]
-    keys: dict[tuple[str, str, int], str]  # of the messages that have one, by number
-    old: set[tuple[str, str, int]]  # numbers of what is gone, whose keys need not be kept any more
-    begins: dict[str, int]  # session -> the first of its messages that is not trimmed, or would be the next
+    keys: dict[tuple[str, str, int], str]  # (session, sender_id, n) -> idempotency key
+    old: set[tuple[str, str, int]]  # Numbers of trimmed messages whose keys may have expired.
+    begins: dict[str, int]  # session -> first untrimmed seq, or the next seq if all are trimmed
 
 
 def read_log(frames: list[bytes]) -> Log:
-    """The messages of a log, the numbers that are none, and what is wrong with its bytes or its keys."""
+    """Parse a log into its messages and skipped numbers, and report errors in its bytes or keys."""
     log = Log([], set(), {}, [], {}, set(), {})
     placed, skipped, aliases, wrong, its_key, _, _ = log
     gone_at: dict[tuple[str, str, int], int] = {}
     now_us = 0
-    runs: dict[str, list[tuple[int, int, int, bool]]] = {}  # session -> frame, first seq, last seq, gone
+    runs: dict[str, list[tuple[int, int, int, bool]]] = {}  # session -> (frame, first seq, last seq, compacted)
     before_seq: dict[str, int] = {}
-    gone_upto: dict[str, int] = {}  # of such messages, keys whose time is over are not kept
+    gone_upto: dict[str, int] = {}  # Expired keys of compacted messages are not kept.
     floor = 0
-    keys: dict[tuple[str, str], tuple[int, int]] = {}  # the newest message that has it: seq, time
-    times: dict[tuple[str, int], int] = {}  # of each message that has a key
+    keys: dict[tuple[str, str], tuple[int, int]] = {}  # (session, key) -> (seq, time) of its newest message
+    times: dict[tuple[str, int], int] = {}  # The log time of each keyed message.
     over: set[tuple[str, int]] = set()
     leaps: list[list[int]] = []
     for index, thin, payload in _payloads(frames, wrong):
         for record in msgpack.unpackb(payload):
-            if record[0] in (2, 4, 5):  # skips, floors and trims tell the time, too (seed 4506)
+            if record[0] in (2, 4, 5):  # Skips, low watermarks and trims also carry the log time (seed 4506).
                 now_us = record[-1]
             if record[0] == 4:
                 floor = max(floor, record[1])
                 if record[1] >= index:
                     wrong.append(f"trimmed: frame {index} lets frame {record[1]} go")
             elif record[0] == 8:
-                # A leap that reaches into the past brings no key back whose time was over before (seeds 15131, 19625).
+                # A clock jump that reaches into the past does not revive a key that had already expired (seeds 15131, 19625).
                 over.update(at for at, stored_us in times.items() if _age_us(leaps, stored_us, now_us) >= KEY_HONOURED_US)
                 _, leaps, now_us = record
             elif record[0] == 5:
@@ -117,7 +117,7 @@ def read_log(frames: list[bytes]) -> Log:
 
 
 def _payloads(frames: list[bytes], wrong: list[str]) -> Iterator[tuple[int, bool, bytes]]:
-    """Each frame's index, whether it is compacted, and its records."""
+    """Yield each frame's index, whether it is compacted, and its encoded records."""
     before = 0
     for index, frame in enumerate(frames, 1):
         outer = struct.unpack_from(HEADER, frame)
@@ -137,7 +137,7 @@ def _payloads(frames: list[bytes], wrong: list[str]) -> Iterator[tuple[int, bool
 def _find_beginnings(
     log: Log, runs: dict[str, list[tuple[int, int, int, bool]]], before_seq: dict[str, int], floor: int
 ) -> None:
-    """Note where each session begins, and what is gone though nobody has trimmed it."""
+    """Record each session's first untrimmed seq, and report messages that were compacted without a trim."""
     _, _, _, wrong, _, _, begins = log
     for session, its_runs in runs.items():
         trim = before_seq.get(session, 1)
@@ -151,12 +151,12 @@ def _find_beginnings(
 
 
 def _age_us(leaps: list[list[int]], stored_us: int, now_us: int) -> int:
-    """What passed between the two log times: leaps do not count."""
+    """Return the µs elapsed between two log times, excluding clock jumps."""
     return now_us - stored_us - sum(max(0, min(to_us, now_us) - max(from_us, stored_us)) for from_us, to_us in leaps)
 
 
 def together(logs: list[list[bytes]]) -> list[bytes]:
-    """The frames of the longest log, each as whole as any store has it."""
+    """Return the frames of the longest log, each in the least compacted form that any store has."""
     longest = max(logs, key=len)
     return [max((log[k] for log in logs if k < len(log)), key=len) for k in range(len(longest))]
 
@@ -166,7 +166,7 @@ def _its_crc(frame: bytes) -> bytes:
 
 
 def judge(history: list[tuple[Any, ...]], logs: dict[str, list[bytes]], still_unacked: int) -> list[str]:
-    """Every anomaly, worst first; an empty list is a pass."""
+    """Return all anomalies, worst first. An empty list means that the run passed."""
     found: list[str] = []
     name, frames = max(logs.items(), key=lambda item: len(item[1]))
     crcs = [*map(_its_crc, frames)]
@@ -210,19 +210,19 @@ def _judge_facts(
     by_seq: dict[tuple[str, int], Placed],
     log: Log,
 ) -> list[str]:
-    """Each answer and each message that was read, against what the disks have in the end."""
+    """Check each send outcome and each delivered message against the final contents of the disks."""
     found: list[str] = []
     bodies: dict[tuple[str, str, int], bytes] = {}
     skipped, aliases = log.skipped, log.aliases
-    may_end: set[tuple[str, str, int]] = set()  # it had a deadline, or was cancelled
-    given_up: set[tuple[str, str, int]] = set()  # its sender was told so
+    may_end: set[tuple[str, str, int]] = set()  # Messages that had a deadline or were cancelled.
+    given_up: set[tuple[str, str, int]] = set()  # Messages reported to their sender as given up.
     for kind, _, *fact in history:
         if kind == "handed":
             sender_id, session, n, body = fact
             bodies[session, sender_id, n] = body
             may_end.discard((session, sender_id, n))
         elif kind == "keyed":
-            may_end.add((fact[1], fact[0], fact[2]))  # another message may have its key
+            may_end.add((fact[1], fact[0], fact[2]))  # Another message may already have its key.
         elif kind == "key_taken":
             number = (fact[1], fact[0], fact[2])
             if number in by_number or number not in may_end:
@@ -266,7 +266,7 @@ def _judge_facts(
             if len(bodies[session, sender_id, n]) <= BODY_BYTES_MAX or (session, sender_id, n) in by_number:
                 found.append(f"refused: {fact}")
         elif kind == "refused" and (fact[1], fact[0], fact[2]) in may_end & skipped:
-            pass  # a former process had given it up, and died before it could write that down
+            pass  # An earlier process gave the message up, but died before saving that.
         elif kind == "saved":
             sender_id, session, n = fact
             number = (session, sender_id, n)
@@ -279,7 +279,7 @@ def _judge_facts(
 
 
 def _judge_keys(history: list[tuple[Any, ...]], log: Log) -> list[str]:
-    """What was handed over with a key has it in the log, for as long as it is honoured."""
+    """Check that the log keeps each keyed message's key for as long as the key is honoured."""
     keyed: dict[tuple[str, str, int], str] = {}
     for kind, _, *fact in history:
         if kind == "handed":
@@ -292,7 +292,7 @@ def _judge_keys(history: list[tuple[Any, ...]], log: Log) -> list[str]:
 
 
 def _judge_trims(history: list[tuple[Any, ...]], log: Log) -> list[str]:
-    """What readers are told is gone is gone, and nothing else is; what was trimmed stays so."""
+    """Check that readers see exactly the trimmed messages as trimmed, and that no trim is undone."""
     found: list[str] = []
     for kind, _, *fact in history:
         if kind == "page":
@@ -309,7 +309,7 @@ def _judge_trims(history: list[tuple[Any, ...]], log: Log) -> list[str]:
 
 
 def _judge_readers(history: list[tuple[Any, ...]], last_seq: dict[str, int], begins: dict[str, int]) -> list[str]:
-    """Each reader gets each seq once, in order (G7); after a crash it goes on where its cursor stood, and misses nothing."""
+    """Check that each reader gets each seq once and in order (G7), and resumes at its cursor after a crash."""
     found: list[str] = []
     at: dict[tuple[str, str], int] = {}
     reached: dict[tuple[str, str], int] = {}
@@ -361,7 +361,7 @@ def _judge_readers(history: list[tuple[Any, ...]], last_seq: dict[str, int], beg
 
 
 def _judge_attempts(history: list[tuple[Any, ...]]) -> list[str]:
-    """How often a client connects while nobody answers: at most 15 times in the first 0.73 s, then twice a second."""
+    """Check the reconnect rate during an outage: at most 15 attempts in the first 0.73 s, then two per second."""
     found: list[str] = []
     begun: dict[str, list[int]] = {}
     for kind, now, *fact in history:
@@ -376,7 +376,7 @@ def _judge_attempts(history: list[tuple[Any, ...]]) -> list[str]:
 
 
 def _judge_real_time(history: list[tuple[Any, ...]], by_number: dict[tuple[str, str, int], Placed]) -> list[str]:
-    """What was handed over after an ack lies behind the acked message (G6); the history is in the order of time."""
+    """Check that a message enqueued after an ack is stored after the acked message (G6). The history is in time order."""
     found: list[str] = []
     acked_upto: dict[str, int] = {}
     handed_after: dict[tuple[str, str, int], int] = {}

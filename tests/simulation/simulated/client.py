@@ -1,8 +1,7 @@
-"""A client: the product's outbox and inbox, and the glue that `Link` and `Buffer` are in production.
+"""A simulated client: the product's outbox and inbox, with glue code in place of `Link` and `Buffer`.
 
-Owns one run of one client's process, and what its program did with it. Everything that it is told goes into the history, which
-the checker judges; beside what the product's parts would do it sends what no good client sends: old retries, numbers that come
-too early, pages that overlap.
+Everything that the client receives is recorded in the history for the checker. It also sends things that a correct client never
+would: old retries, out-of-order numbers and overlapping page requests.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ TICK_MS = 25
 CREDIT = 6
 BYTES = 16 * KIB
 SCALE = 100
-"""So many ms here are a second of the client's ladders: everything in a story is about ten times as fast as in production."""
+"""Simulated ms per second of the client's backoff. The simulation runs about ten times as fast as production."""
 
 LIMITS = Limits(
     body_bytes_max=128,
@@ -51,23 +50,23 @@ LIMITS = Limits(
 
 
 class Answer:
-    """Who waits for one message's answer."""
+    """A stand-in for the future of one message's outcome."""
 
     def __init__(self, client: ClientProcess, lane: Lane, n: int) -> None:
         self.client, self.lane, self.n = client, lane, n
         self._done = False
 
     def done(self) -> bool:
-        """Whether it was answered."""
+        """Return whether the message has an outcome."""
         return self._done
 
     def set_result(self, ack: Any, /) -> None:
-        """It is stored."""
+        """Record that the message is stored."""
         self._done = True
         self.client.told("told", ack.sender_id, ack.session, ack.n, ack.seq)
 
     def set_exception(self, error: TrilogueError, /) -> None:
-        """It is not, and never will be; or it was given up."""
+        """Record that the message was permanently refused or given up."""
         self._done = True
         if isinstance(error, GivenUp):
             self.client.told("given_up", self.lane.sender_id, self.lane.session, self.n, error.may_be_stored)
@@ -78,7 +77,7 @@ class Answer:
 
 
 class Reader:
-    """A program's place in one session: its inbox, what waits for it, and its cursor."""
+    """A program's read state in one session: its inbox, its undelivered messages and its cursor."""
 
     def __init__(self, name: str, session: str, after: int, cursor: str, group: Group) -> None:
         self.name, self.session, self.cursor, self.group = name, session, cursor, group
@@ -88,7 +87,7 @@ class Reader:
 
 
 class Group:
-    """One subscription: one reader for each of its sessions, and one credit for all of them. A slow one gives it late."""
+    """A subscription with one reader per session and shared credit. A slow subscription grants credit late."""
 
     def __init__(self, slow: bool) -> None:
         self.readers: dict[str, Reader] = {}
@@ -98,12 +97,12 @@ class Group:
 
     @property
     def room(self) -> int:
-        """How many more it takes."""
+        """The number of further messages that the subscription accepts."""
         return CREDIT - self.outstanding - sum(len(reader.buffer) for reader in self.readers.values())
 
 
 class ClientProcess(Process):
-    """One run of a client, from what its file holds to its death."""
+    """One incarnation of a client, from loading its outbox file until it is killed."""
 
     def __init__(self, world: Any, name: str, sessions: list[str], file: OutboxFile) -> None:
         super().__init__(world, name)
@@ -116,10 +115,10 @@ class ClientProcess(Process):
         self.flow = self.outbox.flow(0)
         self.deadlines = Deadlines(self.outbox)
         self.pace = Pace()
-        self.old: list[tuple[str, str, int, bytes]] = []  # what was acked: (session, sender_id, n, body)
+        self.old: list[tuple[str, str, int, bytes]] = []  # Acked messages: (session, sender_id, n, body)
         self.sent: dict[tuple[str, str, int], bytes] = {}
         self.link: Link | None = None
-        self.acked_here: dict[str, int] = {}  # the highest seq of each session that was acked on this connection
+        self.acked_here: dict[str, int] = {}  # session -> highest seq acked on this connection
         self._heard_at = 0
         self._woken = False
         self._numbers = 0
@@ -135,7 +134,7 @@ class ClientProcess(Process):
         world.at(TICK_MS, self, self._tick)
 
     def _follow(self, name: str, sessions: list[str]) -> Group:
-        """A program that reads these sessions in one subscription, from where its cursors stand."""
+        """Subscribe to these sessions in one subscription, starting at their cursors."""
         group = Group(slow=name != self.name)
         for session in sessions:
             cursor = f"{name}: {session}"
@@ -147,23 +146,23 @@ class ClientProcess(Process):
 
     @property
     def unanswered(self) -> int:
-        """How many messages wait for their outcome."""
+        """The number of messages without an outcome."""
         return sum(len(lane.bodies) for lane in self.outbox.lanes.values())
 
     @property
     def done(self) -> bool:
-        """Whether everything that was handed over has its outcome."""
+        """Whether every enqueued message has an outcome."""
         return not self.unanswered
 
     def told(self, kind: str, sender_id: str, session: str, n: int, what: Any) -> None:
-        """A message has its outcome."""
+        """Record a message's outcome."""
         self.world.note(self.name, kind, session, n, what)
         self.world.history.append((kind, self.world.now, sender_id, session, n, what))
 
-    # ------------------------------------------------------------------ the program that uses it
+    # ------------------------------------------------------------------ the application
 
     def hand_over(self, dice: Random, request: bytes = b"", key: str | None = None) -> Lane | None:
-        """The program says `send`; rarely more than the system takes."""
+        """Call `send`. Occasionally the message exceeds the size limit."""
         session = dice.choice(self.sessions)
         lane = self.outbox.lane(session, self.name)
         if lane.stopped is not None:
@@ -177,14 +176,14 @@ class ClientProcess(Process):
         return lane
 
     def hand_over_with_a_key(self, dice: Random) -> None:
-        """The program hands a request over that may have been handed over before; rarely its key is of another one."""
+        """Send a keyed request that may be a repeat. Occasionally the key belongs to a different request."""
         key = f"k{dice.randrange(4)}"
         lane = self.hand_over(dice, f"{key}{'!' if dice.random() < 0.1 else ''}".encode(), key)
         if lane is not None:
             self.world.history.append(("keyed", self.world.now, lane.sender_id, lane.session, lane.next_n - 1, key))
 
     def hand_over_with_a_deadline(self, dice: Random) -> None:
-        """As above, with a message that is of no use after a while."""
+        """Send a message that expires after a deadline."""
         lane = self.hand_over(dice)
         if lane is not None:
             after_s = dice.choice((0.2, 0.5, 1.0, 2.0, 5.0))
@@ -194,7 +193,7 @@ class ClientProcess(Process):
             self._may_end(lane, lane.next_n - 1)
 
     def cancel_one(self, dice: Random) -> None:
-        """The program takes one of the last messages back, if it can."""
+        """Cancel one of the most recent messages, if possible."""
         lanes = [lane for lane in self.outbox.lanes.values() if lane.futures]
         if lanes:
             lane = dice.choice(lanes)
@@ -208,14 +207,14 @@ class ClientProcess(Process):
         self.world.history.append(("may_end", self.world.now, lane.sender_id, lane.session, n))
 
     def retry_an_old_one(self, dice: Random) -> None:
-        """A retry of what was acked long ago: G5 has no window."""
+        """Retry a message that was acked long ago, because G5 has no time limit."""
         if self.flow.is_open and self.link is not None and self.old:
             session, sender_id, n, body = dice.choice(self.old)
             self.world.count("client: an old retry")
             self.link.send(self, [Say.SUBMIT, [[session, sender_id, n, [self.world.now], [body]]]])
 
     def skip_ahead(self, dice: Random) -> None:
-        """What is saved last is sent first: it must be refused."""
+        """Send the last saved message first. It must be refused."""
         lanes = [lane for lane in self.outbox.lanes.values() if lane.saved > 1 and lane.saved > lane.sent]
         if self.flow.is_open and self.link is not None and lanes:
             lane = dice.choice(lanes)
@@ -288,7 +287,7 @@ class ClientProcess(Process):
         silent = self.world.now - self._heard_at
         waits = self.flow.in_flight_messages or not self.flow.is_open
         if (waits and silent > 6 * LOOK_MS) or silent > 20 * LOOK_MS:
-            link.close(self)  # it looks elsewhere
+            link.close(self)  # Look for the writer elsewhere.
             return
         self.flow.retry(self.world.now / SCALE)
         self._pump()
@@ -309,7 +308,7 @@ class ClientProcess(Process):
                 self.world.history.append(("submitted", self.world.now, sender_id, session, n))
         link.send(self, [Say.SUBMIT, runs])
 
-    # ------------------------------------------------------------------ answers
+    # ------------------------------------------------------------------ responses
 
     def on_message(self, link: Link, message: list[Any]) -> None:
         if link is not self.link:
@@ -353,7 +352,7 @@ class ClientProcess(Process):
         self._pump()
 
     def _trimmed(self, reader: Reader, first_available: int) -> None:
-        """What it needs next is gone: the program hears it behind what it was given, and goes on where the rest begins."""
+        """Handle a trim past the reader's position: report it after the delivered messages, and resume at `first_available`."""
         self._take(reader)
         if first_available <= reader.inbox.at + 1:
             return
@@ -368,7 +367,7 @@ class ClientProcess(Process):
         self._subscribe_all()
 
     def _note_acks(self, runs: list[Any]) -> None:
-        """What a SessionActor says is judged whatever the client makes of it."""
+        """Record the SessionActor's acks for the checker, regardless of how the client handles them."""
         for session, sender_id, first_n, count, first_seq, duplicate in runs:
             for k in range(count):
                 n, seq = first_n + k, first_seq and first_seq + k
@@ -437,16 +436,16 @@ class ClientProcess(Process):
         link.request(self, Say.HISTORY, reader.session, after, limit, then=then)
 
     def ask_for_a_page(self, dice: Random) -> None:
-        """The program reads a page beside its subscription: it may overlap, or come too early."""
+        """Read a page alongside the subscription. The page may overlap it or be ahead of it."""
         reader = dice.choice(self.readers)
         self._ask_page(reader, reader.inbox.at + dice.randrange(0, 4), dice.randrange(1, 8))
 
     def take_messages(self, dice: Random) -> None:
-        """The program takes what waits for it."""
+        """Consume the undelivered messages."""
         self._take(dice.choice(self.readers))
 
     def _take(self, reader: Reader) -> None:
-        """Hand on what waits, and move the cursor after that."""
+        """Deliver the waiting messages, and then advance the cursor."""
         handed_on: list[Message] = []
         while reader.buffer:
             handed_on.append(reader.buffer.popleft())
@@ -467,7 +466,7 @@ class ClientProcess(Process):
             self.link.send(self, [Say.CREDIT, group.number, room, BYTES])
 
     def read_on(self, dice: Random) -> None:
-        """A page of the history, for its own sake."""
+        """Read a page of history, independently of any subscription."""
         link = self.link
         if link is None or not self.flow.is_open:
             return
@@ -489,7 +488,7 @@ class ClientProcess(Process):
         link.request(self, Say.HISTORY, session, after, dice.randrange(1, 8), then=then)
 
     def trim_one(self, dice: Random) -> None:
-        """The program lets old messages of a session go."""
+        """Trim old messages of a session."""
         link = self.link
         if link is None or not self.flow.is_open:
             return
@@ -505,7 +504,7 @@ class ClientProcess(Process):
         link.request(self, Say.TRIM, session, before, then=then)
 
     def ask_where_it_begins(self, session: str) -> None:
-        """Everything is over: which is the first message of a session that is there?"""
+        """Query a session's first available seq at the end of the run."""
         link = self.link
         if link is None or not self.flow.is_open:
             return
@@ -519,7 +518,7 @@ class ClientProcess(Process):
         link.request(self, Say.HISTORY, session, 0, 1, then=then)
 
     def ask_for_heads(self, dice: Random) -> None:
-        """How far its sessions are, and some of which nobody has heard."""
+        """Query the heads of the client's sessions, and of some sessions that do not exist."""
         link = self.link
         if link is None or not self.flow.is_open:
             return
@@ -536,7 +535,7 @@ class ClientProcess(Process):
         link.request(self, Say.HEADS, sessions, then=then)
 
     def settle(self) -> None:
-        """The faults are over: take everything, and subscribe where that had failed."""
+        """After the faults, consume all messages and retry failed subscriptions."""
         if self.flow.is_open:
             self._subscribe_all()
         for reader in self.readers:

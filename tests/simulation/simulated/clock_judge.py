@@ -1,7 +1,8 @@
-"""What wrong clocks must not do, judged by the time that really passed in a story: a key is not forgotten too early (G5), no
-young message is let go, and old ones are let go all the same. It shares no code with what it judges.
+"""Check the effects of wrong clocks against the true elapsed time of a seeded run. This shares no code with the product.
 
-A message was stored after it was handed over, and before its frame was sent. An anomaly is what cannot be right either way.
+No key may expire early (G5), no recent message may be deleted, and old messages must still be deleted. A message's true storage
+time lies between its enqueueing and the sending of its frame, so only results that are wrong for that whole interval are
+anomalies.
 """
 
 from __future__ import annotations
@@ -15,21 +16,21 @@ from simulated.witness import crc_of
 HONOURED_MS = 600
 KEEP_MS = 700
 SLACK_MS = 30
-"""Clocks that differ by no more than the tolerance are the same; a few of them in a row."""
+"""Allows for a few consecutive clock errors that are each within the tolerance, and so go undetected."""
 LATE_MS = 700
-"""So much later than necessary may something be let go: log time that is ahead runs slower, and a clock that was put back makes
-all that was stored since then new."""
+"""The maximum delay of an expiry. Log time that is ahead runs slower, and setting a clock back makes later messages look
+new."""
 
 
 def judge_clocks(history: list[tuple[Any, ...]], frames: list[bytes], made_ms: dict[int, int], end_ms: int) -> list[str]:
-    """Every anomaly; an empty list is a pass."""
+    """Return all anomalies. An empty list means that the run passed."""
     found: list[str] = []
     handed: dict[tuple[str, str, int], int] = {}
     for kind, now, *fact in history:
         if kind == "handed":
             handed.setdefault((fact[1], fact[0], fact[2]), now)
-    keys: dict[tuple[str, str], int] = {}  # when the newest message with this key was handed over
-    youngest: list[int] = [0]  # when the last message up to each frame was handed over
+    keys: dict[tuple[str, str], int] = {}  # (session, key) -> when its newest message was enqueued
+    youngest: list[int] = [0]  # For each frame, when the newest message up to it was enqueued.
     floor = 0
     for frame in frames:
         made = made_ms[crc_of(frame)]

@@ -1,8 +1,8 @@
-"""Virtual time, processes that may pause or die, and links between them.
+"""Virtual time, processes that can pause or die, and the links between them.
 
-Owns the order of everything that happens: one heap, one seeded generator, so the same seed gives the same trace. It must not
-know what is said on the links. A link keeps its messages in order, as TCP does; across links anything may overtake anything,
-and what was sent on a link that one end has given up may still arrive at the other, long after the next link was made.
+One heap and one seeded generator order all events, so the same seed gives the same trace. This module must not interpret
+messages. Like TCP, a link delivers its messages in order. There is no order across links: a message on a link that one end has
+closed may still arrive long after the next link was opened.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Any
 import msgpack
 
 WALL_MS = 100_000_000
-"""What wall clocks say when a story begins."""
+"""The wall clock time at the start of a run."""
 
 
 class Process:
-    """Something that can be paused or killed. Subclasses say what to do with messages and lost links."""
+    """A process that can be paused or killed. Subclasses handle messages and closed links."""
 
     def __init__(self, world: Clockwork, name: str) -> None:
         self.world, self.name = world, name
@@ -36,7 +36,7 @@ class Process:
         raise NotImplementedError
 
     def kill(self) -> None:
-        """It is gone at once: what it had in memory, and some of what it had sent."""
+        """Kill the process immediately, losing its memory and some of its messages in flight."""
         self.world.note("kill", self.name)
         self.alive = False
         for link in list(self.links):
@@ -44,7 +44,7 @@ class Process:
         self.links.clear()
 
     def resume(self) -> None:
-        """After a pause, everything that came meanwhile is handled at once, in order."""
+        """Resume after a pause, and handle all queued events immediately and in order."""
         self.world.note("resume", self.name)
         self.paused = False
         held, self.held = self.held, []
@@ -53,7 +53,7 @@ class Process:
 
 
 class Clockwork:
-    """The scheduler: `at` plans an action of a process, `run_until` lets time pass."""
+    """The scheduler. `at` schedules an action for a process, and `run_until` advances time."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -64,18 +64,18 @@ class Clockwork:
         self._heap: list[tuple[int, int, Process | None, Callable[..., None], tuple[Any, ...]]] = []
         self._count = 0
         self.delay_max = 8
-        self.wrong_ms: dict[str, int] = {}  # by how much the wall clocks of machines are wrong
-        self.covered: Counter[str] = Counter()  # what happened, by its name: for those who ask whether the net is wide enough
+        self.wrong_ms: dict[str, int] = {}  # machine -> wall clock offset
+        self.covered: Counter[str] = Counter()  # Event counts by name, for coverage checks.
 
     def note(self, *words: Any) -> None:
-        """One line of the trace."""
+        """Add a line to the trace."""
         line = f"{self.now} " + " ".join(map(str, words))
         self._digest.update(line.encode() + b"\n")
         if self.keep_trace:
             self.trace.append(line)
 
     def count(self, what: str, times: int = 1) -> None:
-        """It has happened once more, or so many times more."""
+        """Add `times` to the coverage counter `what`."""
         self.covered[what] += times
 
     def fingerprint(self) -> str:
@@ -83,24 +83,24 @@ class Clockwork:
         return self._digest.hexdigest()
 
     def at(self, delay: int, process: Process | None, action: Callable[..., None], *arguments: Any) -> None:
-        """Do it in `delay` ms, if the process is still alive then."""
+        """Schedule `action` in `delay` ms. It runs only if the process is still alive then."""
         self._count += 1
         heapq.heappush(self._heap, (self.now + delay, self._count, process, action, arguments))
 
     def boot_us(self) -> int:
-        """How long the machines have been up: the clock that never jumps."""
+        """The machines' uptime in µs. This clock never jumps."""
         return 1000 * self.now
 
     def wall_us(self, machine: str) -> int:
-        """What the wall clock of a store's machine says."""
+        """Return the wall clock time of a store's machine in µs."""
         return 1000 * (self.now + WALL_MS + self.wrong_ms.get(machine, 0))
 
     def delay(self) -> int:
-        """How long a message travels: mostly short, sometimes long."""
+        """Return a random message latency in ms: usually short, sometimes long."""
         return self.rng.randrange(1, self.delay_max) if self.rng.random() < 0.95 else self.rng.randrange(1, 12 * self.delay_max)
 
     def run_until(self, time: int, done: Callable[[], bool] | None = None) -> None:
-        """Let time pass until `time`, or until `done`."""
+        """Advance to `time`, or until `done` returns true."""
         while self._heap and self._heap[0][0] <= time:
             self.now, _, process, action, arguments = heapq.heappop(self._heap)
             if process is not None:
@@ -116,17 +116,17 @@ class Clockwork:
 
 
 class Link:
-    """A connection: messages of each direction arrive in order, until it is closed or cut."""
+    """A connection that delivers the messages of each direction in order, until it is closed or cut."""
 
     def __init__(self, world: Clockwork, connector: Process, acceptor: Process) -> None:
         self.world = world
         self.ends = (connector, acceptor)
-        self.info: Any = None  # what the acceptor said of itself when the link was made
+        self.info: Any = None  # The greeting that the accepting end sent when the link was opened.
         self.closed = [False, False]
         self._last = [0, 0]
         self._dead_from: list[int | None] = [None, None]
-        self._put_off = [0, 0]  # how many messages to an end were late, and come now
-        self._late_until = [0, 0]  # until when nothing arrives at an end, and then everything at once
+        self._put_off = [0, 0]  # Per end, the number of delayed messages that are now being delivered.
+        self._late_until = [0, 0]  # Per end, the time until which delivery is held back.
         self.replies: dict[int, Callable[[Any], None]] = {}
         self._ids = 0
         connector.links.append(self)
@@ -136,11 +136,11 @@ class Link:
         return 0 if process is self.ends[0] else 1
 
     def is_closed(self, process: Process) -> bool:
-        """Whether `process` knows that the link is over."""
+        """Return whether `process` knows that the link is closed."""
         return self.closed[self._side(process)]
 
     def send(self, sender: Process, message: list[Any]) -> None:
-        """Send a message; it is packed and unpacked on its way, so nothing is shared."""
+        """Send a message. It is serialised in transit, so the two ends share no objects."""
         side = self._side(sender)
         if self.closed[side]:
             return
@@ -150,7 +150,7 @@ class Link:
         self.world.at(due - self.world.now, self.ends[1 - side], self._deliver, 1 - side, packed)
 
     def request(self, sender: Process, say: int, *items: Any, then: Callable[[Any], None]) -> None:
-        """Ask; `then` is called with [code, value], or with None when the link is lost first."""
+        """Send a request. `then` is called with [code, value], or with None if the link is lost first."""
         if self.is_closed(sender):
             self.world.at(0, sender, then, None)
             return
@@ -161,7 +161,7 @@ class Link:
     def _deliver(self, side: int, packed: bytes, was_late: bool = False) -> None:
         self._put_off[side] -= was_late
         late = max(self._late_until[side] - self.world.now, 0)
-        if late or (self._put_off[side] and not was_late):  # none overtakes those that were late
+        if late or (self._put_off[side] and not was_late):  # No message may overtake the delayed ones.
             self._put_off[side] += 1
             self.world.at(late, self.ends[side], self._deliver, side, packed, True)
             return
@@ -177,7 +177,7 @@ class Link:
         self.ends[side].on_message(self, message)
 
     def close(self, closer: Process) -> None:
-        """Closed by one end: what it had sent still arrives, then the other end learns of it."""
+        """Close the link from one end. Its sent messages still arrive, and then the other end is notified."""
         side = self._side(closer)
         if self.closed[side]:
             return
@@ -186,7 +186,7 @@ class Link:
         self._learn(side)
 
     def cut(self, by: Process | None = None) -> None:
-        """The network (or a death) cuts it: each end loses what was under way from some moment on, and learns of it later."""
+        """Break the link, as a network fault or a crash does. Each end loses some messages in flight and is notified later."""
         self.world.note("cut", self.ends[0].name, self.ends[1].name)
         for side in (0, 1):
             dead_from = self._dead_from[side]
@@ -196,7 +196,8 @@ class Link:
                 self.world.at(self.world.rng.randrange(0, 30), self.ends[side], self._learn, side)
 
     def leave_half_open(self) -> None:
-        """The connector loses it and makes another one; the acceptor reads on: what was sent arrives late, all at once."""
+        """Close only the connecting end, which then reconnects. The accepting end receives the sent messages late, all at
+        once."""
         late = self.world.now + self.world.rng.randrange(10, 250)
         self.world.note("half open", self.ends[0].name, self.ends[1].name, late)
         self._late_until[1], self._dead_from[0] = late, self.world.now
@@ -204,7 +205,7 @@ class Link:
         self._learn(0)
 
     def stall(self, side: int, until: int) -> None:
-        """One way is cut: what is sent to that end arrives when it is mended."""
+        """Hold back all messages to the end `side` until the time `until`."""
         self.world.note("stall", self.ends[1 - side].name, "to", self.ends[side].name, until)
         self._late_until[side] = max(until, self._late_until[side])
 

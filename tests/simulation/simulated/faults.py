@@ -1,7 +1,7 @@
-"""What can befall a story's processes, disks, network and register, and what operators do meanwhile.
+"""The faults of a seeded run (processes, disks, network and register), and concurrent operator actions.
 
-Owns how each fault is done. Faults stay within what the promises cover: in every range that is declared, or is being
-declared, at least one store has lost nothing that it synced.
+Faults stay within the fault model: in every range that is declared or being declared, at least one store has lost no synced
+data.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CLOCK_RIGHT_AGAIN_MS = 250
 
 
 class Faults(Clockwork):
-    """A world in which things go wrong. `dice` are those of the present step."""
+    """A simulation with fault injection. `dice` is the random generator of the current step."""
 
     register: Register
     stores: dict[str, StoreProcess]
@@ -39,7 +39,7 @@ class Faults(Clockwork):
     calm: bool
     rude: float
 
-    # ------------------------------------------------------------------ what a story can do
+    # ------------------------------------------------------------------ run interface and helpers
 
     def start_store(self, name: str) -> None:
         raise NotImplementedError
@@ -58,16 +58,16 @@ class Faults(Clockwork):
 
     @property
     def owners(self) -> list[SessionProcess]:
-        """The processes that have the partition, or believe so, or are taking it."""
+        """Return the processes that own the partition, believe that they do, or are taking it over."""
         return [session for session in self.sessions if session.alive and session.machine is not None]
 
     @property
     def spares(self) -> list[SessionProcess]:
-        """The processes that own nothing."""
+        """Return the processes that own no partition."""
         return [session for session in self.sessions if session.alive and session.machine is None and not session.paused]
 
     def let_old_ones_go(self) -> None:
-        """An owner's policy lets frames go that are committed."""
+        """Make an owner's retention policy expire committed frames."""
         owner = self._pick([one for one in self.owners if one.open and not one.paused])
         if owner is not None and owner.log.committed:
             upto = self.dice.randrange(1, owner.log.committed + 1)
@@ -88,13 +88,13 @@ class Faults(Clockwork):
             self.dice.choice(links).cut()
 
     def half_open_link(self) -> None:
-        """The connector loses a connection and makes a new one; what it had sent on the old one arrives later."""
+        """Make the connecting end lose a connection and reconnect. Its messages on the old connection arrive later."""
         links = [link for one in [*self.owners, *self.clients] for link in one.links if link.ends[0] is one]
         if links:
             self.dice.choice(links).leave_half_open()
 
     def half_open_joiner(self, tries: int = 200) -> None:
-        """As above, with what is sent to a store that is being taken in."""
+        """Like `half_open_link`, on the connection to a joining store."""
         for owner in self.owners:
             if owner.log is not None and owner.log._change is not None and not owner.paused:
                 links = [link for link in owner.links if link.ends[0] is owner and link.info.key in owner.log._change.fresh]
@@ -106,7 +106,7 @@ class Faults(Clockwork):
             self.again(1, self.half_open_joiner, tries - 1)
 
     def stall_a_link(self) -> None:
-        """One way of a connection is cut for a while; then it goes on, or it was lost."""
+        """Block one direction of a connection for a while. Afterwards the connection resumes or is lost."""
         links = [link for one in [*self.owners, *self.clients] for link in one.links]
         if links:
             link = self.dice.choice(links)
@@ -126,7 +126,7 @@ class Faults(Clockwork):
             self._later(20, 300, self.cut_off.discard, (process.name, name))
 
     def flap_a_client(self) -> None:
-        """Its network is there for a moment and then not, again and again."""
+        """Disconnect and reconnect a client repeatedly."""
         client = self._pick([client for client in self.clients if client.alive])
         if client is not None:
             when = 0
@@ -143,7 +143,7 @@ class Faults(Clockwork):
                 self.weather.down(client)
 
     def silence_a_client(self) -> None:
-        """Connected, and nothing comes back: what was sent arrives later, or never."""
+        """Keep a client connected but without responses. Its messages arrive late or never."""
         client = self._pick([client for client in self.clients if client.alive])
         if client is not None:
             until = self.now + self.dice.randrange(50, 700)
@@ -163,7 +163,7 @@ class Faults(Clockwork):
     # ------------------------------------------------------------------ disks
 
     def crash_a_store(self, name: str = "", torn: float = 0.4) -> None:
-        """It loses what it had not synced, but for a part that was written anyway; a torn end raises the incarnation."""
+        """Crash a store, which loses some or all unsynced data. A torn tail raises its incarnation."""
         store = self.stores[name or self.dice.choice(list(self.stores))]
         if not store.alive:
             return
@@ -175,7 +175,7 @@ class Faults(Clockwork):
         self._later(5, 200, self.start_store, store.name)
 
     def crash_a_busy_store(self, tries: int = 60) -> None:
-        """As above, at the moment when there is something to lose: it has taken frames or fences that it has not synced."""
+        """Like `crash_a_store`, at a moment when the store has unsynced frames or fences."""
         busy = [store for store in self.stores.values() if store.alive and store.unsynced]
         if busy:
             self.crash_a_store(self.dice.choice(busy).name)
@@ -183,7 +183,7 @@ class Faults(Clockwork):
             self.again(1, self.crash_a_busy_store, tries - 1)
 
     def crash_the_source(self, tries: int = 300) -> None:
-        """The store whose tail a new owner has chosen dies before that tail is committed."""
+        """Crash the store whose tail a new owner has chosen, before that tail is committed."""
         for owner in self.owners:
             machine = owner.machine
             if (
@@ -206,9 +206,9 @@ class Faults(Clockwork):
             self.crash_a_store(name, torn)
 
     def tear_all_stores(self) -> None:
-        """A power cut: the ends of all journals are torn. Nothing that was synced is lost, and no store can tell that."""
+        """Simulate a power cut that tears every journal's tail. No synced data is lost, but no store can be certain of that."""
         if not all(self.disks[member.name].uuid == member.store for members in self._ranges() for member in members):
-            return  # one was emptied: with nobody certain left, the others would wait for it for ever
+            return  # A store was wiped. With no certain store left, the others would wait for it forever.
         for store in self.stores.values():
             if store.alive:
                 store.kill()
@@ -217,13 +217,13 @@ class Faults(Clockwork):
                 self._later(5, 200, self.start_store, store.name)
 
     def fail_a_sync(self) -> None:
-        """The next `fdatasync` of a store fails: its process ends (``sync_failed``)."""
+        """Make a store's next `fdatasync` fail, so that its process exits (``sync_failed``)."""
         store = self._pick([store for store in self.stores.values() if store.alive])
         if store is not None:
             store.sync_fails = True
 
     def sync_failed(self, store: StoreProcess) -> None:
-        """Never again: the kernel has marked the pages clean. What was to be synced may be on the disk, in part."""
+        """Crash the store, because the kernel marked the pages clean and a retry is unsafe. Part of the data may be on disk."""
         self.note("fsync failed", store.name)
         self.count("disk: fsync failed")
         store.kill()
@@ -231,7 +231,7 @@ class Faults(Clockwork):
         self.at(self.rng.randrange(5, 200), None, self.start_store, store.name)
 
     def fill_a_disk(self) -> None:
-        """No room: the store serves reads and takes nothing, until somebody frees some and it begins anew."""
+        """Fill a store's disk. The store serves reads but refuses writes, until space is freed and it restarts."""
         store = self._pick([store for store in self.stores.values() if store.alive and not store.fills_up])
         if store is not None:
             store.fills_up = True
@@ -248,12 +248,12 @@ class Faults(Clockwork):
         self.stores[self.dice.choice(list(self.stores))].sync_ms = self.dice.choice((30, 80, 300))
 
     def damage_a_store(self) -> None:
-        """The end of its journal is damaged: it loses entries that it had synced and said yes to, and knows that it did."""
+        """Damage the tail of a store's journal. The store loses synced, confirmed entries and detects the loss."""
         name = self.dice.choice(list(self.stores))
         self._damage(name, len(self.disks[name].entries) - self.dice.randrange(1, 8))
 
     def damage_what_superseded(self) -> None:
-        """As `damage_a_store`, from a frame on that had superseded another one: that one stands again."""
+        """Like `damage_a_store`, starting at a frame that superseded another, so that the superseded frame reappears."""
         found = {name: at for name, disk in self.disks.items() if (at := _superseding(disk)) >= 0}
         if found:
             name = self.dice.choice(list(found))
@@ -269,7 +269,7 @@ class Faults(Clockwork):
             self._later(5, 100, self.start_store, name)
 
     def empty_a_store(self) -> None:
-        """An empty directory under an old name: another store."""
+        """Wipe a store's directory, so that a new store appears under the old name."""
         name = self.dice.choice(list(self.stores))
         if self.stores[name].alive and self.may_damage(name) and self.register.may_lose(name):
             self.stores[name].kill()
@@ -284,13 +284,13 @@ class Faults(Clockwork):
         disk.entries.append(INCARNATION)
 
     def may_damage(self, name: str) -> bool:
-        """Whether in every range that is declared, or is being declared, another member has lost nothing (G2)."""
+        """Return whether every range that is declared or being declared has another replica without data loss (G2)."""
         if self.register.value is None:
             return False
         return all(any(m.name != name and self._is_intact(m) for m in members) for members in self._ranges())
 
     def _ranges(self) -> list[Any]:
-        """The members of each range that is declared, or is being declared."""
+        """Return the replicas of each range that is declared or being declared."""
         records = [self.register.value, *self.register.asked]
         logs = [session.log for session in self.owners if session.log is not None]
         ranges = [one.members for record in [*records, *(log.record for log in logs)] if record for one in record.ranges]
@@ -311,12 +311,12 @@ class Faults(Clockwork):
             self._later(5, 150, self.restart_session, process.session)
 
     def restart_session(self, session: str) -> None:
-        """What Ray does: a process that ended is started again, as a spare."""
+        """Restart an exited SessionActor as a spare, as Ray does."""
         if not self.newest(session).alive:
             self.start_session(session)
 
     def crash_a_busy_owner(self, tries: int = 60) -> None:
-        """An owner dies while frames that it has sent are on some stores only."""
+        """Crash an owner while its frames have reached only some stores."""
         busy = [one for one in self.owners if one.log is not None and one.log.last_index > one.log.committed]
         if busy:
             self._crash_session(self.dice.choice(busy))
@@ -324,11 +324,11 @@ class Faults(Clockwork):
             self.again(1, self.crash_a_busy_owner, tries - 1)
 
     def pause_an_owner(self) -> None:
-        """A process that stands still while another one takes its place: it wakes up and believes that it still owns it."""
+        """Pause an owner so that it is replaced. It resumes believing that it still owns the partition."""
         self._pause(self._pick([one for one in self.owners if not one.paused]), 100, 600)
 
     def pause_a_changing_owner(self, tries: int = 200) -> None:
-        """As above, in the middle of a change of the ensemble."""
+        """Like `pause_an_owner`, in the middle of an ensemble change."""
         changing = [one for one in self.owners if not one.paused and one.log is not None and one.log._change is not None]
         if changing:
             self.count("fault: an owner stood still in a change")
@@ -344,7 +344,7 @@ class Faults(Clockwork):
 
     @staticmethod
     def wake(process: Process) -> None:
-        """It goes on, if it stood still."""
+        """Resume the process if it is paused."""
         if process.alive and process.paused:
             process.resume()
 
@@ -352,7 +352,7 @@ class Faults(Clockwork):
         self._pause(self._pick([store for store in self.stores.values() if store.alive and not store.paused]), 20, 400)
 
     def pause_a_filling_store(self, tries: int = 300) -> None:
-        """A store stands still while older frames are copied to it, until it is replaced; then it is needed again."""
+        """Pause a store during its backfill until it is replaced, and then make it needed again."""
         for owner in self.owners:
             link = owner.connections.get(owner.log._filling) if owner.log is not None else None
             if link is not None and not self.stores[link.info.name].paused:
@@ -374,7 +374,7 @@ class Faults(Clockwork):
         self.crash_a_store(name, torn=0)
 
     def two_of_one_name(self) -> None:
-        """Ray believes that a process that only stands still is dead, and starts another one of its name."""
+        """Start a second process with the name of a paused one, as Ray does when it wrongly declares a process dead."""
         process = self._pick([one for one in self.owners if not one.paused])
         if process is not None and len(self.sessions) < PROCESSES_MAX:
             self._pause(process, 100, 600)
@@ -397,8 +397,11 @@ class Faults(Clockwork):
             self._crash_session(session)
 
     def zombie_dance(self) -> None:
-        """The worst that pauses can do: an owner stands still, another one takes over and stands still as soon as it
-        has, all stores crash, the first one wakes up, and then the second."""
+        """Run the worst-case pause scenario.
+
+        An owner is paused. Its successor is paused right after the takeover. All stores crash. Then the first owner resumes,
+        followed by the second.
+        """
         first = [one for one in self.owners if one.open and not one.paused]
         if not first or len(self.sessions) >= PROCESSES_MAX:
             return
@@ -424,7 +427,7 @@ class Faults(Clockwork):
             self.wake(first)
 
     def jump_a_clock(self) -> None:
-        """The wall clock of a store's machine, or of all of them, is wrong: for a moment, or from now on."""
+        """Offset the wall clock of one store's machine or of all machines, briefly or permanently."""
         machines = self.dice.choice(([self.dice.choice(list(self.stores))], list(self.stores)))
         by_ms = self.dice.choice((-50_000, -300, 300, 3_600_000))
         for machine in machines:
@@ -448,14 +451,14 @@ class Faults(Clockwork):
             self._later(50, 500, self.register.cut_off.discard, process.name)
 
     def order_another_writer(self) -> None:
-        """A second Supervisor, which is wrong: a spare is told to take a partition whose owner is well."""
+        """Order a spare to take over from a healthy owner, as a second, mistaken Supervisor would."""
         spare = self._pick(self.spares)
         if spare is not None:
             self.note("wrong order", spare.name)
             spare.take()
 
     def order_rudely(self, tries: int = 60) -> None:
-        """As above, while frames are queued in front of slow disks, and no spare cares whether stores hear the owner."""
+        """Like `order_another_writer`, while frames are queued for slow disks and spares skip the owner's liveness check."""
         busy = [one for one in self.owners if one.log is not None and one.log.last_index > one.log.committed]
         spare = self._pick(self.spares)
         if busy and spare is not None:
@@ -489,14 +492,14 @@ class Faults(Clockwork):
             spare.take()
 
     def move_the_partition(self) -> None:
-        """An operator moves it: a spare is told, and the owner's process ends at about the same time."""
+        """Move the partition as an operator would: order a spare to take over, and stop the owner at about the same time."""
         owner, spare = self._pick(self.owners), self._pick(self.spares)
         if owner is not None and spare is not None:
             self._later(0, 30, spare.take)
             self._later(0, 30, self._crash_session, owner)
 
     def take_out_a_store(self) -> None:
-        """An operator stops a store, for so long that it is replaced; then it is brought back."""
+        """Stop a store for long enough that it is replaced, and then restart it."""
         store = self._pick([store for store in self.stores.values() if store.alive])
         if store is not None and sum(one.alive for one in self.stores.values()) > len(self.stores) - 2:
             store.kill()
@@ -504,7 +507,7 @@ class Faults(Clockwork):
             self._later(200, 700, self.start_store, store.name)
 
     def change_copies(self) -> None:
-        """An operator wants more copies, or fewer. Each process hears of it in its own time."""
+        """Change the desired number of copies. Each process learns of the change at a different time."""
         least = self.dice.choice((2, 3))
         self.wish = self.wish._replace(min_copies=least, copies=self.dice.randrange(least, len(self.stores) + 1))
         for session in self.sessions:
@@ -513,7 +516,7 @@ class Faults(Clockwork):
     # ------------------------------------------------------------------
 
     def again(self, delay: int, action: Any, *arguments: Any) -> None:
-        """Try in `delay` ms whether the moment has come, with the same dice, while faults last."""
+        """Retry `action` in `delay` ms with the same random generator, unless the fault phase is over."""
         dice = self.dice
 
         def later() -> None:
@@ -525,11 +528,11 @@ class Faults(Clockwork):
 
 
 def _superseding(disk: Disk) -> int:
-    """Where the first frame of a journal lies that superseded another one; -1 if none does."""
+    """Return the position of the journal's first frame that superseded another, or -1 if there is none."""
     seen: dict[bytes, Any] = {}
     for at, entry in enumerate(disk.entries):
         if isinstance(entry, bytes):
-            head = entry[64:] if entry[6] == 32 else entry  # of a thin frame
+            head = entry[64:] if entry[6] == 32 else entry  # A compacted frame has the original header after its own.
             if seen.setdefault(head[28:36], head[60:64]) != head[60:64]:
                 return at
     return -1

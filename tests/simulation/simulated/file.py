@@ -1,6 +1,6 @@
-"""A client's outbox file: what ``client.outbox_file`` keeps, without SQLite.
+"""A simulated outbox file, which holds the same data as ``client.outbox_file`` without SQLite.
 
-Owns what survives the client's process. A commit is applied whole or not at all, some time after it was begun.
+It survives the client's process. A commit is applied atomically, some time after it starts.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from trilogue.client.commits import Commit, LaneRow, NumberRow, Stored, StoredRu
 
 
 class OutboxFile:
-    """The file. `cursors` holds how far each session was read, as a reader keeps it in the same file."""
+    """An outbox file. `cursors` holds each session's read position, which readers keep in the same file."""
 
     def __init__(self, outbox_id: str) -> None:
         self.outbox_id = outbox_id
@@ -19,7 +19,7 @@ class OutboxFile:
         self.cursors: dict[str, int] = {}
 
     def load(self) -> Stored:
-        """All that it holds."""
+        """Return the file's contents."""
         batches = [
             (number, [[*run[:4], list(run[4]), list(run[5]), *map(list, run[6:])] for run in runs])
             for number, runs in self.batches.items()

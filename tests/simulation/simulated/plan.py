@@ -1,6 +1,6 @@
-"""What is going to happen in a story, drawn beforehand: so that a part of it can be left out and the rest stays what it was.
+"""The plan of a seeded run. It is drawn in advance, so that steps can be removed without changing the others.
 
-Owns the steps and their own small dice. It must not know how a step is carried out (``story``, ``faults``).
+Each step has its own random generator. This module must not know how steps are executed (see ``story`` and ``faults``).
 """
 
 from __future__ import annotations
@@ -67,13 +67,13 @@ PROFILES: dict[str, dict[str, int]] = {
     },
     "readers": {"cut_a_link": 4, "crash_a_client": 4, "order_another_writer": 1, "crash_an_owner": 2, "half_open_link": 2},
 }  # fmt: skip
-"""What a story is mostly about: how often each fault is chosen."""
+"""The profiles: each gives the relative weight of every fault."""
 
 FAULTS = sorted({fault for weights in PROFILES.values() for fault in weights})
 
 
 class Step(NamedTuple):
-    """At `when`, do `what`, with dice of its own. `who` is the client that does it; empty for a fault."""
+    """Do `what` at the time `when`, with the step's own random seed. `who` is the acting client, or empty for a fault."""
 
     number: int
     when: int
@@ -86,7 +86,7 @@ class Step(NamedTuple):
 
 
 def make_plan(seed: int, profile: str, clients: list[str]) -> list[Step]:
-    """All steps, in the order of their numbers: first what the clients do, then the faults."""
+    """Return all steps in numeric order: first the clients' actions, then the faults."""
     rng = random.Random(f"plan {seed} {profile}")
     drawn: list[tuple[int, str, str]] = []
     for client in clients:

@@ -1,7 +1,7 @@
-"""The register as writers see it: an atomic value whose requests and replies are late, lost or repeated.
+"""The register as writers see it: an atomic versioned value whose requests and responses are delayed, lost or duplicated.
 
-Owns the record and its version. The rounds of its acceptors are simulated on their own (``test_register_simulation``); what a
-writer must bear is here: a compare-and-set that is applied after its asker has died, or whose reply never comes.
+The acceptors' rounds are simulated separately (``test_register_simulation``). This model covers the cases that a writer must
+tolerate: a compare-and-set that is applied after its caller has died, or whose response never arrives.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ Then = Callable[[int, Any], None]
 
 
 class Register:
-    """One value. `cut_off` names the processes that cannot reach it now."""
+    """One atomic value. `cut_off` names the processes that currently cannot reach it."""
 
     def __init__(self, world: Clockwork) -> None:
         self.world = world
         self.version = 0
         self.value: Any = None
         self.history: list[Any] = []
-        self.asked: list[Any] = []  # what may still be put into force
+        self.asked: list[Any] = []  # Pending writes that may still take effect.
         self.cut_off: set[str] = set()
         self.stalled_until = 0
         self.when_set: Callable[[Any], None] = lambda _: None
 
     def may_lose(self, _store: str) -> bool:
-        """Whether it survives when this store's directory is emptied."""
+        """Return whether the register survives the wiping of this store's directory."""
         return True
 
     def read(self, process: Process, then: Then) -> None:
-        """`then(version, value)` some time later, however often it has to be asked."""
+        """Read the value, retrying as often as needed, and then call `then(version, value)`."""
         self._ask(process, lambda: (self.version, self.value), then)
 
     def compare_and_set(self, process: Process, version: int, value: Any, then: Callable[[int, str], None]) -> None:
-        """`then(new version, "")` when it is in force, `then(version, why)` when another one is; no answer is never "no"."""
+        """Call `then(new version, "")` on success, or `then(version, why)` on a conflict. A timeout never counts as failure."""
 
         self.asked.append(value)
 
@@ -47,7 +47,7 @@ class Register:
                 before = self.value
                 self.version, self.value = version + 1, value
                 self.history.append(value)
-                self.asked.clear()  # none of them names this version
+                self.asked.clear()  # No pending write expects the new version.
                 self._count(before, value)
                 self.when_set(value)
                 self.world.note("register", self.version, process.name, value.epoch, [r.first for r in value.ranges])
@@ -64,7 +64,7 @@ class Register:
         self._ask(process, attempt, settled)
 
     def _ask(self, process: Process, action: Callable[[], tuple[int, Any]], then: Then) -> None:
-        """A request travels, perhaps twice; its reply travels, perhaps not; the asker asks again when it is overdue."""
+        """Send a request that may be duplicated and whose response may be lost. Retry after a timeout."""
         world, rng = self.world, self.world.rng
         answered = [False]
 

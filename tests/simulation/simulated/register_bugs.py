@@ -1,7 +1,7 @@
-"""Bugs to plant into the register: each takes one rule out of it, and the simulation must notice.
+"""Planted bugs for the register. Each removes one rule, and the simulation must detect it.
 
-Owns, for each bug, what is replaced, and within how many schedules the judge alone must notice: the register's own invariants
-are taken out. The first six are those of the register's model (`register_model.py`), under their names there.
+Each bug specifies its patches, and the number of schedules within which the checker must detect it while the register's
+invariants are disabled. The first six come from the register's model (`register_model.py`) and keep their names.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from trilogue.actors.protocol.register.votes import Ballot, Ballots, Cell, Vote
 
 
 class RegisterBug(NamedTuple):
-    """`patches` are put in place; an anomaly must show within the first `seeds` seeds."""
+    """A set of `patches` that must cause an anomaly within the first `seeds` seeds."""
 
     what: str
     patches: list[tuple[Any, str, Any]]
@@ -85,7 +85,7 @@ REGISTER_BUGS = {**REGISTER_MODEL, **REGISTER_OWN}
 
 
 def plant_in_register(name: str, put: Callable[[Any, str, Any], None]) -> None:
-    """Put the bug in place, and take the register's own invariants out."""
+    """Plant the bug and disable the register's invariants."""
     for module in (votes, charters, proposals):
         put(module, "require", lambda *_: None)
     for owner, attribute, replacement in REGISTER_BUGS[name].patches:
@@ -93,7 +93,7 @@ def plant_in_register(name: str, put: Callable[[Any, str, Any], None]) -> None:
 
 
 def first_register_anomaly(name: str) -> tuple[int, str]:
-    """How many schedules it took until one showed the planted bug, and what was wrong then; (0, "") if none did."""
+    """Return the number of schedules needed to detect the planted bug and the anomaly, or (0, "") if none detects it."""
     for seed in range(REGISTER_BUGS[name].seeds):
         if found := World(seed).play():
             return seed + 1, found[0]

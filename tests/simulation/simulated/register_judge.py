@@ -1,7 +1,7 @@
-"""Judges what befell a register, from raw facts: who accepted what, and what each operation was told.
+"""Check a register's history from raw facts: the values that acceptors accepted, and each operation's result.
 
-Shares no code with what it judges: ballots, values and charters reach it as plain tuples and bytes, and it counts its own
-majorities.
+It shares no code with the product. Ballots, values and voter sets arrive as plain tuples and bytes, and it counts majorities
+itself.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ NEXT = "charter"
 
 
 class Judge:
-    """Notes facts in the order in which they happen; `anomalies` says what cannot be: its kind, then the case."""
+    """Records facts in time order. Each entry of `anomalies` is a violation: its kind, followed by the details."""
 
     def __init__(self, founders: set[str]) -> None:
         self.anomalies: list[str] = []
@@ -25,7 +25,7 @@ class Judge:
         self.moves = self.done = self.refused = self.reads = 0
 
     def accepted(self, acceptor: str, number: int, key: str, ballot: Any, value: tuple[int, bytes, bool]) -> None:
-        """An acceptor said yes."""
+        """Record that an acceptor accepted a value."""
         known, who = self.votes.setdefault((number, key, ballot), (value, set()))
         if known != value:
             self.anomalies.append(f"two values: one ballot {ballot}, two values of {key}: {known} and {value}")
@@ -49,7 +49,7 @@ class Judge:
             self.charters[following] = set(acceptors.values())
 
     def top(self, name: str) -> int:
-        """The newest version in force: whoever asks from now on must not hear of an older one."""
+        """Return the newest chosen version. No operation that starts later may observe an older one."""
         return max(self.chosen.get(name, {0: b""}))
 
     def _is_there(self, what: str, name: str, version: int, data: bytes | None, floor: int) -> None:
@@ -59,12 +59,12 @@ class Judge:
             self.anomalies.append(f"stale: {what} {version} of {name}, when {floor} had been in force before the question")
 
     def found(self, name: str, version: int, data: bytes | None, floor: int) -> None:
-        """A read was answered."""
+        """Check the result of a read."""
         self.reads += 1
         self._is_there("read", name, version, data, floor)
 
     def set(self, name: str, wanted: int, data: bytes, version: int) -> None:
-        """A compare-and-set was told that it is done."""
+        """Check a compare-and-set that reported success."""
         self.done += 1
         if version != wanted + 1 or self.chosen.get(name, {}).get(version) != data:
             self.anomalies.append(f"no majority: yes to version {version} of {name} without a majority")
@@ -72,7 +72,7 @@ class Judge:
     def not_in_force(
         self, name: str, wanted: int, own: bytes, version: int, data: bytes | None, tried: bool, floor: int
     ) -> None:
-        """A compare-and-set was told of another version; if not `tried`, that its own was never in force and never will be."""
+        """Check a compare-and-set that reported a conflict. Unless `tried`, its own value must never be chosen."""
         self.refused += 1
         if version == wanted:
             self.anomalies.append(f"refused: no to a change of version {wanted} of {name}, which is in force")
@@ -81,7 +81,7 @@ class Judge:
             self.said_never(own)
 
     def said_never(self, own: bytes) -> None:
-        """A compare-and-set was told that its own data was never in force, and never will be."""
+        """Record that a compare-and-set was promised that its own data was never chosen and never will be."""
         self.never.add(own)
         if any(own in versions.values() for versions in self.chosen.values()):
             self.anomalies.append(f"denied: {own!r} was reported as never done, and had been there")

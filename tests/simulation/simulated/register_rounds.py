@@ -1,8 +1,9 @@
-"""The register as it is: the product's proposals and votes, with acceptors that live in the simulated stores.
+"""A register that runs the product's real proposals and votes, with acceptors in the simulated stores.
 
-Owns how asks and votes travel, and the account of what is in force: a value that a majority of the charter accepted under one
-ballot. An acceptor's cells are durable at once (`register.db` is synced by itself), and go with an emptied directory: the new
-store has another acceptor. The charter never moves here (``register_world`` moves it), so at most one of its stores is emptied.
+This module delivers requests and votes, and tracks the chosen value: one that a majority of the voter set accepted under one
+ballot. An acceptor's cells are durable immediately (`register.db` is synced separately). They are lost with a wiped directory,
+because the new store has a new acceptor. The voter set never changes here (see ``register_world``), so at most one voter is
+wiped.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ BACK_OFF_MS = 25
 
 
 class RoundsRegister(Register):
-    """Asked in the same way as the atomic one."""
+    """A CASPaxos register with the same interface as the atomic `Register`."""
 
     def __init__(self, world: Any) -> None:
         super().__init__(world)
@@ -57,11 +58,11 @@ class RoundsRegister(Register):
         Round(self, process, proposals.CompareAndSet(version, encode_record(value)), settled).begin()
 
     def ballots_of(self, process: Process) -> votes.Ballots:
-        """Unique per process start."""
+        """Return the process's ballot source, which is unique per incarnation."""
         return self._ballots.setdefault(process.name, votes.Ballots(process.name))
 
     def vote(self, name: str, ask: Any) -> votes.Vote | None:
-        """What the acceptor in a store says; None: it is not one of the charter's, or does not run."""
+        """Return the vote of a store's acceptor, or None if it is not a voter or is not running."""
         disk, store = self.world.disks[name], self.world.stores[name]
         if not store.alive or not charters.takes_part(self.charter, disk.uuid):
             return None
@@ -90,7 +91,7 @@ class RoundsRegister(Register):
 
 
 class Round:
-    """One operation of one process: rounds until it has an outcome, or its process is gone."""
+    """One operation of one process. It runs rounds until it has an outcome or the process dies."""
 
     def __init__(self, register: RoundsRegister, process: Process, operation: Any, then: Callable[[Any], None]) -> None:
         self.register, self.process, self.then = register, process, then
@@ -102,7 +103,7 @@ class Round:
         self._ask = 0
 
     def begin(self) -> None:
-        """A round, and another one if it comes to nothing."""
+        """Start a round, and retry if it fails."""
         self._run(self.proposal.start())
 
     def _run(self, effects: list[Any]) -> None:

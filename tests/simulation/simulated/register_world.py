@@ -1,7 +1,7 @@
-"""A register under faults, from one seed: the product's own votes and proposals, and a network that loses, delays and repeats.
+"""A seeded simulation of the register: the product's votes and proposals on a network that drops, delays and duplicates.
 
-Owns the schedule: acceptors (what they keep is durable at once, a directory may be emptied), processes with one operation each,
-moves from charter to charter, and what becomes of every message. After the faults everything must come to an end.
+The schedule covers acceptors (immediately durable, but a directory may be wiped), processes with one operation each, voter set
+changes, and the fate of every message. All operations must complete once the faults stop.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MOVES_MAX = 3
 
 
 class Disk:
-    """What an acceptor keeps."""
+    """An acceptor's durable state."""
 
     def __init__(self, acceptor: str) -> None:
         self.id = acceptor
@@ -32,7 +32,7 @@ class Disk:
 
 
 class Process:
-    """One start of a process: its ballots, what it knows, and the operation under way."""
+    """One incarnation of a proposer: its ballots, its knowledge of the register and its current operation."""
 
     def __init__(self, name: str, founded: charters.Charter) -> None:
         self.charters = charters.Charters()
@@ -42,16 +42,16 @@ class Process:
         self.operation = 0
         self.proposal: Any = None
         self.key = ""
-        self.name = ""  # as the judge calls the key
+        self.name = ""  # The checker's name for the key.
         self.wanted = 0
         self.own = b""
         self.floor = 0
-        self.idle = True  # between rounds
-        self.asked: dict[str, int] = {}  # name -> ask, for what was not answered
+        self.idle = True  # True between rounds.
+        self.asked: dict[str, int] = {}  # acceptor name -> outstanding request
 
 
 class World:
-    """The world of one seed."""
+    """The simulation state for one seed."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -67,7 +67,7 @@ class World:
         self.processes = [self._process() for _ in range(3)]
 
     def play(self) -> list[str]:
-        """Faults, then calm: the anomalies."""
+        """Run a fault phase and then a fault-free phase, and return the anomalies."""
         try:
             for _ in range(STEPS):
                 self._step()
@@ -111,7 +111,7 @@ class World:
             self.disks[name] = Disk(f"{name}#2")
 
     def _deliver(self) -> None:
-        """One message, mostly a young one; in bad weather it may come again, or is lost."""
+        """Deliver one message, usually a recent one. During the fault phase it may be duplicated or dropped."""
         rng, net = self.rng, self.net
         at = rng.randrange(len(net)) if rng.random() < 0.5 or self.calm else max(0, len(net) - 1 - rng.randrange(4))
         message = net[at]
@@ -154,7 +154,7 @@ class World:
         self._run(process, process.proposal.start())
 
     def _overdue(self, process: Process) -> None:
-        """The process waits no longer: for those who are silent, or for any."""
+        """Time out the process's outstanding requests, either to unresponsive acceptors or to all."""
         if self.rng.random() < 0.3:
             self._run(process, process.proposal.start())
             return
@@ -211,7 +211,7 @@ class World:
     def _answer(self, process: Process, operation: int, ask: Any, name: str, vote: votes.Vote | None) -> None:
         if process not in self.processes or process.operation != operation or process.proposal is None:
             return
-        if vote is None:  # it does not know this charter, or is not in it
+        if vote is None:  # The acceptor does not know this voter set, or is not in it.
             self.net.append(("found", name, ask.charter))
         elif process.asked.get(name) == ask.ask:
             del process.asked[name]

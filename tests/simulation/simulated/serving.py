@@ -1,6 +1,6 @@
-"""What a SessionActor does for its clients: the product's `Sequencer` and `Subscriptions`, and the glue of their shells.
+"""The client-facing half of a simulated SessionActor: the product's `Sequencer` and `Subscriptions`, with glue code.
 
-Owns no rule of its own: what `session.actor`, `lookups`, `reads` and `readers` do with events and effects is done here without
+It has no rules of its own. It handles events and effects as `session.actor`, `lookups`, `reads` and `readers` do, without
 sockets.
 """
 
@@ -49,7 +49,7 @@ FULL_SOCKETS = 0.05
 
 
 class Serving(Process):
-    """The half of a SessionActor's process that clients see. The other half has `machine`, `log`, `connections` and `take`."""
+    """The client-facing half of a SessionActor process. The subclass provides `machine`, `log`, `connections` and `take`."""
 
     machine: Any
     log: Any
@@ -80,7 +80,7 @@ class Serving(Process):
         raise NotImplementedError
 
     def _ask(self, then: Any, say: int, *items: Any) -> None:
-        """Ask the stores one after the other; `then` gets the first value, or None."""
+        """Query the stores one at a time. Call `then` with the first value returned, or with None."""
         names = [key for key in (self.log.whole if self.log is not None else []) if key in self.connections]
 
         def ask_next(answer: Any = None) -> None:
@@ -100,7 +100,7 @@ class Serving(Process):
     # ------------------------------------------------------------------ clients
 
     def accept(self, link: Link) -> None:
-        """A client has connected."""
+        """Accept a client's connection."""
         if not link.is_closed(self):
             self.clients.append(link)
             self._greet(link)
@@ -175,7 +175,7 @@ class Serving(Process):
     # ------------------------------------------------------------------ reading
 
     def _want(self, sessions: list[str], then: Callable[[list[int] | None], None]) -> None:
-        """`then` with the last readable seq of each session, at once or when a store has told it; None: no store does."""
+        """Call `then` with each session's last readable seq, querying a store if needed, or with None if no store responds."""
         self._decide(Wanted(then, sessions))
 
     def _history(self, reply: Callable[..., None], session: str, after: int, limit: int, heads: list[int] | None) -> None:
@@ -198,7 +198,7 @@ class Serving(Process):
             self.note(Trim(TRIM, session, before, self.log_time_us()), lambda: reply(before))
 
     def note(self, record: Unnumbered, then: Callable[[], None] = lambda: None) -> None:
-        """Put it into the log."""
+        """Append the record to the log."""
         self._decide(Noted(then, record))
         self._plan_cut()
 
@@ -232,7 +232,7 @@ class Serving(Process):
             self._tell(self.subscriptions.handle(subscriptions.Freed(link)))
 
     def _read_page(self, order: ReadPage) -> None:
-        """A page for subscriptions; asked again while no store answers, as long as somebody waits for it."""
+        """Read a page for subscriptions. Retry while no store responds and a subscriber still needs the page."""
         session, after = order.session, order.after
         if not self.open:
             return
@@ -259,12 +259,12 @@ class Serving(Process):
         self._ask(then, Say.RUNS, PARTITION, self.readable_upto(), session, after, order.messages, order.size_bytes)
 
     def readable_upto(self) -> int:
-        """Up to which frame stores may be asked for a reader."""
+        """The last frame that may be read from stores on behalf of a reader."""
         assert self.log is not None
         return int(self.log.committed)
 
     def _decide(self, event: Any) -> None:
-        """Let the sequencer decide, and see what becomes of the states that it has in memory."""
+        """Pass an event to the sequencer, and track the effect on its cached session states."""
         states = self.sequencer._states
         hot, senders, parked = set(states.hot), states._senders, states.parked_bytes
         effects = self.sequencer.handle(event)
@@ -277,7 +277,7 @@ class Serving(Process):
         self._run(effects)
 
     def _look_up(self, order: LookUp, tries: int = 1) -> None:
-        """Ask a store for the states that are missed; after some tries it is told that there is none."""
+        """Query a store for uncached session states. After several attempts, report failure to the sequencer."""
 
         def then(answer: Any) -> None:
             if answer is None and tries == TRIES:

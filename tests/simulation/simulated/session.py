@@ -1,6 +1,6 @@
-"""A SessionActor: the product's `PartitionWriter`, and the glue of its shells; what it does for clients stands in ``serving``.
+"""A simulated SessionActor: the product's `PartitionWriter` with glue code. The client-facing half is in ``serving``.
 
-Owns no rule of its own: what `replicated_log` and `session.actor` do with events and effects is done here without sockets.
+It has no rules of its own. It handles events and effects as `replicated_log` and `session.actor` do, without sockets.
 """
 
 from __future__ import annotations
@@ -47,25 +47,25 @@ RECONNECT_MS = 20
 HURRY_MS = 5
 IDLE_MS = 40
 KEEP_MS = 700
-"""How long messages are kept in stories of clocks."""
+"""The retention period in runs with clock faults."""
 SPARE = "it is a spare"
 
 
 class SessionProcess(Serving):
-    """One process of the SessionActor `session`: a spare, until it is told to take the partition."""
+    """One process of the SessionActor `session`. It is a spare until it is ordered to take over the partition."""
 
     def __init__(self, world: Any, name: str, session: str, stores: tuple[str, ...], wish: Wish, limits: Limits) -> None:
         super().__init__(world, name, limits)
         self.session = session
         self.stores, self.wish = stores, wish
-        self.connections: dict[str, Link] = {}  # by key
+        self.connections: dict[str, Link] = {}  # connection key -> link to a store
         self.born = world.now
         self._floor = 0
         self.machine: PartitionWriter | None = None
         self._waiting_text = SPARE
         self._attempts = 0
-        self._heartbeat_ms = 0  # when the next one is due
-        self._ticks = 0  # a planned one with another number is void
+        self._heartbeat_ms = 0  # When the next heartbeat is due.
+        self._ticks = 0  # A scheduled tick with a different number is stale.
         self._resting = False
         self._last_index = 0
         self._cut_is_due = self._idle_is_due = False
@@ -89,7 +89,7 @@ class SessionProcess(Serving):
 
     def _connected(self, link: Link) -> None:
         if link.is_closed(self):
-            return  # `on_closed` has planned the next attempt
+            return  # `on_closed` has scheduled the next attempt.
         self.connections[link.info.key] = link
         self._feed(StoreUp(link.info))
 
@@ -109,10 +109,10 @@ class SessionProcess(Serving):
         self.world.note(self.name, "ends:", why)
         self.kill()
 
-    # ------------------------------------------------------------------ the machine
+    # ------------------------------------------------------------------ the state machine
 
     def take(self) -> None:
-        """Take the partition over, as a new writer."""
+        """Take over the partition as a new writer."""
         if self.machine is not None:
             return
         self._attempts += 1
@@ -131,7 +131,7 @@ class SessionProcess(Serving):
         self._tick(self.machine)
 
     def hear_of_wish(self) -> None:
-        """The Supervisor tells what is in force."""
+        """Receive the current desired state from the Supervisor."""
         self.wish = self.world.wish
         self._feed(Wished(self.wish))
 
@@ -156,7 +156,7 @@ class SessionProcess(Serving):
         self.world.at(wait_ms, self, self._tick, machine, self._ticks)
 
     def _note(self) -> None:
-        """Tell the clients why nothing can be acked now, or that it goes on."""
+        """Notify the clients why acks are stalled, or that they have resumed."""
         machine = self.machine
         reason = SPARE
         if machine is not None:
@@ -224,7 +224,7 @@ class SessionProcess(Serving):
             self._feed(event)
 
     def _ask_store(self, machine: PartitionWriter, effect: Any) -> None:
-        """What is asked of one store, and what its answer means."""
+        """Send a request to one store, and convert its response into an event."""
         key = effect.store
         link = self.connections.get(key)
         if link is None:
@@ -239,7 +239,7 @@ class SessionProcess(Serving):
                 return
             code, value = answer
             if code and code != Code.DEPOSED and not isinstance(effect, Fetch):
-                self.world.at(AGAIN_MS, self, link.close, self)  # it cannot do what was asked: come back later
+                self.world.at(AGAIN_MS, self, link.close, self)  # The store cannot serve the request, so reconnect later.
                 return
             match effect:
                 case Inspect():
@@ -273,7 +273,7 @@ class SessionProcess(Serving):
                 raise AssertionError(effect)
 
     def _backfill(self, machine: PartitionWriter, order: Backfill) -> None:
-        """Bring the store what it lacks, one frame after the other, until it has all of it or something is lost."""
+        """Send the store its missing frames one at a time, until it has all of them or a step fails."""
         link = self.connections.get(order.store)
         if link is not None:
             link.request(self, Say.LACKS, PARTITION, then=partial(self._fill_next, machine, order, None))
@@ -281,7 +281,7 @@ class SessionProcess(Serving):
             self._fill_next(machine, order, None, None)
 
     def _fill_next(self, machine: PartitionWriter, order: Backfill, before: Any, answer: Any) -> None:
-        """`answer`: what the store lacks now, or None; `before`: what it lacked before the last frame was sent."""
+        """Continue a backfill. `answer` is the store's next missing frame, or None; `before` is the previous answer."""
         if machine is not self.machine:
             return
         lacks = answer[1] if answer is not None and answer[0] == 0 else None
@@ -309,11 +309,11 @@ class SessionProcess(Serving):
 
     @staticmethod
     def is_asked_for(frame: bytes, crc: int) -> bool:
-        """Whether a frame that came at the right index is the one that a store lacks."""
+        """Return whether a frame with the right index is the one that the store lacks."""
         return crc_of(frame) == crc
 
     def _find_the_end(self, machine: PartitionWriter, upto: int) -> None:
-        """The clock of the log that ends at frame `upto`; what its sessions are is asked when it is needed."""
+        """Load the log clock as of frame `upto`. Session states are loaded on demand."""
 
         def then(answer: Any) -> None:
             if machine is not self.machine:
@@ -336,7 +336,7 @@ class SessionProcess(Serving):
         self._ask(then, Say.STATES, PARTITION, upto, [])
 
     def _read_clocks(self) -> Reading | None:
-        """What most stores' clocks say. The question takes no time here: it would change every story, and tell nothing more."""
+        """Return the stores' majority clock reading. This takes no simulated time, which would change every run for no gain."""
         stores = [link.ends[1] for link in self.connections.values()]
         clocks = [store.read_clock() for store in stores if isinstance(store, StoreProcess) and store.alive]
         return agreed(clocks) if clocks else None
@@ -351,7 +351,7 @@ class SessionProcess(Serving):
         self.world.at(self.limits.clock_look_ms, self, self._look_at_the_clocks)
 
     def _let_go(self) -> None:
-        """What `retention` does."""
+        """Apply the retention policy, as `retention` does."""
 
         def then(upto: Any) -> None:
             if upto is not None and upto > self._floor:

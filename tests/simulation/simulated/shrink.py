@@ -1,7 +1,7 @@
-"""Makes a failing story short: steps are left out as long as it still fails in the same way.
+"""Shrink a failing seeded run by removing steps while it still fails in the same way.
 
-Owns the search only. It must not know what a step is. Whatever is left out changes what follows by chance, so a story may need
-several rounds, and what remains is a short one that fails, not the shortest.
+The search treats steps as opaque. Removing a step changes later events unpredictably, so shrinking may take several passes, and
+the result is short but not necessarily minimal.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ PLAYS_MAX = 600
 
 
 def kind_of(anomaly: str) -> str:
-    """What an anomaly begins with."""
+    """Return the kind of an anomaly, which is its prefix."""
     return anomaly.partition(":")[0]
 
 
 def anomalies_of(seed: int, profile: str = "", only: set[int] | None = None) -> list[str]:
-    """What is wrong with a story; an exception anywhere in it is an anomaly, too."""
+    """Run one seed and return its anomalies. An exception also counts as an anomaly."""
     try:
         return play(seed, profile, only=only).anomalies
     except Exception as error:
@@ -30,7 +30,7 @@ def anomalies_of(seed: int, profile: str = "", only: set[int] | None = None) -> 
 
 
 def shrunk(steps: list[int], fails: Callable[[set[int]], bool], plays_max: int = PLAYS_MAX) -> list[int]:
-    """A small part of `steps` with which it still fails: halves are tried first, then ever smaller pieces."""
+    """Return a small subset of `steps` that still fails. Try removing halves first, then ever smaller chunks."""
     left, size, plays = list(steps), max(1, len(steps) // 2), 0
     while plays < plays_max:
         before = len(left)
@@ -46,7 +46,7 @@ def shrunk(steps: list[int], fails: Callable[[set[int]], bool], plays_max: int =
 
 
 def shrink(seed: int, profile: str = "") -> tuple[list[Step], list[str]]:
-    """The steps that remain of a failing story, and its anomalies with these alone."""
+    """Shrink a failing run. Return the remaining steps and the anomalies that they cause."""
     kind = kind_of(anomalies_of(seed, profile)[0])
     steps = Story(seed, profile).steps
     faults_last = [step.number for step in steps]

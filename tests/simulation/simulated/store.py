@@ -1,6 +1,6 @@
-"""A store: the product's `StoreState` and indexes around a disk that loses what was not synced.
+"""A simulated store: the product's `StoreState` and indexes on a disk that loses unsynced data.
 
-Owns the disk (a list of entries, of which a prefix is synced) and the glue that `store.actor` is in production.
+The disk is a list of entries, of which a prefix is synced. Glue code takes the place of `store.actor`.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ LOG_ID = 7
 INCARNATION = "incarnation"
 FOR_EVER = float("inf")
 CLOCK_MS = 20
-"""So often it looks at its wall clock."""
+"""The interval at which a store reads its wall clock."""
 INDEX_STEPS = 4
-"""So often the index looks at its clock between two reads: enough to write a part of what is recent."""
+"""The index's work budget between two reads, in clock checks. It is enough to flush part of the recent entries."""
 
 
 class Join(NamedTuple):
-    """A join on disk."""
+    """A join record on disk."""
 
     fence: Fence
     number: int
@@ -56,17 +56,17 @@ class Join(NamedTuple):
 
 
 class Fill(NamedTuple):
-    """A frame that was filled in, on disk."""
+    """A backfilled frame on disk."""
 
     frame: bytes
 
 
 Entry = bytes | Fence | Join | Fill | str
-"""What a journal holds: a frame, a fence, a join, a frame below the base, or the mark of a raised incarnation."""
+"""A journal entry: a frame, a fence, a join, a backfilled frame, or the marker of a raised incarnation."""
 
 
 class Frames:
-    """The frames on a disk, by index: a plain copy of what ``store.places`` knows."""
+    """The frames on a disk by index. This is a simple model of ``store.places``."""
 
     def __init__(self) -> None:
         self.base = 1
@@ -89,7 +89,7 @@ class Frames:
         self.base = base
 
     def between(self, first: int, last: int, count: int) -> list[bytes]:
-        """The frames from `first` on, up to `last`, `count` of them, or the first that is missing."""
+        """Return up to `count` consecutive frames from `first` to `last`, stopping at the first missing one."""
         found: list[bytes] = []
         while first <= last and len(found) < count and first in self.by_index:
             found.append(self.by_index[first])
@@ -98,20 +98,20 @@ class Frames:
 
 
 class Disk:
-    """What survives a crash."""
+    """The state of a store that survives a crash."""
 
     def __init__(self, uuid: str) -> None:
         self.uuid = uuid
         self.incarnation = 1
         self.entries: list[Entry] = []
-        self.cells: dict[str, Any] = {}  # of its acceptor
-        self.catalogue: Catalogue | None = None  # what its index wrote
+        self.cells: dict[str, Any] = {}  # The acceptor's cells.
+        self.catalogue: Catalogue | None = None  # The on-disk index.
         self.catalogue_of = (uuid, 0)
-        self.frames = Frames()  # as its store has them, without what is not synced
+        self.frames = Frames()  # The store's view of its synced frames.
 
 
 class Asker:
-    """Where an answer goes: the source that the product's effects carry."""
+    """The destination of a response. The product's effects carry it as their source."""
 
     def __init__(self, store: StoreProcess, link: Link) -> None:
         self.store, self.link = store, link
@@ -120,12 +120,12 @@ class Asker:
         self.link.send(self.store, message)
 
     def close(self) -> None:
-        """Nothing of what was asked is stored."""
+        """Close the link, because none of the requested writes was stored."""
         self.link.close(self.store)
 
 
 class StoreProcess(Process):
-    """One run of a store, from the replay of its disk to its death."""
+    """One incarnation of a store, from the replay of its disk until it dies."""
 
     def __init__(self, world: Any, name: str, disk: Disk, limits: Limits) -> None:
         super().__init__(world, name)
@@ -160,7 +160,7 @@ class StoreProcess(Process):
         self.world.at(CLOCK_MS, self, self._look_at_the_clock)
 
     def read_clock(self) -> Reading:
-        """What its steady clock says."""
+        """Return a reading of the store's steady clock."""
         return self._clock.read(self.world.wall_us(self.name), self.world.boot_us())
 
     def _thin_soon(self) -> None:
@@ -307,7 +307,7 @@ class StoreProcess(Process):
                 self.indexes.tidy(next(self._steps) + INDEX_STEPS, rest=True)
 
     def is_whole(self, upto: int) -> bool:
-        """Whether it holds the log from its first frame on, up to `upto`."""
+        """Return whether the store holds every frame from the first up to `upto`."""
         return self.frames.base == 1 and upto <= self.frames.last_index
 
     def _note_heard(self, link: Link) -> None:
@@ -318,7 +318,7 @@ class StoreProcess(Process):
             self._heard = link, Silence(limits.writer_silent_ms, limits.writer_rest_ping_ms, limits, self.world.now)
 
     def _silence(self) -> tuple[int, int]:
-        """For how long the writer was not heard (-1: it is not connected), and for how long it may be silent."""
+        """Return the time since the writer's last heartbeat (-1 if it is not connected), and the heartbeat timeout."""
         if self._heard is None or self._heard[0].is_closed(self):
             return -1, 0
         return self._heard[1].ms(self.world.now), self._heard[1].patience_ms
@@ -339,7 +339,7 @@ class StoreProcess(Process):
         raise AssertionError(f"a read {say} of unknown shape")
 
     def _states(self, upto: int, asked: list[Question]) -> Any:
-        """Now and then no more is covered than was asked, or is told of a session's senders: any store may do so."""
+        """Look up session states. Sometimes cover only the requested frames or senders, as any store may."""
         indexes = self.indexes
         if asked and self.world.rng.random() < 0.3:
             indexes = IndexKeeper(None, "", self._crc_at, self.limits)
@@ -367,11 +367,11 @@ class StoreProcess(Process):
         if len(record) == place.size and crc32(record) == place.crc:
             return record
         found = find_record(frame, session, place.sender, place.first_n, sender_crc)
-        assert found is not None, "an entry leads nowhere"
+        assert found is not None, "an index entry points to a missing frame"
         return found
 
     def thin(self) -> None:
-        """Leave of the frames that are on disk, and in the index, what is not gone; each in one step, as a file is renamed."""
+        """Compact the frames that are on disk and indexed. Each is replaced atomically, like a renamed file."""
         index = self.indexes.indexes.get(PARTITION)
         if index is None or not self.alive:
             return
@@ -390,4 +390,4 @@ class StoreProcess(Process):
                     break
 
     def on_closed(self, link: Link) -> None:
-        """Nothing depends on it: a writer comes back by itself."""
+        """Do nothing, because the writer reconnects automatically."""

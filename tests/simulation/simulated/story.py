@@ -1,8 +1,8 @@
-"""One seed, one story: a partition with four stores, its SessionActors, Supervisor and clients, and what befalls them.
+"""A seeded run of one partition with four stores, its SessionActors, a Supervisor and clients.
 
-Owns who there is, the two phases (faults, then calm), and what must hold when they are over. **G11 for a story**: within
-`PATIENCE_MS` of its last fault everything that was handed over has its outcome, and three equal copies of everything are
-declared as one range. Time in a story runs about seven to ten times as fast as in production (`SMALL`, the client's ladders).
+A run has a fault phase, a fault-free phase and final checks. **G11 in a seeded run**: within `PATIENCE_MS` of the last fault,
+every enqueued message has an outcome, and three identical copies of the log are declared as one range. Simulated time runs
+about seven to ten times as fast as production (see `SMALL` and the client's backoff).
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ SESSIONS = ("session-0", "session-1")
 CLIENTS = ("c1", "c2")
 COPIES = 3
 PATIENCE_MS = 8_000
-"""How long after the last fault everything must be acked and whole (G11)."""
+"""The time after the last fault by which everything must be acked and fully replicated (G11)."""
 CLOCKS_MS = 2_500
-"""So long a story of clocks goes on when they are right: all that was stored is old by then."""
+"""How long a run with clock faults continues after the clocks are corrected. All stored messages are old by then."""
 
 SMALL = Limits(
     body_bytes_max=64,
@@ -90,18 +90,18 @@ SMALL = Limits(
 
 
 SEEDS_IN_A_ROW = 10
-"""So many seeds have the same kind of register: a number of its own, so that another profile changes no other story."""
+"""The number of consecutive seeds that use the same kind of register. It is fixed, so adding a profile changes no other run."""
 
 
 class Outcome:
-    """What a story came to."""
+    """The result of a seeded run."""
 
     def __init__(self, anomalies: list[str], fingerprint: str, story: Story) -> None:
         self.anomalies, self.fingerprint, self.story = anomalies, fingerprint, story
 
 
 class Story(Faults):
-    """The world of one seed. With `only`, all other steps of its plan are left out."""
+    """The simulation of one seed. `only` restricts the plan to these steps."""
 
     def __init__(self, seed: int, profile: str = "", only: Collection[int] | None = None) -> None:
         super().__init__(seed)
@@ -136,22 +136,22 @@ class Story(Faults):
         """A new outbox id."""
         return f"{self.rng.getrandbits(128):032x}"
 
-    # ------------------------------------------------------------------ who can reach whom
+    # ------------------------------------------------------------------ reachability
 
     def actor(self, name: str) -> Process | None:
-        """The process that Ray's address book knows under this name."""
+        """Return the process that Ray's address book lists under this name."""
         return self.stores[name] if name in self.stores else self.newest(name)
 
     def newest(self, session: str) -> SessionProcess:
         return next(one for one in reversed(self.sessions) if one.session == session)
 
     def reachable_store(self, session: Process, name: str) -> StoreProcess | None:
-        """The store, if it runs and the network lets this process through."""
+        """Return the store if it is running and reachable from `session`, or None otherwise."""
         store = self.stores[name]
         return store if store.alive and (session.name, name) not in self.cut_off else None
 
     def route(self, _client: Process) -> SessionProcess | None:
-        """Mostly where the stores' highest fence says; sometimes where a partition once was."""
+        """Return the writer named by the stores' highest fence, or occasionally a stale location of the partition."""
         alive = [one for one in self.sessions if one.alive]
         fences = [fence for store in self.stores.values() if store.alive for _, fence in store.state.fences()]
         if alive and (not fences or self.rng.random() < 0.15):
@@ -182,7 +182,7 @@ class Story(Faults):
             self.supervisor = SupervisorProcess(self, "supervisor", SESSIONS, STORES, SMALL)
 
     def taken_over(self, process: SessionProcess, machine: Any) -> None:
-        """A writer has the log."""
+        """Record that a writer has completed its takeover."""
         self.opened += 1
         log, taking = machine.log, machine._taking
         self.note(process.name, "has the log", log.epoch, "committed", log.committed, "of", log.last_index)
@@ -203,7 +203,7 @@ class Story(Faults):
     # ------------------------------------------------------------------ the two phases
 
     def play(self, faults_end_ms: int = FAULTS_END_MS) -> Outcome:
-        """The whole story, and the judgement."""
+        """Run the simulation and check the result."""
         anomalies: list[str] = []
         try:
             for step in self.steps:
@@ -252,7 +252,7 @@ class Story(Faults):
             getattr(self, step.what)()
 
     def _calm_down(self) -> None:
-        """The faults are over: whatever stood still goes on, and whatever died is started."""
+        """End the fault phase: resume all paused processes and restart all dead ones."""
         self.note("calm")
         self.calm = True
         self.rude = 0.0
@@ -275,7 +275,7 @@ class Story(Faults):
         self._keep_sessions()
 
     def _keep_sessions(self) -> None:
-        """Ray starts again what ended."""
+        """Restart exited SessionActors, as Ray does."""
         for session in SESSIONS:
             self.restart_session(session)
         self.at(50, None, self._keep_sessions)
@@ -285,7 +285,7 @@ class Story(Faults):
         return [member.name for member in record.ranges[-1].members] if record is not None else list(STORES[:COPIES])
 
     def _is_whole(self) -> bool:
-        """In the end there are as many copies as are wished for, in one range."""
+        """Return whether the log has the desired number of copies in one range."""
         record = self.register.value
         return record is not None and len(record.ranges) == 1 and len(record.ranges[0].members) == self.wish.copies
 
@@ -293,9 +293,9 @@ class Story(Faults):
         return self._is_whole() and all(client.done for client in self.clients)
 
     def _settle(self) -> None:
-        """Everybody reads everything, and each store gets its last frame."""
+        """Let all readers catch up, and let each store receive its last frame."""
         end = self.now + PATIENCE_MS // 2
-        self.run_until(self.now + 300)  # each store gets its last frame
+        self.run_until(self.now + 300)  # Let each store receive its last frame.
         while self.now < end and not (self._is_well() and all(map(self._has_read_all, self.clients))):
             for client in self.clients:
                 client.settle()
@@ -310,24 +310,24 @@ class Story(Faults):
                 self.history.append(("followed", self.now, reader.name, reader.session, reader.inbox.at))
 
     def _has_read_all(self, client: ClientProcess) -> bool:
-        """Whether its readers have come as far as anything was acked: everything is, when it is well."""
+        """Return whether the client's readers have reached the last acked seqs. In a healthy system, all messages are acked."""
         acked = [(fact[3], fact[5]) for fact in self.history if fact[0] == "acked"]
         return all(reader.inbox.at >= seq for reader in client.readers for session, seq in acked if session == reader.session)
 
 
 def chain_of(disk: Disk) -> list[bytes]:
-    """The partition's frames as a disk has them: the chain that ends where the journal says, followed back to the first one.
+    """Return the partition's frames on a disk, by following the CRC chain backwards from its end.
 
-    Where it ends is the newest frame of the chain, or, if a join has named a base since that the chain did not have, the frame
-    before that base. (It need not be the frame of the highest epoch: that one may have been superseded by an older one.)
+    The end is the chain's newest frame. If a later join set a base outside the chain, it is the frame before that base. It need
+    not be the frame with the highest epoch, which an older frame may have superseded.
     """
     by_crc: dict[int, bytes] = {}
-    end = 0  # its CRC
+    end = 0  # The CRC of the chain's last frame.
 
     def back(crc: int) -> Iterator[bytes]:
         while (frame := by_crc.get(crc)) is not None:
             yield frame
-            at = 36 if frame[6] != 32 else 64 + 36  # a thin frame has the whole one's header behind its own
+            at = 36 if frame[6] != 32 else 64 + 36  # A compacted frame has the original header after its own.
             crc = int.from_bytes(frame[at : at + 4], "little")
 
     for entry in disk.entries:
@@ -342,7 +342,7 @@ def chain_of(disk: Disk) -> list[bytes]:
 
 
 def play(seed: int, profile: str = "", keep_trace: bool = False, only: Collection[int] | None = None) -> Outcome:
-    """The story of `seed`; its profile follows from the seed, unless one is named."""
+    """Run `seed`. The profile is derived from the seed unless one is given."""
     story = Story(seed, profile, only)
     story.keep_trace = keep_trace
     return story.play()

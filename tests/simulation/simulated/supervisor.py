@@ -1,6 +1,6 @@
-"""The Supervisor: the product's `Assignment`, and the little glue that ``supervisor`` is in production.
+"""A simulated Supervisor: the product's `Assignment`, with glue code in place of ``supervisor``.
 
-Owns no rule of its own: it asks the SessionActors how they are and gives the orders that are decided there.
+It has no rules of its own. It polls the SessionActors' status, and sends the orders that `Assignment` decides.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ RECONNECT_MS = 15
 
 
 class SupervisorProcess(Process):
-    """One run of the Supervisor."""
+    """One incarnation of the Supervisor."""
 
     def __init__(self, world: Any, name: str, sessions: tuple[str, ...], stores: tuple[str, ...], limits: Limits) -> None:
         super().__init__(world, name)
@@ -70,9 +70,9 @@ class SupervisorProcess(Process):
         self.world.at(self.world.rng.randrange(1, RECONNECT_MS), self, self._connect, name)
 
     def on_message(self, link: Link, message: list[Any]) -> None:
-        """Nobody says anything that was not asked for."""
+        """The Supervisor receives no unsolicited messages."""
 
-    # ------------------------------------------------------------------ asking
+    # ------------------------------------------------------------------ polling
 
     def _ping(self, link: Link) -> None:
         if link.is_closed(self):

@@ -1,7 +1,7 @@
-"""Bad weather between a client and everything else: a link that flaps, and one that takes everything and gives nothing back.
+"""Network faults for clients: a link that flaps, and a link that accepts data but delivers nothing.
 
-Owns who is cut off until when, and what each client has made of it: the history says when a client began a connection, and
-when it was answered, so that the judge can count.
+This module tracks which clients are cut off and until when. It records each connection attempt and each response in the
+history, so that the checker can count attempts.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from simulated.clockwork import Link, Process
 
 
 class Weather:
-    """Of one story. `bad` says that clients keep the product's pace (``backoff``), and that their attempts are counted."""
+    """The client network faults of one run. With `bad`, clients use the product's ``backoff``, and their attempts are
+    counted."""
 
     def __init__(self, world: Any, bad: bool) -> None:
         self.world = world
@@ -21,43 +22,43 @@ class Weather:
         self._silent_until: dict[str, int] = {}
 
     def clear_up(self) -> None:
-        """Everybody gets through again."""
+        """Restore connectivity for all clients."""
         self._down.clear()
         self._silent_until.clear()
 
     def begun(self, client: Process) -> float:
-        """A client begins a connection; the jitter of its next wait."""
+        """Record a connection attempt, and return the jitter for the client's next backoff."""
         if not self.bad:
             return 0.0
         self.world.history.append(("begun", self.world.now, client.name))
         return float(self.world.rng.random())
 
     def answered(self, client: Any) -> None:
-        """A client has heard something."""
+        """Record that a client received a response."""
         if self.bad:
             client.pace.answered()
             self.world.history.append(("answered", self.world.now, client.name))
 
     def lets_through(self, client: Process) -> bool:
-        """Whether the client's network is there."""
+        """Return whether the client's network is up."""
         return client.name not in self._down
 
     def connected(self, client: Process, link: Link) -> None:
-        """A client has made a connection: into the silence, perhaps."""
+        """Register a client's new connection, and stall it if the client's network is stalled."""
         self._silence(link, self._silent_until.get(client.name, 0))
 
     def down(self, client: Process) -> None:
-        """Its connections are lost, and it gets no other ones."""
+        """Cut the client's connections and refuse new ones."""
         self._down.add(client.name)
         for link in list(client.links):
             link.cut()
 
     def up(self, name: str) -> None:
-        """It may connect again."""
+        """Allow the client to connect again."""
         self._down.discard(name)
 
     def be_silent(self, client: Process, until: int) -> None:
-        """What it sends arrives nowhere and nothing arrives there, for so long; connections are made as if nothing was."""
+        """Stall the client's traffic in both directions until the time `until`. New connections still succeed."""
         self._silent_until[client.name] = until
         for link in client.links:
             self._silence(link, until)

@@ -1,7 +1,7 @@
-"""Watches what no client can see: what is committed, and whether the stores that the record names hold it.
+"""Check what no client can observe: that every committed frame is on the stores that the partition record names.
 
-Owns the meaning of "committed" for the judge: a frame is what a writer said is committed, and its bytes are those that went
-over the network. It shares no code with what it judges: of a record it reads the ranges, and of a disk the bytes at an index.
+A frame counts as committed when a writer declares it so, and its bytes are those that were sent over the network. This module
+shares no code with the product. It reads only a record's ranges and a disk's bytes at an index.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ Frame = tuple[int, int]  # epoch, CRC
 
 
 def crc_of(frame: bytes) -> int:
-    """The CRC of a frame's header; a thin one has it behind its own."""
+    """Return the CRC of a frame's original header, which follows the record's own header in a compacted frame."""
     at = 124 if frame[6] == 32 else 60
     return int.from_bytes(frame[at : at + 4], "little")
 
 
 class Witness:
-    """Notes every commit; `anomalies` says what must never be."""
+    """Records every commit. `anomalies` lists the violations found."""
 
     def __init__(self, world: Any) -> None:
         self.world = world
         self.anomalies: list[str] = []
         self.committed_frames: dict[int, int] = {}  # index -> CRC
         self.made_ms: dict[int, int] = {}  # CRC -> when the frame was sent for the first time
-        self.by: dict[int, int] = {}  # index -> the epoch of who committed it first
-        self._made: dict[Any, dict[int, int]] = {}  # machine -> index -> CRC, of its frames
-        self._changes: dict[Any, Any] = {}  # machine -> the change that was under way when it was last looked at
-        self._known: dict[Any, int] = {}  # machine -> up to where its commits were looked at
+        self.by: dict[int, int] = {}  # index -> epoch of the writer that first committed it
+        self._made: dict[Any, dict[int, int]] = {}  # state machine -> index -> CRC of its frames
+        self._changes: dict[Any, Any] = {}  # state machine -> the change in progress at the last check
+        self._known: dict[Any, int] = {}  # state machine -> last commit index checked
 
     def look(self, process: Any) -> None:
-        """A machine has worked: notice that it took over."""
+        """Inspect a process after its state machine has run, to detect a takeover."""
         machine, log = process.machine, process.log
         if log is None:
             return
@@ -51,13 +51,13 @@ class Witness:
                 )
 
     def sent(self, machine: Any, frames: list[bytes]) -> None:
-        """A writer sends frames."""
+        """Record the frames that a writer sends."""
         for frame in frames:
             self.made_ms.setdefault(crc_of(frame), self.world.now)
             self._made.setdefault(machine, {})[int.from_bytes(frame[28:36], "little")] = int.from_bytes(frame[60:64], "little")
 
     def committed(self, machine: Any, upto: int) -> None:
-        """A writer says that everything up to there is committed."""
+        """Record that a writer declared all frames up to `upto` committed."""
         first = self._known.get(machine, machine.log.committed if machine.log is not None else 0) + 1
         self._known[machine] = upto
         for index in range(first, upto + 1):
@@ -75,7 +75,7 @@ class Witness:
         self.check(self.world.register.value, first)
 
     def check(self, record: Any, first: int = 1) -> None:
-        """Every committed frame from `first` on is on every store that the record names for it, unless it was damaged."""
+        """Check that each committed frame from `first` on is on all its replicas, except damaged ones."""
         if record is None:
             return
         for position, one in enumerate(record.ranges):

@@ -1,4 +1,4 @@
-"""The names of what may not happen, and how one is reported."""
+"""The kinds of anomaly that the checker detects, and their report format."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Kind(StrEnum):
-    """What is wrong."""
+    """The kind of an anomaly."""
 
     LOST = "lost"
     DUPLICATED = "duplicated"
@@ -32,7 +32,7 @@ class Kind(StrEnum):
 
 
 class Anomaly(NamedTuple):
-    """One thing that is wrong, and where."""
+    """One detected violation and its location."""
 
     kind: Kind
     where: str
@@ -43,7 +43,7 @@ class Anomaly(NamedTuple):
 
 
 def summary(anomalies: Iterable[Anomaly], each_max: int = 5) -> str:
-    """How many of each kind, and the first few of each; empty when there are none."""
+    """Return the count and the first `each_max` examples of each kind, or an empty string if there are no anomalies."""
     found = list(anomalies)
     lines = [f"{count} × {kind}" for kind, count in Counter(one.kind for one in found).most_common()]
     shown: Counter[Kind] = Counter()

@@ -1,7 +1,7 @@
-"""The judging: a history and what stands on the stores in, anomalies out.
+"""The checks that compare a recorded history with the stores' contents and return anomalies.
 
-Owns each check. Pure; shares no code with what it judges. A message that was handed over and never acked may be there
-or not, unless it was saved in an outbox that was flushed: then it must be (G10).
+They are pure and share no code with the product. A message that was enqueued but never acked may or may not be stored. It must
+be stored if it was saved in an outbox that was later flushed (G10).
 """
 
 from __future__ import annotations
@@ -21,14 +21,17 @@ NS_PER_S = 1e9
 def judge(
     history: History, stores: Sequence[StoreContents], copies: int = 3, register: Register | None = None
 ) -> list[Anomaly]:
-    """Everything that is wrong with a run. `stores` is what they hold after it, when nothing was under way, and `register` who
-    should hold what; without one, all that have anything of a partition should have all of it."""
+    """Return all anomalies of a test run.
+
+    `stores` holds the stores' contents once the system was idle. `register` specifies which stores should hold which frames.
+    Without it, every store that has any frame of a partition should have all of them.
+    """
     truth, anomalies = truth_of(stores, copies, register.partitions if register is not None else None)
     if register is not None:
         anomalies += [Anomaly(Kind.DAMAGED, "register", problem) for problem in register.problems]
     handed = {one.mark: one for one in history.handed}
     if len(handed) != len(history.handed):
-        raise ValueError("two messages of the history have one mark: the recorder is at fault")
+        raise ValueError("two messages in the history have the same mark: this is a bug in the recorder")
     _name_what_is_gone(history, truth, handed)
     anomalies += _lost(history, truth, handed)
     anomalies += _duplicated(truth)
@@ -48,7 +51,7 @@ def judge(
 
 
 def _name_what_is_gone(history: History, truth: Truth, handed: dict[str, HandedOver]) -> None:
-    """Of a message whose body no store has any more, an ack or a reader that knew its numbers tells which one it is."""
+    """Identify messages whose bodies were compacted on all stores, using the numbers recorded by acks and readers."""
     for ack in history.acked:
         if ack.mark in handed:
             truth.name(handed[ack.mark].session, ack.seq, ack.sender_id, ack.n, ack.mark)
@@ -57,7 +60,7 @@ def _name_what_is_gone(history: History, truth: Truth, handed: dict[str, HandedO
             truth.name(reading.session, read.seq, read.sender_id, read.n, read.mark)
 
 
-# ---------------------------------------------------------------------- what was sent
+# ---------------------------------------------------------------------- sent messages
 
 
 def _lost(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
@@ -71,7 +74,7 @@ def _lost(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iter
         outbox = handed[mark].outbox
         if outbox in history.flushed:
             lane = handed[mark].session, handed[mark].sender
-            if unnamed[lane]:  # it was acked to a process that was killed before it could say so, and is gone by now
+            if unnamed[lane]:  # The sender was killed before it recorded the ack, and the message was trimmed since.
                 unnamed[lane] -= 1
                 continue
             yield Anomaly(Kind.LOST, mark, f"was in the file of outbox {outbox}, which has been flushed since")
@@ -89,7 +92,7 @@ def _duplicated(truth: Truth) -> Iterator[Anomaly]:
 
 
 def _places(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
-    """An acked message stands where its ack said, under the number that its ack said."""
+    """Check that each acked message is stored at the seq and under the sender number in its ack."""
     for ack in history.acked:
         places = truth.places.get(ack.mark, [])
         said = (ack.seq, ack.sender_id, ack.n)
@@ -99,7 +102,7 @@ def _places(history: History, truth: Truth, handed: dict[str, HandedOver]) -> It
 
 
 def _dense(truth: Truth) -> Iterator[Anomaly]:
-    """Seqs are 1, 2, 3, … in the order of the log, and so are each sender's numbers, skips included."""
+    """Check that seqs are 1, 2, 3, … in log order, and likewise each sender's numbers, including skips."""
     for session, messages in truth.sessions.items():
         for before, one in zip([0, *(m.seq for m in messages)], messages, strict=False):
             if one.seq > before + 1:
@@ -115,7 +118,7 @@ def _dense(truth: Truth) -> Iterator[Anomaly]:
 
 
 def _sender_order(history: History, truth: Truth) -> Iterator[Anomaly]:
-    """What one outbox was given for one sender and session stands in the order of the hand-overs (G4)."""
+    """Check that one outbox's messages for a sender and session are stored in the order they were enqueued (G4)."""
     last: dict[tuple[str, str, str], tuple[int, str]] = {}
     for one in history.handed:
         lane = (one.outbox, one.session, one.sender)
@@ -129,7 +132,7 @@ def _sender_order(history: History, truth: Truth) -> Iterator[Anomaly]:
 
 
 def _real_time(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
-    """What was acked before another one was handed over comes before it (G6)."""
+    """Check that a message acked before another was enqueued precedes that other message (G6)."""
     floors: dict[str, tuple[list[int], list[Acked]]] = {}
     for session, found in _acks_by_session(history, handed).items():
         found.sort(key=lambda ack: ack.at_ns)
@@ -169,7 +172,7 @@ def _made_up(truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
 
 
 def _answers(history: History, handed: dict[str, HandedOver], copies: int) -> Iterator[Anomaly]:
-    """One place for one message, one message for one place, one answer to one number."""
+    """Check that acks are consistent: one seq per message, one message per seq and one outcome per sender number."""
     by_mark: dict[str, int] = {}
     by_place: dict[tuple[str, int], str] = {}
     by_number: dict[tuple[str, str, int], int] = {}
@@ -190,7 +193,7 @@ def _answers(history: History, handed: dict[str, HandedOver], copies: int) -> It
 
 
 def _deposed(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
-    """Who acks a message has stored it, or an earlier writer has (G9); and a client believes no writer that was replaced."""
+    """Check that the acking writer or an earlier one stored each message (G9), and that no client accepts a deposed writer."""
     seen: dict[tuple[str, str], int] = {}
     for ack in history.acked:
         if not ack.epoch or ack.mark not in handed:
@@ -204,11 +207,11 @@ def _deposed(history: History, truth: Truth, handed: dict[str, HandedOver]) -> I
         seen[lane] = max(ack.epoch, seen.get(lane, 0))
 
 
-# ---------------------------------------------------------------------- what was read
+# ---------------------------------------------------------------------- read messages
 
 
 def _reading(reading: Reading, truth: Truth) -> Iterator[Anomaly]:
-    """One reader: in order, without a hole, what stands there (G3, G7). Where history began for him, he was told so."""
+    """Check that a reader saw the stored messages in order, with no gaps except reported trims (G3, G7)."""
     who = f"{reading.reader} in {reading.session}"
     at = reading.after
     seen: dict[str, int] = {}
@@ -236,7 +239,7 @@ def _reading(reading: Reading, truth: Truth) -> Iterator[Anomaly]:
 
 
 def _read_all(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
-    """Who read to the end of a session has read all that stands before it, and all that was acked before he began."""
+    """Check that a reader that reached a session's end saw all earlier messages, and all that were acked before it started."""
     acks = _acks_by_session(history, handed)
     for reading in history.readings:
         if reading.read_upto is None:
@@ -263,7 +266,7 @@ def _readers(history: History) -> Iterator[Anomaly]:
                 yield Anomaly(Kind.READERS_DISAGREE, f"{reading.session} {read.seq}", what)
 
 
-# ---------------------------------------------------------------------- whether it came back
+# ---------------------------------------------------------------------- recovery
 
 
 def _came_back(history: History, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
@@ -283,7 +286,7 @@ def _came_back(history: History, handed: dict[str, HandedOver]) -> Iterator[Anom
 
 
 class Stalls:
-    """How long each session took to ack something that was handed over after a given moment."""
+    """Measures how long each session took to ack a message that was enqueued after a given time."""
 
     def __init__(self, history: History) -> None:
         acked_at: dict[str, int] = {}
@@ -302,7 +305,8 @@ class Stalls:
             self._times[session] = ([at for at, _ in pairs], earliest)
 
     def after(self, fault: Fault, session: str) -> float | None:
-        """Seconds from the fault to the first ack of a message that was handed over after it; None if there is none."""
+        """Return the seconds from the fault to the first ack of a message enqueued after it, or None if there is no such
+        ack."""
         handed_at, earliest = self._times.get(session, ([], []))
         k = bisect_right(handed_at, fault.at_ns)
         return (earliest[k] - fault.at_ns) / NS_PER_S if k < len(earliest) else None

@@ -1,25 +1,25 @@
-"""What was done and seen: the events of one run, as the processes that took part wrote them down.
+"""The event types and file format of a test run's history, as recorded by the participating processes.
 
-Owns the events' shapes and the files that they are kept in. It knows nothing of trilogue but what a user knows.
-Invariants: times are CLOCK_MONOTONIC of one machine in ns, so they compare across its processes; a hand-over is
-written down before it happens and an answer after it came, so that no order is claimed that was not there.
+This module uses only what a user of trilogue can observe. Times are one machine's CLOCK_MONOTONIC in ns, so they are comparable
+across processes. A send is recorded before it happens and its outcome after it arrives, so the history never implies a false
+order.
 
-A message is known by its *mark*: the first word of its body, and the CRC of all of it. The recorder keeps marks
-unique, so a body that was changed on its way is a message that nobody handed over.
+A message is identified by its *mark*: the first word of its body and the CRC of the whole body. The recorder keeps marks
+unique, so a body that was corrupted in transit appears as a message that was never sent.
 
-One file a process and life, JSON lines, `NAME.LIFE.jsonl`:
+Each process incarnation ("life") writes one JSON Lines file, `NAME.LIFE.jsonl`:
 
-    {"e": "handed", "mark", "session", "sender", "t"}      just before it is handed over
+    {"e": "handed", "mark", "session", "sender", "t"}      just before the message is enqueued
     {"e": "acked", "mark", "t", "seq", "sender_id", "n", "copies", "epoch", "duplicate"}
-    {"e": "failed", "mark", "t", "error"}                  the client said that it is not stored
-    {"e": "proof of loss", "mark", "t", "error"}           the client said that something acked is gone
-    {"e": "saved", "upto"}                                 the first `upto` messages of this life are in the file
-    {"e": "flushed"}                                       all that NAME was ever given is acked
-    {"e": "reads", "reader", "session", "after", "t"}      a reader begins; after null: from now on
+    {"e": "failed", "mark", "t", "error"}                  the client reported that the message is not stored
+    {"e": "proof of loss", "mark", "t", "error"}           the client reported the loss of an acked message
+    {"e": "saved", "upto"}                                 this incarnation's first `upto` messages are in the outbox file
+    {"e": "flushed"}                                       every message that NAME ever enqueued is acked
+    {"e": "reads", "reader", "session", "after", "t"}      a reader starts; "after": null means at the current head
     {"e": "read", "reader", "session", "t", "seq", "sender_id", "n", "mark"}
-    {"e": "begins", "reader", "session", "first"}          it was told that the session begins there now
-    {"e": "read all", "reader", "session", "upto"}         it was told that the session ends there, and has read so far
-    {"e": "fault", "t", "what", "bound_s", "sessions"}     from t on, the sessions must come back within bound_s
+    {"e": "begins", "reader", "session", "first"}          the reader was notified of a trim up to `first`
+    {"e": "read all", "reader", "session", "upto"}         the reader reached the reported end of the session
+    {"e": "fault", "t", "what", "bound_s", "sessions"}     the sessions must recover within bound_s of t
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from zlib import crc32
 
 
 def mark_of(body: bytes) -> str:
-    """The mark of a message with this body."""
+    """Return the mark that identifies the message with this body."""
     return f"{body.split(b' ', 1)[0].decode(errors='replace')}#{crc32(body):08x}"
 
 
 class HandedOver(NamedTuple):
-    """A message was about to be handed to a client. `outbox` names the client through all its lives."""
+    """A message was about to be enqueued on a client. `outbox` identifies the client across restarts."""
 
     mark: str
     outbox: str
@@ -47,7 +47,7 @@ class HandedOver(NamedTuple):
 
 
 class Acked(NamedTuple):
-    """A client was told that the message is stored. `epoch` is the writer's that said so, `by` the client's life."""
+    """A client received an ack. `epoch` is the acking writer's epoch, and `by` is the client's incarnation."""
 
     mark: str
     at_ns: int
@@ -61,7 +61,7 @@ class Acked(NamedTuple):
 
 
 class Read(NamedTuple):
-    """A reader was given a message."""
+    """A message was delivered to a reader."""
 
     seq: int
     sender_id: str
@@ -71,7 +71,7 @@ class Read(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """Something was broken, or mended, at `at_ns`; from then on the sessions must take messages again in `bound_s`."""
+    """A fault was injected or healed at `at_ns`. The sessions must accept messages again within `bound_s`."""
 
     at_ns: int
     what: str
@@ -81,20 +81,20 @@ class Fault(NamedTuple):
 
 @dataclass(slots=True)
 class Reading:
-    """What one reader saw of one session, in the order in which it saw it."""
+    """The messages that one reader received from one session, in delivery order."""
 
     reader: str
     session: str
     after: int | None
     began_ns: int = 0
     reads: list[Read] = field(default_factory=list)
-    begins: set[int] = field(default_factory=set)  # seqs at which it was told that the session begins
+    begins: set[int] = field(default_factory=set)  # The first available seqs that were reported to the reader.
     read_upto: int | None = None
 
 
 @dataclass(slots=True)
 class History:
-    """All events of a run. What one outbox was given stands in the order of the hand-overs."""
+    """All events of a test run. Each outbox's messages are listed in the order they were enqueued."""
 
     handed: list[HandedOver] = field(default_factory=list)
     acked: list[Acked] = field(default_factory=list)
@@ -107,7 +107,7 @@ class History:
 
 
 def load(directory: Path) -> History:
-    """The history in the files of `directory`."""
+    """Load the history from the files in `directory`."""
     history = History()
     files = sorted(directory.glob("*.jsonl"), key=lambda path: (_name(path), int(path.name.split(".")[-2])))
     for path in files:
@@ -120,7 +120,7 @@ def _name(path: Path) -> str:
 
 
 class _Life:
-    """One process's file, being read into the history."""
+    """Parses the file of one process incarnation into the history."""
 
     def __init__(self, history: History, name: str, path: Path) -> None:
         self._history, self._name, self._path = history, name, path

@@ -1,30 +1,31 @@
-"""What stands on a store: a second, small reader of its log, written from its description alone.
+"""An independent, read-only parser of a store's log, written from the format description alone.
 
-It imports nothing of trilogue: a mistake in trilogue's own reader must not hide here, too. It never writes.
+It imports nothing from trilogue, so that it cannot share a bug with trilogue's own reader.
 
-A log is a row of segments: files `journal-NNNNNNNN.trl`, or strings on a Redis server. Each is a row of records up to zeros or
-the end. A record is a header of 64 bytes, little-endian, a payload, and zeros up to a multiple of 8. Flags 0 is a frame of a
-partition's log. All others say in `count` and `index` in which segment and at which byte they lie:
+A log is a sequence of segments: files `journal-NNNNNNNN.trl`, or strings on a Redis server. A segment is a sequence of records,
+up to zeros or its end. A record is a 64-byte little-endian header, a payload, and zero padding to a multiple of 8. A record
+with flags 0 is a frame of a partition's log. All other records hold their own segment number and byte offset in `count` and
+`index`:
 
-    1 HEAD     [format, store, incarnation, previous, fences, original, end]: first in a segment; the one before ends at
-               `previous`. One that was compacted says where it ended before that and where it ends now, 8 bytes each
-    2 FENCE    [writer, address]: from now on no writer below the header's epoch is obeyed
-    4 RAISED   [incarnation]: the store had lost something
-    8 JOIN     [writer, address, number, first, prev_crc, [[from, to] …]]: a fence that names the base. Unless the chain has
-               that place, all is cut from `first` on, and what lies below it, but for the intervals and for what this store
-               knew to be committed
-    16 FILL    the bytes of a frame that was missing
-    32 THIN    what is left of a frame: its header of 64 bytes, then its records; those whose messages are gone are GONE
-               [7, session, sender_id, first_n, first_seq, stored_at_us, messages, keys]. It stands for the frame
+    1 HEAD     [format, store, incarnation, previous, fences, original, end]: first in a segment; the previous segment ends
+               at `previous`. A compacted segment also has its original and its current end, 8 bytes each
+    2 FENCE    [writer, address]: writers below the header's epoch are refused from now on
+    4 RAISED   [incarnation]: the store detected data loss
+    8 JOIN     [writer, address, number, first, prev_crc, [[from, to] …]]: a fence that sets the base. Unless the chain already
+               has that position, all frames from `first` on are dropped. So are the frames below it, except those in the
+               intervals and those that this store knew to be committed
+    16 FILL    a backfilled frame
+    32 THIN    a compacted frame, which replaces the original: its 64-byte header, then its records. Trimmed runs become GONE
+               [7, session, sender_id, first_n, first_seq, stored_at_us, messages, keys]
     64 CLOSED  another segment follows
-    128 GAP    here something was left out that could not be read
+    128 GAP    unreadable data was omitted here
 
-Frames from the base on are the *chain*, one naming the CRC of the one before; `older` ones lie below it, and become part of the
-chain as soon as they connect to it. A frame at an index that the chain has replaces that one and all after it.
+The frames from the base on form the *chain*, in which each frame holds its predecessor's CRC. `older` frames lie below the
+base, and join the chain once they connect to it. A frame at an existing index replaces that frame and all later ones.
 
-What cannot be read is a hole: reading goes on behind it, and the next frame of each partition may begin a new chain, and so may
-one of a higher epoch. At the end of the last segment it is a torn write, unless a frame behind it knows something missing to be
-committed, or the store has written down its loss since.
+Unreadable data is a hole. Parsing resumes after it, and a new chain may start at each partition's next frame or at a frame of a
+higher epoch. A hole at the end of the last segment is a torn write, unless a later frame shows that a missing frame was
+committed, or the store has since recorded the loss.
 """
 
 from __future__ import annotations
@@ -48,8 +49,11 @@ Bytes = bytes | mmap
 
 
 class Frame(NamedTuple):
-    """One frame of a partition's log. `crc` is its header's, which covers all of it. `thin`: other bytes stand on this store
-    than its header speaks of. `unread`: only its header is whole. `extent`: its record's segment, first byte and end."""
+    """One frame of a partition's log.
+
+    `crc` is the header CRC, which covers the whole frame. `thin` is true if the frame is compacted on this store, and `unread`
+    if only its header is intact. `extent` is the record's segment, start offset and end offset.
+    """
 
     epoch: int
     crc: int
@@ -62,12 +66,13 @@ class Frame(NamedTuple):
 
 
 class _Bad(Exception):
-    """The record at hand cannot be believed."""
+    """The current record is invalid."""
 
 
 @dataclass(slots=True)
 class Holding:
-    """What one store holds of one partition. `committed_upto` is the highest that a frame of the chain has ever carried."""
+    """One store's frames of one partition. `committed_upto` is the highest commit index that any frame in the chain has
+    carried."""
 
     chain: list[Frame] = field(default_factory=list)
     base: int = 1
@@ -75,7 +80,7 @@ class Holding:
     older: dict[int, Frame] = field(default_factory=dict)
     committed_upto: int = 0
     fence: int = 0
-    own_from: int = NOTHING_YET  # the first index that was put here under the present fence
+    own_from: int = NOTHING_YET  # The first index written under the current fence.
 
     @property
     def last(self) -> int:
@@ -88,32 +93,32 @@ class Holding:
         return self.chain[-1].epoch if self.chain else 0
 
     def held(self, index: int) -> Frame | None:
-        """The frame at this index, in the chain or below it, whether it can be read or not."""
+        """Return the frame at `index`, in the chain or below it, even if it is unreadable."""
         return self.chain[index - self.base] if self.base <= index <= self.last else self.older.get(index)
 
     def at(self, index: int) -> Frame | None:
-        """The frame at this index, if it can be read."""
+        """Return the frame at `index`, or None if it is missing or unreadable."""
         frame = self.held(index)
         return frame if frame is not None and not frame.unread else None
 
     @property
     def frames(self) -> list[Frame]:
-        """All frames that can be read, in the order of their places."""
+        """Return all readable frames in index order."""
         frames = (*(self.older[index] for index in sorted(self.older)), *self.chain)
         return [frame for frame in frames if not frame.unread]
 
     def crc_before(self, index: int) -> int:
-        """What the frame at `index`, in the chain or next to it, must name."""
+        """Return the predecessor CRC required of the frame at `index`, which is in or adjacent to the chain."""
         return self.chain[index - self.base - 1].crc if index > self.base else self.base_prev
 
     def lacks(self, index: int, frame: Frame) -> bool:
-        """Whether this very frame is missing right below the base, or cannot be read."""
+        """Return whether `frame` is missing directly below the base, or is present but unreadable."""
         held = self.held(index)
         is_unread = held is not None and held.unread and held.crc == frame.crc
         return is_unread or (index, frame.crc) == (self.base - 1, self.base_prev)
 
     def problem(self, index: int, frame: Frame) -> str:
-        """Why the frame has no place in the chain; empty if it has one."""
+        """Return the reason why the frame does not fit the chain, or an empty string if it fits."""
         at = index - self.base
         if not 0 <= at <= len(self.chain) or index < 1:
             return f"lies beside the frames {self.base} to {self.last}"
@@ -130,7 +135,7 @@ class Holding:
         return ""
 
     def take(self, index: int, frame: Frame) -> None:
-        """Put a frame in its place in the chain."""
+        """Insert a frame into the chain at `index`."""
         if problem := self.problem(index, frame):
             raise _Bad(f"frame {index} of epoch {frame.epoch} {problem}")
         self.chain[index - self.base :] = [frame]
@@ -138,26 +143,26 @@ class Holding:
         self.own_from = min(self.own_from, index)
 
     def obey(self, epoch: int) -> None:
-        """A fence."""
+        """Apply a fence."""
         if epoch < self.fence:
             raise _Bad(f"a fence of epoch {epoch} comes after that of epoch {self.fence}")
         if epoch > self.fence:
             self.fence, self.own_from = epoch, NOTHING_YET
 
     def join(self, first: int, prev_crc: int, intervals: Sequence[Sequence[int]]) -> None:
-        """The chain begins at `first` now, unless it has that place already."""
+        """Restart the chain at `first`, unless it already contains that position."""
         if not (self.base <= first <= self.last + 1 and self.crc_before(first) == prev_crc):
             self.begin_at(first, prev_crc, [[1, self.committed_upto], *intervals])
 
     def begin_at(self, first: int, prev_crc: int, allowed: Sequence[Sequence[int]]) -> None:
-        """Begin a new chain. Of the frames below it, those in `allowed` stay."""
+        """Start a new chain. Keep only those older frames that lie in `allowed`."""
         held = {**self.older, **{self.base + k: frame for k, frame in enumerate(self.chain)}}
         self.older = {i: frame for i, frame in held.items() if i < first and any(a <= i <= b for a, b in allowed)}
         self.chain, self.base, self.base_prev, self.own_from = [], first, prev_crc, NOTHING_YET
         self.absorb()
 
     def fill(self, index: int, frame: Frame) -> None:
-        """A frame that was missing, or could not be read any more. The chain went through it: any other is an old one."""
+        """Backfill a missing or unreadable frame. The chain passed through this frame, so any other one at `index` is stale."""
         held = self.held(index)
         if index >= self.base and (held is None or held.crc != frame.crc):
             self.begin_at(index + 1, frame.crc, [[1, index]])
@@ -170,7 +175,7 @@ class Holding:
                 self.committed_upto = max(self.committed_upto, frame.committed_upto)
 
     def absorb(self) -> None:
-        """What connects to the base becomes part of the chain."""
+        """Move the older frames that connect to the base into the chain."""
         found: list[Frame] = []
         while (frame := self.older.get(self.base - 1)) is not None and frame.crc == self.base_prev:
             found.append(self.older.pop(self.base - 1))
@@ -183,7 +188,7 @@ _NOTHING = Holding()
 
 @dataclass(slots=True)
 class StoreContents:
-    """What one store holds, and who it is. `damage`: what must not be; `torn`: what may be."""
+    """One store's identity and contents. `damage` lists corruption; `torn` lists torn writes, which are allowed."""
 
     name: str
     partitions: dict[int, Holding] = field(default_factory=dict)
@@ -193,7 +198,7 @@ class StoreContents:
 
 
 def read_store(directory: Path) -> StoreContents:
-    """What the log in `directory` holds."""
+    """Parse the log in `directory`."""
     said = json.loads((directory / "store.json").read_bytes())
     contents = StoreContents(directory.name, identity=(said.get("store", ""), said.get("incarnation", 0)))
     segments: list[tuple[int, Bytes]] = []
@@ -205,12 +210,12 @@ def read_store(directory: Path) -> StoreContents:
 
 
 def read_segments(segments: Sequence[tuple[int, Bytes]], log_id: int, contents: StoreContents) -> None:
-    """Take in the segments of a log, in order, each with its number."""
+    """Parse a log's (number, data) segments in order into `contents`."""
     _Log(log_id, contents).read(segments)
 
 
 class _Record(NamedTuple):
-    """An intact header, and where the next record begins. `payload` is None if it is damaged."""
+    """An intact header and the offset of the next record. `payload` is None if it is damaged."""
 
     flags: int
     partition: int
@@ -226,8 +231,8 @@ class _Record(NamedTuple):
 
 
 class _Head(NamedTuple):
-    """What a HEAD record says: whose the segment is, where the one before ends, and, of one that was compacted, where this one
-    ended and ends."""
+    """A HEAD record: the segment's owner, the previous segment's end and, if compacted, this segment's original and current
+    end."""
 
     store: str
     previous: int
@@ -236,15 +241,15 @@ class _Head(NamedTuple):
 
 
 class _Log:
-    """Reads one log."""
+    """The parser of one log."""
 
     def __init__(self, log_id: int, contents: StoreContents) -> None:
         self._log_id, self._contents = log_id, contents
-        self._settled: set[int] | None = None  # of which there was a frame since the last hole; None: there was none
-        self._last_flags = 0  # of the last record
+        self._settled: set[int] | None = None  # Partitions with a frame since the last hole, or None before any hole.
+        self._last_flags = 0  # The flags of the last record.
 
     def read(self, segments: Sequence[tuple[int, Bytes]]) -> None:
-        """Take in the segments, each with its number."""
+        """Parse the (number, data) segments."""
         there = dict(segments)
         heads = {number: self._head(number, data) for number, data in segments}
         last = max(there, default=0)
@@ -271,10 +276,10 @@ class _Log:
         if original and following is not None and original != following.previous and self._settled is None:
             self._lose(number, 0, f"it was compacted from {original} bytes, and had {following.previous}")
         if original and is_last:
-            self._last_flags = CLOSED  # only what is closed is compacted
+            self._last_flags = CLOSED  # Only closed segments are compacted.
 
     def _records(self, number: int, data: Bytes, end: int, *, may_be_torn: bool) -> int:
-        """Take in the records that lie before `end`; where they end."""
+        """Parse the records before `end`, and return the offset at which they end."""
         offset = 0
         while offset < end:
             record = self._record(data, offset)
@@ -295,7 +300,7 @@ class _Log:
         return offset
 
     def _leave_out(self, number: int, data: Bytes, offset: int, record: _Record | None, why: str, end: int) -> int:
-        """Here is a hole; where reading goes on. Of a frame with a whole header it is known which one it was."""
+        """Record a hole and return the offset to resume at. A frame with an intact header can still be identified."""
         self._contents.damage.append(f"segment {number} at byte {offset}: {why}")
         if record is None:
             self._settled = set()
@@ -303,14 +308,14 @@ class _Log:
             return min(next((at.offset for at in found), end), end)
         try:
             if record.payload is not None or record.flags not in (FRAME, THIN):
-                raise _Bad("there is no frame to be had")
+                raise _Bad("no readable frame")
             self._put(record.partition, *self._frame(number, data, record))
         except _Bad:
             self._settled = set()
         return min(record.following, end)
 
     def _is_torn(self, number: int, data: Bytes, offset: int, record: _Record | None) -> bool:
-        """Whether nothing behind the damage proves that it had been on disk."""
+        """Return whether the damage may be a torn write: no later record proves that the data was durable."""
         for found in self._headers(data, record.following if record is not None else offset + 8):
             if found.flags == RAISED and self._belongs(number, found):
                 return False
@@ -331,7 +336,7 @@ class _Log:
     # ------------------------------------------------------------------ records
 
     def _record(self, data: Bytes, offset: int) -> _Record | None:
-        """What lies at `offset`, under its CRCs."""
+        """Parse the record at `offset` and verify its CRCs."""
         if offset + HEADER.size > len(data):
             return None
         fields = HEADER.unpack_from(data, offset)
@@ -347,7 +352,7 @@ class _Log:
         return _Record(flags, partition, epoch, index, prev_crc, count, upto, own_crc, payload, offset, following)
 
     def _headers(self, data: Bytes, offset: int) -> Iterator[_Record]:
-        """What looks like a record's header from `offset` on, but for those inside whole records."""
+        """Yield all plausible record headers from `offset` on, except those inside intact records."""
         while (offset := data.find(MAGIC, offset)) >= 0:
             record = self._record(data, offset) if offset % 8 == 0 else None
             if record is not None:
@@ -355,7 +360,7 @@ class _Log:
             offset = record.following if record is not None and record.payload is not None else offset + 1
 
     def _belongs(self, number: int, record: _Record) -> bool:
-        """Whether a header lies where it should, as far as can be told."""
+        """Return whether the header's contents are consistent with its location."""
         if record.flags != FRAME:
             return (record.count, record.index) == (number, record.offset)
         holding = self._contents.partitions.get(record.partition, _NOTHING)
@@ -371,7 +376,7 @@ class _Log:
         return _Head(store, previous, int.from_bytes(original, "little"), int.from_bytes(end, "little"))
 
     def _frame(self, number: int, data: Bytes, record: _Record) -> tuple[int, Frame]:
-        """The index and the frame that a record is, whole, thin or unread."""
+        """Decode a record into its index and frame, which may be complete, compacted or unreadable."""
         header = record if record.flags == FRAME else self._record(data, record.offset + HEADER.size)
         if header is None or (header.flags, header.partition, header.epoch) != (FRAME, record.partition, record.epoch):
             raise _Bad(f"a thin frame of partition {record.partition} without its header")
@@ -380,7 +385,7 @@ class _Log:
             try:
                 records = msgpack.unpackb(record.payload[HEADER.size * (record.flags == THIN) :], raw=False, use_list=True)
             except ValueError as error:
-                raise _Bad(f"records that are none: {error}") from None
+                raise _Bad(f"undecodable records: {error}") from None
             if len(records) != header.count:
                 raise _Bad(f"{len(records)} records where the header says {header.count}")
         said = header.epoch, header.crc, header.committed_upto, records, header.prev_crc
@@ -388,7 +393,7 @@ class _Log:
         return header.index, Frame(*said, record.flags == THIN, record.payload is None, extent)
 
     def _take(self, number: int, data: Bytes, record: _Record) -> None:
-        """Take in a whole record."""
+        """Apply an intact record."""
         payload, partition = record.payload, record.partition
         assert payload is not None
         if record.flags != FRAME and not self._belongs(number, record):
@@ -403,7 +408,7 @@ class _Log:
         elif record.flags == FILL:
             inner = self._record(payload, 0)
             if inner is None or inner.payload is None or inner.flags not in (FRAME, THIN) or inner.partition != partition:
-                raise _Bad(f"no frame of partition {partition} was filled in")
+                raise _Bad(f"no frame of partition {partition} was backfilled")
             index, frame = self._frame(number, payload, inner)
             holding = self._holding(partition)
             held = holding.held(index) if index >= holding.base else None
@@ -414,7 +419,7 @@ class _Log:
             self._settled = set()  # a GAP
 
     def _put(self, partition: int, index: int, frame: Frame) -> None:
-        """Put a frame into its chain. Behind a hole it may begin a new one."""
+        """Insert a frame into its chain. After a hole, the frame may start a new chain."""
         holding = self._holding(partition)
         if holding.problem(index, frame) and holding.lacks(index, frame) and not frame.unread:
             holding.fill(index, frame)
@@ -423,7 +428,7 @@ class _Log:
         if may_break and holding.problem(index, frame):
             held = holding.held(index)
             if held is not None and held.crc == frame.crc:
-                return  # what had replaced it is missing
+                return  # The frame that replaced this one is missing.
             if frame.committed_upto < index and not holding.base <= index <= min(holding.committed_upto, holding.last):
                 holding.begin_at(index, frame.prev_crc, [[1, index - 1]])
         holding.take(index, frame)

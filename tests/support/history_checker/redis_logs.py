@@ -1,9 +1,9 @@
-"""What stands on a store that is on a Redis server: a second, small reader of its keys, written from their description alone.
+"""An independent, read-only parser of a store on a Redis server, written from the format description alone.
 
-It imports nothing of trilogue, as ``journals``, whose reading of records it shares: a log on a server has the same bytes as one
-in files. It never writes. The keys of the store NAME:
+It imports nothing from trilogue. It shares the record parser of ``journals``, because a log has the same bytes on a server as
+in files. The store NAME has these keys:
 
-    trilogue:{…/NAME}          hash with `identity`: JSON with store, incarnation, log_id; and `segments`: how many there are
+    trilogue:{…/NAME}          a hash with `identity` (JSON with store, incarnation, log_id) and `segments` (their count)
     trilogue:{…/NAME}:STORE:1  strings: the segments
 """
 
@@ -20,7 +20,7 @@ STORE_CHARACTERS = 12
 
 
 def read_redis_store(client: redis.Redis, name: str) -> StoreContents:
-    """What the store has on this server."""
+    """Read the contents of the store `name` from this server."""
     answers: Any = client
     keys: list[bytes] = answers.keys(f"trilogue:{{*/{name}}}")
     if len(keys) != 1:

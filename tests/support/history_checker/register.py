@@ -1,13 +1,15 @@
-"""What the register says, in the end: a second reader of the acceptors' files, written from their description alone.
+"""An independent, read-only parser of the register's acceptor files, written from the format description alone.
 
-Owns that reading. It imports nothing of trilogue, and never writes. The layout: each store has a `register.db`, an
-SQLite file with `acceptor (id, cluster)`, `charters (number, charter, crc)` and `cells (charter, key, cell, crc)`, where
+It imports nothing from trilogue. Each store has a `register.db`, an SQLite file with the tables `acceptor (id, cluster)`,
+`charters (number, charter, crc)` and `cells (charter, key, cell, crc)`, where
 
-    charter  msgpack [number, {store: acceptor id}]
-    cell     msgpack [charter, key, promised, accepted, value or nil]; a ballot is [n, proposer], a value [version, data, moved]
+    `charter`  is a voter set: msgpack [number, {store: acceptor id}]
+    `cell`     is msgpack [voter set number, key, promised, accepted, value or nil]
 
-The key `partition/<p>` holds msgpack [epoch, writer, address, [[first, [[name, store, incarnation] …]] …]]: which stores hold
-which part of the partition's log. In force is what the highest ballot of a majority of the newest charter's acceptors says.
+A ballot is [n, proposer], and a value is [version, data, moved].
+
+The key `partition/<p>` holds msgpack [epoch, writer, address, [[first, [[name, store, incarnation] …]] …]], which maps ranges
+of the partition's log to stores. The current value is the one with the highest ballot in a majority of the newest voter set.
 """
 
 from __future__ import annotations
@@ -25,25 +27,25 @@ KEY = "partition/"
 
 
 class Said(NamedTuple):
-    """The frames from `first` up to the next one's `first` are on every one of `members`: (store, incarnation) by name."""
+    """A log range. All `members` (name -> (store, incarnation)) hold the frames from `first` up to the next range."""
 
     first: int
     members: dict[str, tuple[str, int]]
 
 
 class Ensembles(NamedTuple):
-    """What the record of one partition says."""
+    """One partition's record in the register."""
 
     epoch: int
     ranges: tuple[Said, ...]
 
     def of(self, index: int) -> Said:
-        """The range of the frame at `index`."""
+        """Return the range that contains the frame at `index`."""
         return next(said for said in reversed(self.ranges) if said.first <= index)
 
 
 class Register(NamedTuple):
-    """What was read. `problems`: what must not be."""
+    """The register's contents. `problems` lists the inconsistencies found."""
 
     charter: int
     acceptors: dict[str, str]
@@ -52,7 +54,7 @@ class Register(NamedTuple):
 
 
 class _Acceptor(NamedTuple):
-    """One file."""
+    """The contents of one acceptor file."""
 
     own_id: str
     charters: dict[int, dict[str, str]]
@@ -60,7 +62,7 @@ class _Acceptor(NamedTuple):
 
 
 def read_register(directories: Sequence[Path]) -> Register:
-    """What the acceptors in these stores' directories say."""
+    """Read the register from the acceptor files in these store directories."""
     problems: list[str] = []
     acceptors = {}
     for directory in directories:
@@ -91,7 +93,7 @@ def _read(path: Path, problems: list[str]) -> _Acceptor:
 
 
 def _in_force(key: str, newest: int, acceptors: Iterable[_Acceptor]) -> Ensembles | None:
-    """The value of the highest ballot under the newest charter that has one: one that was moved stands under the next, too."""
+    """Return the highest-ballot value in the newest voter set that has one. A moved value also exists in the next set."""
     for number in range(newest, 0, -1):
         votes = [one.cells[number, key] for one in acceptors if (number, key) in one.cells]
         if votes:

@@ -1,14 +1,14 @@
-"""What the stores agree on, in the end: the truth that a history is held against.
+"""Derive the ground truth, against which a history is checked, from the final contents of the stores.
 
-Owns the comparing of stores, and the way from their frames to messages at their places. It must not know who sent or
-read what. What each store should have is what the register says: a frame counts if every living store that its range names has
-it, and one that some store says is committed must be there. A store that is none of them may have too much at its end, never
-another frame where it knows it to be committed.
+This module compares the stores and decodes their frames into messages. It must not know who sent or read what. The register
+defines what each store should hold. A frame counts if every surviving replica of its range has it, and a frame that any store
+knows to be committed must exist. A store that is not a replica may have extra frames at the end of its log, but never a
+different frame at an index that it knows to be committed.
 
-Messages may be trimmed: TRIM [5, session, before, time] says that the session's messages below the seq `before` are gone, FLOOR
-[4, upto, time] that those of all frames up to `upto` are. Stores then give up bodies, each in its own time, and keep GONE
-records with the numbers. What one store has given up and another one has not is read from the latter; what all have given up
-still has its place, and a mark that nobody can read any more. No store may have given up what no trim on record names.
+Messages may be trimmed. TRIM [5, session, before, time] deletes the session's messages below the seq `before`, and FLOOR [4,
+upto, time] deletes the messages of all frames up to `upto`. Each store later compacts the bodies independently, and keeps GONE
+records with the numbers. A body is read from any store that still has it. A message compacted on all stores keeps its seq, but
+its mark is unknown. No store may compact a message that no logged trim covers.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from history_checker.register import Ensembles, Said
 
 RUN, FLOOR, KEYED, GONE = 1, 4, 6, 7
 WITH_MESSAGES = RUN, KEYED, GONE
-OUTBOX_ID_CHARACTERS = 33  # a slash and 32 hex digits behind the sender's name
-ANY = 1 << 64  # above every epoch
+OUTBOX_ID_CHARACTERS = 33  # A slash and 32 hex digits follow the sender's name.
+ANY = 1 << 64  # Higher than any epoch.
 
 
 class Stored(NamedTuple):
-    """A message where it stands, and the epoch of the writer that put it there."""
+    """A stored message, its position, and the epoch of the writer that stored it."""
 
     session: str
     seq: int
@@ -38,33 +38,33 @@ class Stored(NamedTuple):
     n: int
     mark: str
     epoch: int = 0
-    is_gone: bool = False  # on all stores: `mark` is made up, unless somebody who knew its number could name it
+    is_gone: bool = False  # Compacted on all stores. `mark` is a placeholder unless an ack or a reader identifies it.
 
     @property
     def sender(self) -> str:
-        """The name in its sender_id."""
+        """The sender name within `sender_id`."""
         return self.sender_id[:-OUTBOX_ID_CHARACTERS]
 
 
 @dataclass(slots=True)
 class Truth:
-    """Every message that is on all the stores, in the order of the log, and the numbers that were skipped."""
+    """All fully replicated messages in log order, and the skipped sender numbers."""
 
     sessions: dict[str, list[Stored]] = field(default_factory=dict)
     skips: list[tuple[str, str, int]] = field(default_factory=list)
-    aliases: dict[tuple[str, str, int], int] = field(default_factory=dict)  # numbers that stand for the message at a seq
+    aliases: dict[tuple[str, str, int], int] = field(default_factory=dict)  # Sender numbers that resolve to an existing seq.
     numbers: dict[tuple[str, str], list[int]] = field(default_factory=dict)  # (session, sender_id) -> n in log order
-    places: dict[str, list[Stored]] = field(default_factory=dict)  # by mark
+    places: dict[str, list[Stored]] = field(default_factory=dict)  # mark -> the stored messages with that mark
     trims: dict[str, int] = field(default_factory=dict)  # session -> its messages below this seq are trimmed
-    named: set[str] = field(default_factory=set)  # marks of messages that are gone, which somebody knew
-    floored: dict[str, int] = field(default_factory=dict)  # session -> those below this seq lie below their partition's floor
+    named: set[str] = field(default_factory=set)  # Marks of compacted messages that an ack or a reader identified.
+    floored: dict[str, int] = field(default_factory=dict)  # session -> first seq above the partition's low watermark
 
     def trimmed(self, session: str) -> int:
-        """The messages of the session below this seq may be gone, as trims on record say."""
+        """Return the seq below which logged trims allow the session's messages to be deleted."""
         return max(self.trims.get(session, 1), self.floored.get(session, 1))
 
     def name(self, session: str, seq: int, sender_id: str, n: int, mark: str) -> None:
-        """Somebody knows the mark of the message with these numbers: it counts for one that is gone and has no name yet."""
+        """Assign `mark` to the message with these numbers, if that message is compacted and not yet identified."""
         stored = self.sessions.get(session, [])
         one = stored[seq - 1] if 0 < seq <= len(stored) else None
         if one is None or not one.is_gone or (one.seq, one.sender_id, one.n) != (seq, sender_id, n) or one.mark in self.named:
@@ -75,24 +75,24 @@ class Truth:
         self.named.add(mark)
 
     def unnamed(self) -> Counter[tuple[str, str]]:
-        """How many messages of each (session, sender) are gone, and nobody knows which they are."""
+        """Count the compacted, unidentified messages per (session, sender)."""
         found = (one for stored in self.sessions.values() for one in stored if one.is_gone and one.mark not in self.named)
         return Counter((one.session, one.sender) for one in found)
 
     def at(self, session: str, seq: int) -> Stored | None:
-        """What stands there."""
+        """Return the message at `seq`, or None if there is none."""
         stored = self.sessions.get(session, [])
         if 0 < seq <= len(stored) and stored[seq - 1].seq == seq:
             return stored[seq - 1]
         return next((one for one in stored if one.seq == seq), None)
 
     def add(self, message: Stored) -> None:
-        """Take one in."""
+        """Add a stored message."""
         self.sessions.setdefault(message.session, []).append(message)
         self.places.setdefault(message.mark, []).append(message)
 
     def add_record(self, record: Any, epoch: int = 0) -> None:
-        """Take in a record of a frame."""
+        """Add one record of a frame."""
         match record:
             case [1, session, sender_id, first_n, first_seq, _, times, bodies] if len(times) == len(bodies):
                 numbers = self.numbers.setdefault((session, sender_id), [])
@@ -124,9 +124,9 @@ class Truth:
 def truth_of(
     stores: Sequence[StoreContents], copies: int, ensembles: Mapping[int, Ensembles] | None = None
 ) -> tuple[Truth, list[Anomaly]]:
-    """What the stores agree on, and where they do not. Each partition must be on `copies` of them.
+    """Return the contents that the stores agree on, and their disagreements. Each partition must be on `copies` stores.
 
-    `ensembles` is what the register says; without it, each store that has anything of a partition should have all of it.
+    `ensembles` comes from the register. Without it, every store that has any frame of a partition should have all of them.
     """
     truth = Truth()
     anomalies = [Anomaly(Kind.DAMAGED, store.name, what) for store in stores for what in store.damage]
@@ -155,7 +155,7 @@ def truth_of(
 
 
 def _floors(frames: Sequence[tuple[int, Frame]], floor: int) -> Iterator[tuple[str, int]]:
-    """Below which seq the messages of each session lie in frames up to the floor, run by run."""
+    """Yield (session, end seq) for each run in the frames up to the low watermark `floor`. The end is exclusive."""
     for index, frame in frames:
         if index > floor:
             return
@@ -167,7 +167,8 @@ def _floors(frames: Sequence[tuple[int, Frame]], floor: int) -> Iterator[tuple[s
 def _gone_too_early(
     store: StoreContents, partition: int, frames: Sequence[tuple[int, Frame]], truth: Truth, floor: int
 ) -> Iterator[Anomaly]:
-    """What this store has given up though no trim on record names it, and what it keeps is no part of the frame."""
+    """Report messages that this store compacted without a logged trim, and retained records that differ from the original
+    frame."""
     for index, agreed in frames:
         held = store.partitions[partition].at(index)
         if held is None or not held.thin or held.crc != agreed.crc:
@@ -186,14 +187,14 @@ def _gone_too_early(
 
 
 def _messages(record: list[Any]) -> int:
-    """How many messages a record has, or had; 0 if it is of another kind."""
+    """Return the number of messages that a record holds or held before compaction, or 0 for other kinds of record."""
     if record[0] == GONE:
         return int(record[6])
     return len(record[7]) if record[0] in WITH_MESSAGES else 0
 
 
 def _together(frames: Sequence[Frame]) -> Frame:
-    """One frame out of several copies of it, some of which are thin: of each record what one of them still has in full."""
+    """Merge several copies of a frame, some of them compacted. Prefer the uncompacted version of each record."""
     whole = next((frame for frame in frames if not frame.thin), None)
     if whole is not None:
         return whole
@@ -205,7 +206,7 @@ def _together(frames: Sequence[Frame]) -> Frame:
 
 
 class _Agreement:
-    """One partition's frames, as far as they are committed, and the objections to them."""
+    """One partition's committed frames, and the anomalies found in them."""
 
     def __init__(
         self, partition: int, said: Ensembles, holders: Sequence[StoreContents], copies: int, anomalies: list[Anomaly]
@@ -223,7 +224,7 @@ class _Agreement:
                 self._object(Kind.STORES_DISAGREE, f"partition {partition}", text)
 
     def frames(self) -> list[tuple[int, Frame]]:
-        """The partition's frames up to where they are committed, each with its index."""
+        """Return the partition's committed frames with their indexes."""
         everywhere = min((store.partitions[self._partition].last for store in self._last), default=0)
         known = max((store.partitions[self._partition].committed_upto for store in self._holders), default=0)
         agreed: list[tuple[int, Frame]] = []
@@ -238,7 +239,7 @@ class _Agreement:
         return agreed
 
     def _frame(self, index: int) -> Frame | None:
-        """What stands at `index`, on all that should have it."""
+        """Return the frame at `index`, and check that all its replicas have it."""
         partition, where = self._partition, f"partition {self._partition} frame {index}"
         range_ = self._said.of(index)
         should = self._last if range_ is self._said.ranges[-1] else self._living(range_)
@@ -258,7 +259,7 @@ class _Agreement:
         return _together([frame for frame in there if frame.crc == there[0].crc])
 
     def _living(self, said: Said) -> list[StoreContents]:
-        """Those of the range's members that are still the stores that they were then."""
+        """Return the range's replicas that still have the same store identity and incarnation."""
         return [store for store in self._holders if said.members.get(store.name) == store.identity]
 
     def _object(self, kind: Kind, where: str, what: str) -> None:

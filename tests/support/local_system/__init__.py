@@ -1,1 +1,1 @@
-"""A system as a user starts it, and everything that happens to it: load, kills, bad networks. For tests with real processes."""
+"""Harnesses for tests with real processes: local systems, load generators, process kills and network faults."""

@@ -1,6 +1,6 @@
-"""Faults that need more than one step: paused processes, newborn ones, two of one name.
+"""Multi-step faults: paused processes, processes killed during startup, and competing writers.
 
-Each leaves the system as it should be: whole, and taking messages.
+Each fault leaves the system fully replicated and accepting messages.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PILED_UP = 60
 
 
 def kill_newborn(campaign: Campaign, name: str, times: int = 3) -> None:
-    """`kill -9` of an actor, and again as soon as its successor has a process, whatever that is doing."""
+    """`kill -9` an actor, then kill each replacement as soon as its process exists."""
     what = f"kill -9 of a {name.partition('-')[0]} {times} times in a row"
     began = 0
     for _ in range(times):
@@ -39,7 +39,7 @@ def kill_newborn(campaign: Campaign, name: str, times: int = 3) -> None:
 
 
 def pause_owner(campaign: Campaign, partition: int) -> None:
-    """SIGSTOP of a writer until a spare serves its partition, then SIGCONT: it gets nothing acked, and ends by itself (G9)."""
+    """SIGSTOP a writer until a spare takes over, then SIGCONT it. The old writer must ack nothing and exit (G9)."""
     system = campaign.system
     paused = campaign.owner(partition)
     name, pid, epoch = str(paused["name"]), int(paused["pid"]), int(paused["epoch"])
@@ -48,7 +48,7 @@ def pause_owner(campaign: Campaign, partition: int) -> None:
     try:
         campaign.probe(began, "SIGSTOP of a writer", SPARE_BOUND_S)
         successor = campaign.owner(partition)
-        assert successor["epoch"] > epoch, "somebody else serves the partition"
+        assert successor["epoch"] > epoch, "another writer must have taken over"
     finally:
         woke = campaign.note_fault(f"SIGCONT of {name}", SPARE_BOUND_S)
         system.signal(pid, signal.SIGCONT)
@@ -56,12 +56,12 @@ def pause_owner(campaign: Campaign, partition: int) -> None:
     system.until_replaced(name, pid, ACTOR_BOUND_S)
     eventually(lambda: not psutil.pid_exists(pid), ACTOR_BOUND_S, "the process that was paused has ended by itself")
     eventually(system.is_well, ACTOR_BOUND_S, f"all is well after {name} was paused")
-    assert campaign.owner(partition)["epoch"] == successor["epoch"], "nobody was disturbed"
+    assert campaign.owner(partition)["epoch"] == successor["epoch"], "the old writer must not disturb its successor"
     campaign.no_acks_below(partition, int(successor["epoch"]), woke)
 
 
 def pause_store(campaign: Campaign, name: str) -> None:
-    """SIGSTOP of a member until it was replaced; then SIGCONT: it becomes a spare."""
+    """SIGSTOP a replica until it is replaced, then SIGCONT it. It must become a spare."""
     system = campaign.system
     pid = system.pid_of(name)
     served = [p for p in range(system.partitions) if name in campaign.owner(p)["members"]]
@@ -80,10 +80,10 @@ def pause_store(campaign: Campaign, name: str) -> None:
 
 
 def diverge(campaign: Campaign, kill_it: bool) -> None:
-    """Two stores are paused: nobody can take a member's place, and frames reach two members of three. Then their writer is
-    killed; the store that was left behind goes on, or is killed before it can.
+    """Make the replicas' logs diverge, so that the next writer must reconcile different log ends.
 
-    The next writer finds other ends on each store, and must make one of them.
+    Two stores are paused, so no spare is available and frames reach only two of three replicas. Then the writer is killed. The
+    lagging store is resumed, or killed if `kill_it` is true.
     """
     system = campaign.system
     owner = campaign.owner(0)
@@ -104,7 +104,7 @@ def diverge(campaign: Campaign, kill_it: bool) -> None:
 
 
 def pause_program(campaign: Campaign, name: str, others_ack: int) -> None:
-    """SIGSTOP of a user's program while the others go on; then SIGCONT."""
+    """SIGSTOP a load program while the others continue, then SIGCONT it."""
     program = campaign.programs[name]
     others = [other for other in campaign.programs.values() if other is not program]
     before = sum(other.ask("counts")["acked"] for other in others)
@@ -120,10 +120,10 @@ def pause_program(campaign: Campaign, name: str, others_ack: int) -> None:
 
 
 class Rival:
-    """A SessionActor in a process of its own, which neither Ray nor the Supervisor knows: the writer of a partition.
+    """A competing writer: a SessionActor in its own process, unknown to Ray and the Supervisor.
 
-    When the block begins, the partition's owner and the Supervisor are paused, and the rival has taken the partition over.
-    `let_the_supervisor_go_on` and `let_the_owner_go_on` come next. It is gone when the block ends.
+    On entry, the partition's owner and the Supervisor are paused, and the rival has taken over the partition. Call
+    `let_the_supervisor_go_on` and `let_the_owner_go_on` next. The rival is stopped on exit.
     """
 
     def __init__(self, campaign: Campaign, partition: int, detours: dict[str, str] | None = None) -> None:
@@ -168,29 +168,29 @@ class Rival:
                 self._system.signal(pid, signal.SIGCONT)
 
     def let_the_supervisor_go_on(self) -> None:
-        """From now on spares are ordered to take the partition, whose writer the Supervisor cannot find."""
+        """Resume the Supervisor. It cannot find the partition's writer, so it orders spares to take over."""
         self._system.signal(self._supervisor, signal.SIGCONT)
 
     def let_the_owner_go_on(self) -> None:
-        """The zombie wakes up, and ends by itself."""
+        """Resume the deposed owner, which must then exit."""
         self._system.signal(self._owner, signal.SIGCONT)
         self._system.until_replaced(self._owner_name, self._owner, ACTOR_BOUND_S)
 
     def status(self) -> dict[str, Any]:
-        """What it says of itself; empty while it does not answer."""
+        """Return the rival's status, or an empty dict if it does not respond."""
         try:
             return dict(asyncio.run(ask(self.address, self._system.token, Say.STATUS)))
         except Unavailable:
             return {}
 
     def is_open(self) -> bool:
-        """Whether it serves the partition."""
+        """Return whether the rival is serving the partition."""
         return bool(self.status().get("state") == "open")
 
     def members(self) -> list[str]:
-        """The stores that it writes to."""
+        """Return the stores that the rival writes to."""
         return list(self.status().get("members", []))
 
     def wait_until_deposed(self, deadline_s: float) -> None:
-        """A writer that another one has deposed ends its process: exit code 70 says that it was not a crash."""
-        assert self._process.wait(deadline_s) == 70, f"the rival ended with {self._process.returncode}: see {self._log.name}"
+        """Wait for the rival to exit with code 70, which means that it was deposed and did not crash."""
+        assert self._process.wait(deadline_s) == 70, f"the rival exited with {self._process.returncode}: see {self._log.name}"

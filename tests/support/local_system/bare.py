@@ -1,7 +1,6 @@
-"""Stores and SessionActors as plain processes: no Ray, no Supervisor. Whoever tests says what starts when, and who takes what.
+"""Stores and SessionActors as plain processes, without Ray or a Supervisor. The test starts them and assigns partitions.
 
-Owns the processes, their addresses and their end. Run as a program, it is one of these processes, on the event loop that Ray's
-actors have.
+Run as a program, this module is one of those processes, on the same kind of event loop as Ray's actors.
 """
 
 from __future__ import annotations
@@ -35,23 +34,23 @@ from trilogue.cluster.placement import choose_ports
 
 TOKEN = "the token"
 NEW = ClusterRecord("c", 7, 1, 3, 0, "now", 0, 3, 1)
-"""One partition that is to be on three stores; how many stores there are is said in another place."""
+"""A record for one partition with three copies. The number of stores is passed separately."""
 
 PATIENCE_S = 300.0
 NO_TIMEOUTS = Limits(request_timeout_ms=3_600_000, handshake_timeout_ms=3_600_000)
-"""Requests that go unanswered are never given up: whoever waits for one that is hopeless hangs, and its test fails."""
+"""Limits under which requests effectively never time out, so a lost response hangs the test instead of being retried."""
 CLOCK = "clock"
-"""The file that says by how many seconds the wall clocks are wrong."""
+"""The name of the file that holds the wall clock offset in seconds."""
 
 
 class BareSystem:
-    """`start` what is to run; `take` gives a partition to a SessionActor. Everything ends with it."""
+    """A system without Ray. `start` starts actors, and `take` assigns a partition. All processes are killed on exit."""
 
     def __init__(
         self, root: Path, *, stores: int, sessions: int = 1, record: ClusterRecord = NEW, limits: Limits = DEFAULT_LIMITS,
         urls: Mapping[str, str] = MappingProxyType({}),
     ) -> None:  # fmt: skip
-        """The stores are in `root`, or at their `urls`; of `record`, the numbers of stores and spares do not count."""
+        """Put the stores in `root`, or at `urls`. The store and spare counts in `record` are ignored."""
         self._urls = urls
         self.root = root
         self.record = record
@@ -69,11 +68,11 @@ class BareSystem:
         self.end()
 
     def end(self) -> None:
-        """`kill -9` of all that runs."""
+        """`kill -9` all running processes."""
         self.kill(*self._processes)
 
     def start(self, *names: str, code: Path | None = None) -> None:
-        """Start these actors, perhaps of another version (``next_version``); none is waited for."""
+        """Start these actors without waiting for them. `code` selects another version (see ``next_version``)."""
         for name in names:
             command = [sys.executable, "-m", "local_system.bare", json.dumps(self._config(name)), str(self.root / CLOCK)]
             places = str(code or ""), str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")
@@ -84,13 +83,13 @@ class BareSystem:
                 )
 
     def set_clocks(self, wrong_by_s: int) -> None:
-        """From now on the wall clocks of all these processes are wrong by so much."""
+        """Offset the wall clocks of all the system's processes by `wrong_by_s` seconds."""
         new = self.root / "clock.new"
         new.write_text(str(wrong_by_s))
         new.replace(self.root / CLOCK)
 
     def kill(self, *names: str) -> None:
-        """`kill -9`, all at once."""
+        """`kill -9` these actors simultaneously."""
         processes = [self._processes.pop(name) for name in names]
         for process in processes:
             process.send_signal(signal.SIGKILL)
@@ -98,15 +97,15 @@ class BareSystem:
             process.wait(PATIENCE_S)
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: it says nothing more, and its connections stay. It is killed in the end."""
+        """SIGSTOP the actor. Its connections stay open but unresponsive. It is killed at teardown."""
         self._processes[name].send_signal(signal.SIGSTOP)
 
     def take(self, session: str, partition: int = 0, epoch: int = 0) -> None:
-        """Order the SessionActor to take the partition over from the writer of `epoch`, as soon as it answers."""
+        """Order the SessionActor, as soon as it responds, to take over the partition from the writer of `epoch`."""
         eventually(lambda: self.ask(session, Say.TAKE, partition, epoch) != "", PATIENCE_S, f"{session} takes the order")
 
     def until(self, session: str, **wanted: Any) -> dict[str, Any]:
-        """The status of the SessionActor, once it shows all that is wanted: a value, or a test of it."""
+        """Wait until the SessionActor's status matches `wanted` (values or predicates), and return the status."""
 
         def as_wanted() -> dict[str, Any]:
             status = self.status(session)
@@ -116,11 +115,11 @@ class BareSystem:
         return eventually(as_wanted, PATIENCE_S, lambda: f"{session} shows {wanted}: {self.status(session)}")
 
     def status(self, name: str) -> dict[str, Any]:
-        """What the actor says of itself; empty when it does not answer."""
+        """Return the actor's status, or an empty dict if it does not respond."""
         return self.ask(name, Say.STATUS) or {}
 
     def ask(self, name: str, say: Say, *items: Any) -> Any:
-        """The answer of an actor; an empty text when there is none."""
+        """Send a request to an actor. Return the response, or an empty string if there is none."""
 
         async def asked() -> Any:
             connection = await connect(self._addresses[name], TOKEN, on_message=_nothing, on_closed=_nothing)
@@ -142,8 +141,7 @@ class BareSystem:
     async def retried(
         self, owner: str, handed_over: Iterable[tuple[Ack, bytes]]
     ) -> dict[tuple[str, str, int], tuple[int, bool]]:
-        """What the SessionActor answers when these messages are handed over again, as their senders did: of each (session,
-        sender_id, n) its (seq, duplicate)."""
+        """Resubmit these messages as their original senders. Return {(session, sender_id, n): (seq, duplicate)}."""
         runs = [[ack.session, ack.sender_id, ack.n, [0], [body]] for ack, body in handed_over]
         found: dict[tuple[str, str, int], tuple[int, bool]] = {}
         opened, done = asyncio.Event(), asyncio.Event()
@@ -167,17 +165,17 @@ class BareSystem:
         return found
 
     def address_of(self, name: str) -> str:
-        """Where the actor listens, or will."""
+        """Return the address on which the actor listens or will listen."""
         return self._addresses[name]
 
     @property
     def addresses(self) -> list[str]:
-        """Where everything is."""
+        """The addresses of all actors."""
         return list(self._addresses.values())
 
     def _config(self, name: str) -> dict[str, Any]:
         record, usual = self.record, asdict(DEFAULT_LIMITS)
-        # As through Ray, each version uses its own defaults.
+        # As under Ray, each version uses its own defaults.
         limits = {name: value for name, value in asdict(self._limits).items() if value != usual[name]}
         common = {
             "name": name, "cluster_id": record.cluster, "log_id": record.log_id, "partitions": record.partitions,
@@ -192,7 +190,7 @@ class BareSystem:
 
 @contextmanager
 def serving(root: Path, *, stores: int = 3, limits: Limits = DEFAULT_LIMITS) -> Iterator[BareSystem]:
-    """A system whose one partition is open at session-0. session-1 is a spare."""
+    """Yield a system whose only partition is open on session-0, with session-1 as a spare."""
     with BareSystem(root, stores=stores, sessions=2, limits=limits) as system:
         system.start(*system.stores, *system.sessions)
         system.take("session-0")
@@ -201,30 +199,30 @@ def serving(root: Path, *, stores: int = 3, limits: Limits = DEFAULT_LIMITS) -> 
 
 
 class FixedBook:
-    """Everything stays where it is."""
+    """An address book with static addresses."""
 
     def __init__(self, addresses: dict[str, str]) -> None:
         self._addresses = addresses
 
     async def address_of(self, name: str) -> str:
-        """The actor's address. Whether it is there, a connection tells."""
+        """Return the actor's address without checking that the actor is running."""
         if name not in self._addresses:
             raise Unavailable(f"{name} is not known")
         return self._addresses[name]
 
 
 def _nothing(*_: Any) -> None:
-    """What an actor says on its own."""
+    """Discard an actor's unsolicited message."""
 
 
 def read_clock_with(file: Path) -> None:
-    """This process's wall clock is wrong by what the file says, as long as there is one."""
+    """Offset this process's wall clock by the seconds in `file`, while that file exists."""
     right = time.time_ns
     time.time_ns = lambda: right() + (int(file.read_text()) * 1_000_000_000 if file.exists() else 0)
 
 
 async def run(config: dict[str, Any]) -> None:
-    """Be the actor until the end."""
+    """Run the configured actor until the process is stopped."""
     from trilogue.actors.session.actor import SessionActor
     from trilogue.actors.store.actor import StoreActor
 
@@ -235,7 +233,7 @@ async def run(config: dict[str, Any]) -> None:
         actor = StoreActor(StoreConfig(**config))
     else:
         actor = SessionActor(SessionConfig(**{**config, "stores": tuple(config["stores"])}), FixedBook(book))
-    with contextlib.suppress(DataError):  # it goes on, and says what keeps it from serving
+    with contextlib.suppress(DataError):  # The actor keeps running and reports why it cannot serve.
         await actor.ready()
     await asyncio.Event().wait()
 

@@ -1,7 +1,7 @@
-"""A campaign: a system under load, faults one after another, and the judgement in the end.
+"""A fault campaign: a system under load, a series of faults, and a final check of the history.
 
-Owns the order of things and the written account of the faults. A fault is followed by probes: messages that are handed
-over after it, to every session; they must be acked within the fault's bound (G11). Nothing here waits for a duration.
+Each fault is recorded and followed by probes: new messages to every session, which must be acked within the fault's recovery
+bound (G11). All waits are for conditions, never for fixed durations.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ from local_system.programs import LoadProgram
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 
-# The bounds of G11, for messages that are handed over after the fault. On two quiet cores a spare has taken over after 0.1 s
-# (from one that says nothing: after 1 s), and everything is back, from `kill -9` through `trilogue up`, after 10 to 15 s:
-# `trilogue bench failover` measures it, and `make fault` prints a table. These here hold on a machine that is ten times slower.
+# Recovery bounds (G11) for messages enqueued after a fault. On two idle cores a spare takes over in 0.1 s (1 s if the writer
+# hangs), and a full restart from `kill -9` through `trilogue up` takes 10 to 15 s. `trilogue bench failover` measures this, and
+# `make fault` prints a table. The bounds here hold on a machine that is ten times slower.
 SPARE_BOUND_S = 100.0
 ACTOR_BOUND_S = 200.0
 SYSTEM_BOUND_S = 600.0
-QUIET_BOUND_S = 600.0  # until all that was handed over is acked, when nothing more comes
+QUIET_BOUND_S = 600.0  # Deadline for all pending acks after the load has stopped.
 
 
 class Recovery(NamedTuple):
-    """One fault, and how long it took until every session had acked a later message."""
+    """A fault, and the time until every session had acked a later message."""
 
     what: str
     seconds: float
 
 
 def seed_of_this_run() -> int:
-    """`TRILOGUE_FAULT_SEED`, or one that nobody has chosen."""
+    """Return `TRILOGUE_FAULT_SEED`, or a random seed if it is unset."""
     return int(os.environ.get("TRILOGUE_FAULT_SEED") or random.SystemRandom().randrange(1 << 32))
 
 
 class Campaign:
-    """A system, its load and its faults. Use as a context manager; `check` judges all that was recorded so far."""
+    """A system with its load and faults. Use as a context manager. `check` verifies the history recorded so far."""
 
     def __init__(self, system: LocalSystem, seed: int, sessions_each: int = 3) -> None:
         self.system = system
@@ -57,7 +57,7 @@ class Campaign:
         ]
         self.programs: dict[str, LoadProgram] = {}
         self.recoveries: list[Recovery] = []
-        self._heads: dict[str, int] = {}  # up to where all was read back before
+        self._heads: dict[str, int] = {}  # session -> last seq already read back
         self._account = (self.history_directory / "nemesis.1.jsonl").open("a", buffering=1)
 
     def __enter__(self) -> Campaign:
@@ -71,7 +71,7 @@ class Campaign:
     # ------------------------------------------------------------------ load
 
     def start_programs(self) -> None:
-        """Two senders with outboxes in files, one with its outbox in memory, and readers of everything."""
+        """Start two senders with file outboxes, one sender with a memory outbox, and readers of all sessions."""
         everything: dict[str, int | None] = dict.fromkeys(self.sessions, 0)
         from_now_on: dict[str, int | None] = dict.fromkeys(self.sessions[::2])
         programs = [
@@ -84,7 +84,7 @@ class Campaign:
         self.pour()
 
     def start_program(self, name: str, *, outbox: bool = False, **values: Any) -> LoadProgram:
-        """Start one that writes down what it does; `wait_until_started` comes next."""
+        """Start a load program that records its history. Call `wait_until_started` next."""
         config = Config(
             name=name,
             life=1,
@@ -97,39 +97,39 @@ class Campaign:
         return self.programs[name]
 
     def pour(self) -> None:
-        """Everybody sends."""
+        """Make all programs send continuously."""
         for program in self.programs.values():
             if program.config.pours:
                 program.ask("pour")
 
     def until_acked(self, count: int, deadline_s: float = QUIET_BOUND_S) -> None:
-        """Let the load go on until `count` more messages were acked."""
+        """Wait until `count` more messages are acked."""
         wanted = self.acked() + count
         eventually(lambda: self.acked() >= wanted, deadline_s, lambda: f"{count} more messages are acked: {self.troubles()}")
 
     def acked(self) -> int:
-        """How many messages the living programs have seen acked."""
+        """Return the number of acks that the running programs have received."""
         return sum(program.ask("counts")["acked"] for program in self.programs.values())
 
     def waiting(self) -> int:
-        """How many messages of the living programs are not acked yet."""
+        """Return the number of unacked messages in the running programs."""
         return sum(program.ask("counts")["waiting"] for program in self.programs.values())
 
     def troubles(self) -> dict[str, str]:
-        """What each program says is wrong."""
+        """Return the error that each program's client currently reports."""
         return {name: program.ask("trouble")["trouble"] for name, program in self.programs.items()}
 
     # ------------------------------------------------------------------ faults
 
     def note_fault(self, what: str, bound_s: float) -> int:
-        """Write down that a fault begins now, or that it ends now; when that was."""
+        """Record that a fault starts or ends now, and return the timestamp in ns."""
         now = monotonic_ns()
         event = {"e": "fault", "t": now, "what": what, "bound_s": bound_s, "sessions": self.sessions}
         self._account.write(json.dumps(event) + "\n")
         return now
 
     def probe(self, since_ns: int, what: str, bound_s: float) -> None:
-        """Messages that are handed over now are acked before `bound_s` have passed since then."""
+        """Send probe messages, and require their acks within `bound_s` of `since_ns`."""
         prober = self.programs["memory"]
         left_s = bound_s - (monotonic_ns() - since_ns) / 1e9
         try:
@@ -144,16 +144,16 @@ class Campaign:
         self.recoveries.append(Recovery(what, (monotonic_ns() - since_ns) / 1e9))
 
     def victim(self, kind: str) -> str:
-        """An actor of this kind whose loss is felt: the owner of a partition, a member of an ensemble."""
+        """Pick an active actor of this kind: a partition's owner or one of its replicas."""
         owner = self.owner(self.random.randrange(self.system.partitions))
         return str({"session": owner["name"], "store": self.random.choice(owner["members"])}.get(kind, kind))
 
     def owner(self, partition: int) -> dict[str, Any]:
-        """Who serves the partition now."""
+        """Return the status of the partition's current owner."""
         return eventually(lambda: self.system.owner_of(partition) or {}, ACTOR_BOUND_S, f"partition {partition} is served")
 
     def kill_actor(self, name: str) -> None:
-        """`kill -9` of an actor; messages are acked again, and later on it is back in another process."""
+        """`kill -9` an actor, then wait until messages are acked again and the actor has restarted."""
         pid = self.system.pid_of(name)
         kind = name.partition("-")[0]
         began = self.note_fault(f"kill -9 of {name}", SPARE_BOUND_S)
@@ -163,18 +163,18 @@ class Campaign:
         eventually(self.system.is_well, ACTOR_BOUND_S, f"all is well after {name} was killed")
 
     def until_whole(self, deadline_s: float = ACTOR_BOUND_S) -> None:
-        """Wait until every partition's whole log is on all of its copies again."""
+        """Wait until every partition's log is fully replicated again."""
         eventually(lambda: not self.system.lacks(), deadline_s, lambda: f"all copies are whole: {self.system.lacks()}")
 
     def may_lose(self, store: str) -> bool:
-        """Whether the fault model allows that this store forgets everything: the register must keep a majority."""
+        """Return whether the fault model allows this store to lose all data. The register must keep a majority."""
         register = read_register(self.system.stores)
         there = {own_id for name, own_id in self.system.acceptors().items() if name != store}
         keepers = there & set(register.acceptors.values())
         return 2 * len(keepers) > len(register.acceptors)
 
     def delete_store(self, name: str) -> None:
-        """The directory of a running store vanishes; the store is replaced at once, and made anew."""
+        """Delete a running store's directory. The store must be replaced immediately and then recreated."""
         pid = self.system.pid_of(name)
         self.until_whole()
         began = self.note_fault(f"the directory of {name} is gone", SPARE_BOUND_S)
@@ -185,7 +185,7 @@ class Campaign:
         self.until_whole()
 
     def kill_actors(self, names: Sequence[str]) -> None:
-        """`kill -9` of several actors in one instant."""
+        """`kill -9` several actors simultaneously."""
         pids = {name: self.system.pid_of(name) for name in names}
         began = self.note_fault(f"kill -9 of {', '.join(names)}", ACTOR_BOUND_S)
         for pid in pids.values():
@@ -196,19 +196,19 @@ class Campaign:
         eventually(self.system.is_well, ACTOR_BOUND_S, f"all is well after {names} were killed")
 
     def kill_everything(self, programs: Sequence[str] = ()) -> None:
-        """`kill -9` of all of the system at once, Ray included, and of these programs; then `trilogue up` on the same data."""
+        """`kill -9` the whole system, including Ray, and these programs. Then run `trilogue up` on the same data."""
         began = self.note_fault("kill -9 of everything", SYSTEM_BOUND_S)
         for name in programs:
             self.programs[name].kill()
-        assert self.system.kill_everything() > 5, "the raylet, the GCS and the actors were not there"
-        self.note_fault("everything is dead", SYSTEM_BOUND_S)  # what was acked before that says nothing
+        assert self.system.kill_everything() > 5, "the raylet, the GCS and the actors were not running"
+        self.note_fault("everything is dead", SYSTEM_BOUND_S)  # Earlier acks do not prove recovery.
         self.system.up()
         self.probe(began, "kill -9 of everything", SYSTEM_BOUND_S)
         for name in programs:
             self.live_again(name)
 
     def kill_part_of_ray(self, name: str) -> None:
-        """`kill -9` of one of Ray's own processes; then `trilogue up`."""
+        """`kill -9` one of Ray's own processes, then run `trilogue up`."""
         doomed = [process for process in self.system.processes() if process.name() == name]
         assert len(doomed) == 1, f"{len(doomed)} processes are named {name}"
         began = self.note_fault(f"kill -9 of {name}", SYSTEM_BOUND_S)
@@ -217,12 +217,12 @@ class Campaign:
         self.probe(began, f"kill -9 of {name}", SYSTEM_BOUND_S)
 
     def kill_program(self, name: str) -> None:
-        """`kill -9` of a user's program; its successor goes on where it was."""
+        """`kill -9` a load program, and restart it where it left off."""
         self.programs[name].kill()
         self.live_again(name)
 
     def live_again(self, name: str) -> None:
-        """The successor of a killed program opens the same outbox (G10), and reads on after what its predecessor had read."""
+        """Restart a killed program on the same outbox (G10). It resumes reading after the last message it had read."""
         program = self.programs[name]
         reads = dict(program.config.reads)
         for reading in load(self.history_directory).readings:
@@ -233,20 +233,20 @@ class Campaign:
         program.ask("pour")
 
     def end_program(self, name: str) -> None:
-        """It ends as a user's program does: nothing is left to send."""
+        """Stop a program cleanly, with nothing left to send."""
         self.programs.pop(name).stop()
 
-    # ------------------------------------------------------------------ the judgement
+    # ------------------------------------------------------------------ checking
 
     def check(self) -> History:
-        """Bring everything to rest, read everything back, and judge all that was recorded. Then the load goes on."""
+        """Quiesce the system, read everything back and check the history. Then resume the load."""
         self.rest()
         history = self.judged()
         self.pour()
         return history
 
     def finish(self) -> None:
-        """Everything comes to rest, and the programs end. Harmless when they have ended already."""
+        """Quiesce the system and stop the programs. This is idempotent."""
         if self.programs:
             self.until_acked(200)
             self.rest()
@@ -254,7 +254,7 @@ class Campaign:
                 self.end_program(name)
 
     def rest(self) -> None:
-        """Everybody holds; all that was handed over is acked; all is read back; all readers have read all."""
+        """Pause the load, wait for all acks, read everything back, and wait for all readers to catch up."""
         programs = list(self.programs.values())
         for program in programs:
             if program.config.pours:
@@ -267,7 +267,7 @@ class Campaign:
         self.until_whole(QUIET_BOUND_S)
 
     def no_acks_below(self, partition: int, epoch: int, since_ns: int) -> None:
-        """No client has believed an earlier writer of the partition since then."""
+        """Assert that no client has accepted an ack from a writer below `epoch` since `since_ns`."""
         history = load(self.history_directory)
         sessions = set(self.system.sessions_of(partition, len(self.sessions)))
         handed = {one.mark: one.session for one in history.handed}
@@ -275,7 +275,7 @@ class Campaign:
         assert not late, f"seed {self.seed}: a deposed writer got {len(late)} messages acked, {late[0]} among them"
 
     def judged(self) -> History:
-        """The history, when the checker finds nothing wrong with it; an AssertionError with what it finds otherwise."""
+        """Return the history, or raise AssertionError with the anomalies that the checker finds in it."""
         history = load(self.history_directory)
         assert history.acked, "nothing was acked"
         anomalies = self.anomalies(history, self.system.stores)
@@ -285,7 +285,7 @@ class Campaign:
         return history
 
     def anomalies(self, history: History, stores: Sequence[Path]) -> list[Anomaly]:
-        """What the checker finds in these stores. They are read again if something was committed meanwhile."""
+        """Return the anomalies that the checker finds in these stores. Reread them if a commit happened during the read."""
         while True:
             before = self.system.committed()
             contents, register = list(map(self.system.contents_of, stores)), read_register(self.system.stores)

@@ -1,7 +1,6 @@
-"""Damage done on purpose to a copy of what a store holds, so that the checker can be seen to find it.
+"""Corrupt copies of stores on purpose, to prove that the checker detects it.
 
-Owns the rewriting of journals: frames are taken apart, changed, and chained anew, so that every CRC holds and only the
-story that they tell is wrong.
+Frames are decoded, modified and chained again, so every CRC is valid and only the contents are wrong.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ from trilogue.actors.protocol.frames import HEADER_BYTES, Header, decode_header,
 from trilogue.actors.protocol.messages import pack_records, unpack_items
 
 FRAME_BYTES_MAX = 1 << 30
-RUNS = 1, 6  # without keys and with
+RUNS = 1, 6  # The record types of runs without and with keys.
 FRAME, JOIN, FILL = 0, 8, 16
 Change = Callable[[list[Any]], list[Any]]
 
 
 class Rewriting:
-    """Copies of stores in which the records of frames were changed, and everything was chained anew.
+    """Creates copies of stores with modified records and recomputed CRC chains.
 
-    A store may lack the frames before its base, so all frames of all stores are known here, each by its CRC.
+    A store may lack the frames below its base, so this class indexes the frames of all stores by CRC.
     """
 
     def __init__(self, stores: Sequence[Path]) -> None:
@@ -42,7 +41,7 @@ class Rewriting:
                         self._frames[header.header_crc] = (header, payload_of(inner[: header.frame_bytes], header))
 
     def copies(self, target: Path, changes: dict[Path, Change]) -> list[Path]:
-        """All stores, copied, each with its change."""
+        """Copy all stores into `target`, applying each store's change."""
         return [self._copy(store, target / store.name, changes.get(store)) for store in self._stores]
 
     def _copy(self, store: Path, copy: Path, change: Change | None) -> Path:
@@ -72,7 +71,7 @@ class Rewriting:
         return copy
 
     def _changed(self, change: Change) -> dict[int, tuple[bytes, int]]:
-        """Each frame's new bytes and new CRC, by its old one. A frame is made after the one that it names."""
+        """Map each frame's old CRC to its new bytes and new CRC. A frame is rebuilt after its predecessor."""
         made: dict[int, tuple[bytes, int]] = {}
         for header, payload in sorted(self._frames.values(), key=lambda one: (one[0].partition, one[0].index)):
             records = change(unpack_items(payload))
@@ -90,7 +89,7 @@ class Rewriting:
 
 
 def _note(header: Header, payload: bytes, offset: int) -> bytes:
-    """One of the store's own records, with this payload, at this place of the only segment."""
+    """Encode a store control record with this payload, at `offset` in the only segment."""
     data, _ = encode_frame(
         log_id=header.log_id, partition=header.partition, epoch=header.epoch, index=offset, prev_crc=0,
         count=1, committed_upto=0, payload=payload, flags=header.flags,
@@ -99,7 +98,7 @@ def _note(header: Header, payload: bytes, offset: int) -> bytes:
 
 
 def without(session: str, seq: int) -> Change:
-    """The message is gone; what follows keeps its place."""
+    """Return a change that removes one message and keeps the seqs of later messages."""
 
     def change(records: list[Any]) -> list[Any]:
         kept = []
@@ -115,7 +114,7 @@ def without(session: str, seq: int) -> Change:
 
 
 def with_bodies(session: str, bodies: dict[int, bytes]) -> Change:
-    """Other bodies stand at these seqs."""
+    """Return a change that replaces the bodies at these seqs."""
 
     def change(records: list[Any]) -> list[Any]:
         for record in records:
@@ -127,14 +126,14 @@ def with_bodies(session: str, bodies: dict[int, bytes]) -> Change:
 
 
 def bodies_of(store: Path) -> dict[tuple[str, int], bytes]:
-    """The bodies that stand on the store, by (session, seq)."""
+    """Return the store's message bodies by (session, seq)."""
     frames = [frame for holding in read_store(store).partitions.values() for frame in holding.frames]
     runs = [record for frame in frames for record in frame.records if record[0] in RUNS]
     return {(run[1], run[4] + k): body for run in runs for k, body in enumerate(run[7])}
 
 
 def _records(path: Path) -> Iterator[tuple[Header, bytes]]:
-    """The records of a journal file, up to the zeros behind them."""
+    """Yield the records of a journal file, up to the trailing zeros."""
     with path.open("rb") as file, mmap(file.fileno(), 0, prot=PROT_READ) as data:
         offset = 0
         while any(data[offset : offset + HEADER_BYTES]):
@@ -144,6 +143,6 @@ def _records(path: Path) -> Iterator[tuple[Header, bytes]]:
 
 
 def _part(record: list[Any], start: int, end: int) -> list[Any]:
-    kind, session, sender_id, first_n, first_seq, stored_at, *lists = record  # times, bodies and, if it has any, keys
+    kind, session, sender_id, first_n, first_seq, stored_at, *lists = record  # `lists` holds times, bodies and optional keys.
     part = [items[start:end] for items in lists]
     return [kind, session, sender_id, first_n + start, first_seq + start, stored_at, *part]

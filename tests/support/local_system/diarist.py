@@ -1,7 +1,7 @@
-"""A worker of the `Diary`, as a program: ``python -m local_system.diarist ADDRESSES TOKEN_FILE STEPS_FILE PLACE PLACES``.
+"""A worker program for the `Diary` handler: ``python -m local_system.diarist ADDRESSES TOKEN_FILE STEPS_FILE PLACE PLACES``.
 
-It starts the worker in a child process, and again at once when that is killed, and prints each one's process id. With PLACES 0
-it is a rival, which believes that all partitions are its own.
+It runs the worker in a child process, restarts the child immediately when it is killed, and prints each child's process id.
+With PLACES 0, the worker competes with the others by claiming all partitions.
 """
 
 from __future__ import annotations

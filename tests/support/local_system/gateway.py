@@ -1,4 +1,4 @@
-"""Gateways as processes of their own, before a `LocalSystem`; and tokens, made as a back end makes them."""
+"""Run gateway processes in front of a `LocalSystem`, and create tokens as an application back end would."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ SECRET = "the secret of the application's back end"
 
 
 def token_of(name: str, valid_s: float = 7200, secret: str = SECRET, **rights: Any) -> str:
-    """It may read and write all sessions, unless `rights` says otherwise."""
+    """Return a token that can read and write all sessions, unless `rights` restricts it."""
     claims = {"sub": name, "exp": int(time.time() + valid_s), "trilogue": {"read": ["*"], "write": ["*"], **rights}}
     return jwt.encode(claims, secret)
 
 
 class LocalGateway:
-    """`trilogue gateway`, in a `with` block. It fails if the gateway has printed a traceback."""
+    """Runs `trilogue gateway` as a context manager. Fails on exit if the gateway printed a traceback."""
 
     def __init__(self, system: LocalSystem, *options: str, has_key: bool = False) -> None:
         self._system, self._log = system, system.root / f"gateway-{id(self)}.log"
@@ -39,7 +39,7 @@ class LocalGateway:
         assert "Traceback" not in self._log.read_text(), self._log.read_text()
 
     def start(self) -> None:
-        """On the port that it had before."""
+        """Start the gateway. A restart reuses the previous port."""
         command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--port", str(self.port), *self._options]
         with self._log.open("a") as log:
             self.process = subprocess.Popen(
@@ -51,11 +51,11 @@ class LocalGateway:
         self.port = int(self.url.rpartition(":")[2])
 
     def kill(self) -> None:
-        """`kill -9`."""
+        """`kill -9` the gateway."""
         self.process.kill()
         self.process.communicate()
 
     def http(self, token: str = "") -> httpx.Client:
-        """A client for paths below /v1/."""
+        """Return an HTTP client for paths below /v1/."""
         headers = {"authorization": f"Bearer {token}"} if token else {}
         return httpx.Client(base_url=f"{self.url}/v1/", headers=headers, timeout=COMMAND_TIMEOUT_S, trust_env=False)

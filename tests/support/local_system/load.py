@@ -1,9 +1,10 @@
-"""A user's program, in a process of its own: it sends and reads through trilogue.client, and writes down what happened.
+"""A load program that sends and reads through trilogue.client in its own process, and records its history.
 
-Run as ``python -m local_system.load CONFIG`` (JSON, see `Config`). It takes numbered commands as lines on standard input
-and answers each with one JSON line, under its number: `pour` (go on sending), `hold` (stop), `probe` (one message to each
-session, acked), `flush`, `counts`, `read to {session: seq}`, `read back {session: seq}`, `trouble`, `stop`. What happened goes
-to a history file (see ``history_checker.history``), each line before it matters to anybody else.
+Run it as ``python -m local_system.load CONFIG`` (JSON, see `Config`). It reads numbered commands from standard input, and
+responds to each with one JSON line that carries the same number. The commands are `pour` (send continuously), `hold` (pause),
+`probe` (send one message to each session and await the acks), `flush`, `counts`, `read to {session: seq}`, `read back {session:
+seq}`, `trouble` and `stop`. Each event is written to a history file (see ``history_checker.history``) before another process
+can depend on it.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ from trilogue.client import Ack, Client, ConflictingRetry, Message, ProofOfLoss
 BURSTS = (1, 1, 1, 2, 3, 5, 8, 13, 30, 120)
 PAGE = 500
 KEYED = 0.05
-"""So many of the messages have an idempotency key, each its own: they must fare as all others do."""
+"""The fraction of messages that get a unique idempotency key. They must behave like all other messages."""
 
 
 @dataclass(slots=True)
 class Config:
-    """What one life of one program does. `reads` maps a session to the seq after which it is read (null: from now on)."""
+    """Settings for one incarnation of a program. `reads` maps a session to the seq to read after (null: the current head)."""
 
     name: str
     life: int
@@ -49,7 +50,7 @@ class Config:
 
 
 class Recorder:
-    """The history file: what is written is in the kernel's hands when `write` returns, so `kill -9` does not lose it."""
+    """Writes the history file. Data reaches the kernel before `write` returns, so it survives `kill -9`."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o600)
@@ -57,18 +58,18 @@ class Recorder:
         self._loop = asyncio.get_running_loop()
 
     def write(self, *events: dict[str, Any]) -> None:
-        """Write down now what must be known before anything else happens."""
+        """Write events immediately, because they must be recorded before the next action."""
         self._lines += map(json.dumps, events)
         self.flush()
 
     def note(self, event: dict[str, Any]) -> None:
-        """Write down, at the end of this turn of the loop, what has happened already."""
+        """Buffer a past event, to be written at the end of this loop iteration."""
         if not self._lines:
             self._loop.call_soon(self.flush)
         self._lines.append(json.dumps(event))
 
     def flush(self) -> None:
-        """Write down what was noted."""
+        """Write the buffered events."""
         if self._lines:
             data = ("\n".join(self._lines) + "\n").encode()
             self._lines.clear()
@@ -76,7 +77,7 @@ class Recorder:
 
 
 class Program:
-    """One life of a user's program."""
+    """One incarnation of a load program."""
 
     def __init__(self, config: Config, client: Client) -> None:
         self._config, self._client = config, client
@@ -95,7 +96,7 @@ class Program:
     # ------------------------------------------------------------------ sending
 
     def _hand_over(self, lane: list[tuple[str, str]]) -> list[asyncio.Future[Ack]]:
-        """Write the hand-overs down, then do them."""
+        """Record the sends in the history, then enqueue the messages."""
         bodies: list[bytes] = []
         events: list[dict[str, Any]] = []
         for session, sender in lane:
@@ -135,7 +136,7 @@ class Program:
             self._failures.append(str(error))
 
     async def pour(self) -> None:
-        """Hand over bursts, at random times, until told to hold."""
+        """Send bursts at random intervals until the `hold` command."""
         config, rng = self._config, self._random
         while True:
             if not self._pouring.is_set():
@@ -152,21 +153,21 @@ class Program:
             await asyncio.sleep(rng.random() * config.gap_ms / 500)
 
     async def _probe(self) -> dict[str, Any]:
-        """One message to each session: how many ms until the last of them was acked."""
+        """Send one message to each session, and report the time in ms until the last ack."""
         began = monotonic_ns()
         await asyncio.gather(*self._hand_over([(session, self._config.senders[0]) for session in self._config.sessions]))
         return {"ms": (monotonic_ns() - began) / 1e6}
 
     async def _flush(self) -> dict[str, Any]:
         await self._client.flush()
-        await asyncio.sleep(0)  # the futures' callbacks run first: what was acked is written down before "flushed"
+        await asyncio.sleep(0)  # Let the futures' callbacks run, so that acks are recorded before "flushed".
         self._recorder.write({"e": "flushed"})
         return {}
 
     # ------------------------------------------------------------------ reading
 
     async def read(self, session: str, after: int | None) -> None:
-        """Subscribe, and write down what comes."""
+        """Subscribe to the session and record each delivered message."""
         reader = f"{self._config.name}.{self._config.life}"
         self._recorder.write({"e": "reads", "reader": reader, "session": session, "after": after, "t": monotonic_ns()})
         async with self._client.subscribe(session, after=after) as messages:
@@ -183,14 +184,14 @@ class Program:
         })  # fmt: skip
 
     async def _read_to(self, heads: dict[str, int]) -> dict[str, Any]:
-        """Wait until every subscription has been given all messages up to these."""
+        """Wait until every subscription has delivered all messages up to `heads`."""
         while any(self._cursors.get(session, 0) < heads.get(session, 0) for session in self._config.reads):
             self._moved.clear()
             await self._moved.wait()
         return {}
 
     async def _read_back(self, after: dict[str, int]) -> dict[str, Any]:
-        """Read every session to its end, page by page, from where it was read back before."""
+        """Page through every session to its end, starting after the seqs in `after`."""
         self._backs += 1
         reader = f"{self._config.name}.{self._config.life}-back-{self._backs}"
         began = monotonic_ns()
@@ -210,7 +211,7 @@ class Program:
     # ------------------------------------------------------------------ commands
 
     async def obey(self, command: str, argument: Any) -> dict[str, Any]:
-        """Do what was asked; what is to be answered."""
+        """Execute a command and return its response."""
         match command:
             case "pour":
                 self._pouring.set()
@@ -235,7 +236,7 @@ class Program:
 
 
 async def main(config: Config) -> None:
-    """Live until told to stop."""
+    """Run until the `stop` command."""
     loop = asyncio.get_running_loop()
     lines = asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)

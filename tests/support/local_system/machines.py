@@ -1,6 +1,6 @@
-"""A Ray cluster of several machines, each with an address, a disk and processes of its own, and the system on it.
+"""Run the system on a Ray cluster of simulated machines, each with its own address, disk and processes.
 
-`machines.sh` makes them, on this one machine, which takes root.
+`machines.sh` creates the machines on this host, which requires root.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ OBJECT_STORE_BYTES = 78_643_200
 
 
 def need_root() -> None:
-    """Skip the test with a loud word where machines cannot be made; in CI it fails."""
+    """Skip the test with a warning if machines cannot be created. In CI, fail instead."""
     if os.geteuid() == 0:
         return
     word = "NOT TESTED: several machines need root here"
@@ -42,14 +42,16 @@ def need_root() -> None:
 
 
 class Machines:
-    """Machines 1 to `count`, switched on, and off when the block is left. Machine 1 has Ray's head; with `redis`, a server on
-    which that keeps what it knows; with `jobs`, what takes Ray jobs."""
+    """Machines 1 to `count`, powered on inside the `with` block.
+
+    Machine 1 runs the Ray head. With `redis`, the head persists its state in a Redis server. With `jobs`, it accepts Ray jobs.
+    """
 
     def __init__(self, count: int, redis: Path | None = None, *, jobs: bool = False) -> None:
         need_root()
         self.count, self._redis, self._jobs = count, redis, jobs
         self.root = directory_on_disk("m-")
-        self.data = self.root / "disk" / "data"  # the same path on each machine, and another disk
+        self.data = self.root / "disk" / "data"  # The same path on each machine, backed by a different disk.
         self.addresses = {k: f"10.99.0.{k}" for k in range(1, count + 1)}
         self.environment = {
             **{name: value for name, value in os.environ.items() if not name.upper().endswith("_PROXY")},
@@ -77,44 +79,45 @@ class Machines:
         self._script("off", str(machine))
 
     def on(self, machine: int, address: str = "", *, is_new: bool = False) -> None:
-        """Power on, perhaps under another address; with the same disk, unless it `is_new`."""
+        """Power on, optionally with a new address. The machine keeps its disk unless `is_new` is true."""
         if is_new:
             shutil.rmtree(self.root / "disks" / str(machine))
         self.addresses[machine] = address or self.addresses[machine]
         self._script("on", str(machine), self.addresses[machine])
 
     def code(self, machine: int) -> Path:
-        """Where a version of trilogue may be installed that its processes run from then on (``next_version``)."""
+        """Return the directory in which to install another trilogue version for the machine's new processes
+        (``next_version``)."""
         return self.root / "disks" / str(machine) / "code"
 
     def let_know(self, machine: int, source: int = 1) -> None:
-        """Let a machine that is not in the Ray cluster know where the system is."""
+        """Give a machine outside the Ray cluster the system's addresses, copied from `source`."""
         there, here = (self.root / "disks" / str(one) / "data" for one in (source, machine))
         here.mkdir(exist_ok=True)
         for name in ("run.json", "token"):
             shutil.copy(there / name, here)
 
     def cut(self, machine: int) -> None:
-        """Pull its cable."""
+        """Disconnect the machine from the network."""
         self._script("cut", str(machine))
 
     def heal(self, machine: int) -> None:
-        """Put it back."""
+        """Reconnect the machine to the network."""
         self._script("heal", str(machine))
 
     def _script(self, *words: str) -> None:
         done = subprocess.run([SCRIPT, *words], env=self.environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S)
         assert done.returncode == 0, f"machines.sh {' '.join(words)}: {done.stdout}{done.stderr}"
 
-    # ------------------------------------------------------------------ what runs on them
+    # ------------------------------------------------------------------ processes
 
     @property
     def ray_address(self) -> str:
-        """Where Ray's head is."""
+        """The address of the Ray head."""
         return f"{self.addresses[1]}:{RAY_PORT}"
 
     def start_ray(self, machine: int, *options: str) -> None:
-        """Its Ray node: the head on machine 1. `options` are more ones of `ray start`."""
+        """Start the machine's Ray node (the head on machine 1). `options` are extra arguments for `ray start`."""
         where = ["--head", f"--port={RAY_PORT}"] if machine == 1 else [f"--address={self.ray_address}"]
         if machine == 1:
             where += [f"--include-dashboard={self._jobs}", "--dashboard-host=0.0.0.0", f"--temp-dir={self.root}/disk/ray"]
@@ -128,16 +131,16 @@ class Machines:
             done = self.run(machine, *start)
             if done.returncode == 0:
                 return
-            self.run(machine, "-m", "ray.scripts.scripts", "stop", "--force")  # it gives itself 30 s, whatever the machine does
+            self.run(machine, "-m", "ray.scripts.scripts", "stop", "--force")  # Ray's startup timeout is a fixed 30 s.
         raise AssertionError(f"ray start on machine {machine}: {done.stdout}{done.stderr}")
 
     def has_ray(self, machine: int) -> bool:
-        """Whether its Ray node runs."""
+        """Return whether the machine's Ray node is running."""
         command = [SCRIPT, "run", str(machine), "pgrep", "-x", "raylet"]
         return subprocess.run(command, env=self.environment, stdout=subprocess.DEVNULL).returncode == 0
 
     def submit(self, program: str) -> str:
-        """What a Python program prints that is run as a Ray job."""
+        """Run a Python program as a Ray job and return its output."""
         where = f"http://{self.addresses[1]}:{JOBS_PORT}"
         done = self.run(
             1, "-m", "ray.scripts.scripts", "job", "submit", "--address", where, "--", sys.executable, "-c", program
@@ -146,7 +149,7 @@ class Machines:
         return done.stdout
 
     def start_redis(self) -> None:
-        """The server of Ray's head, with what it had."""
+        """Start the Ray head's Redis server with its existing data."""
         assert self._redis is not None
         directory = self.root / "disks" / "1" / "redis"
         directory.mkdir(exist_ok=True)
@@ -154,19 +157,19 @@ class Machines:
         subprocess.run([SCRIPT, "run", "1", "sh", "-c", command], env=self.environment, check=True, stdout=subprocess.DEVNULL)
 
     def kill_gcs(self) -> str:
-        """`kill -9` of the process that knows Ray's cluster; the command that starts it again."""
+        """`kill -9` Ray's GCS server, and return the command that restarts it."""
         script = "p=$(pgrep -x gcs_server) && tr '\\0' '\\n' </proc/$p/cmdline && kill -9 $p"
         done = subprocess.run([SCRIPT, "run", "1", "sh", "-c", script], env=self.environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         return shlex.join(done.stdout.splitlines())
 
     def start_gcs(self, command: str) -> None:
-        """Start it again, as whoever keeps Ray's head alive does."""
+        """Restart the GCS server, as a process manager would."""
         script = f"setsid {command} >gcs.log 2>&1 </dev/null &"
         subprocess.run([SCRIPT, "run", "1", "sh", "-c", script], env=self.environment, check=True)
 
     def run(self, machine: int, *arguments: str, timeout_s: float = UP_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
-        """Python on a machine with these arguments, whatever its exit code is."""
+        """Run Python on a machine with these arguments, without checking the exit code."""
         command = [SCRIPT, "run", str(machine), "env", *self._environment_of(machine), sys.executable, *arguments]
         return subprocess.run(
             command, env=self.environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s
@@ -176,24 +179,24 @@ class Machines:
         return [f"RAY_REDIS_ADDRESS=127.0.0.1:{REDIS_PORT}"] if machine == 1 and self._redis is not None else []
 
     def trilogue(self, machine: int, *arguments: str) -> str:
-        """What a command prints that succeeds."""
+        """Run a `trilogue` command that must succeed, and return its output."""
         done = self.run(machine, "-m", "trilogue.cluster", *arguments, "--data", str(self.data))
         assert done.returncode == 0, f"trilogue {' '.join(arguments)} on machine {machine}: {done.stdout}{done.stderr}"
         return done.stdout
 
     def up(self, machine: int, *options: str) -> None:
-        """`trilogue up` from a machine."""
+        """Run `trilogue up` on a machine."""
         self.trilogue(machine, "up", "--ray-address", self.ray_address, "--timeout", str(UP_TIMEOUT_S), *options)
 
     def status(self, machine: int) -> dict[str, Any]:
-        """What `trilogue status` says on a machine; empty while nothing answers."""
-        time.sleep(LOOK_S)  # tests ask again and again, and each time a program starts: that would take a whole core
+        """Return the output of `trilogue status` on a machine, or an empty dict if the system does not respond."""
+        time.sleep(LOOK_S)  # Each poll starts a process, so polling without a pause would use a whole core.
         done = self.run(machine, "-m", "trilogue.cluster", "status", "--json", "--data", str(self.data))
         return dict(json.loads(done.stdout)) if done.stdout.startswith("{") else {}
 
 
 class Sender:
-    """A program on a machine that sends without an end, and in the end reads everything again (``steady``)."""
+    """A program on a machine that sends continuously, and finally reads everything back (see ``steady``)."""
 
     def __init__(self, machines: Machines, machine: int) -> None:
         command = [SCRIPT, "run", str(machine), sys.executable, "-m", "local_system.steady", str(machines.data)]
@@ -205,29 +208,28 @@ class Sender:
         self.until_acked()
 
     def ask(self, word: str) -> dict[str, Any]:
-        """Its answer to a word."""
+        """Send a command to the program and return its response."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(f"{word}\n")
         self._process.stdin.flush()
         line = self._process.stdout.readline()
-        assert line, f"the sender has ended: {self._log.read_text()[-2000:]}"
+        assert line, f"the sender has exited: {self._log.read_text()[-2000:]}"
         return dict(json.loads(line))
 
     def until_acked(self) -> float:
-        """Wait until each session has an ack of a message that is sent from now on; the longest wait for one since the last
-        call, in seconds."""
+        """Wait until each session acks a new message. Return the longest ack latency since the last call, in seconds."""
         return max(self.waits()[0].values())
 
     def waits(self) -> tuple[dict[str, float], float]:
-        """The same for each session, and by how much this program itself was late: so busy was its machine."""
+        """Like `until_acked`, but return the latency per session, and the program's own scheduling delay."""
         sent = self.ask("sent")["sent"]
         eventually(lambda: self.ask("acked")["acked"] > sent, COMMAND_TIMEOUT_S, "messages are acked again")
         longest = self.ask("longest")
         return dict(longest["longest_s"]), float(longest["late_s"])
 
     def judge(self) -> dict[str, Any]:
-        """End it: {"messages": how many it sent, "wrong": what is wrong with them}."""
+        """Stop the program and return {"messages": number sent, "wrong": anomalies}."""
         judged = self.ask("judge")
         self._process.wait(COMMAND_TIMEOUT_S)
         return judged

@@ -1,7 +1,7 @@
-"""A system on a Ray cluster of several nodes, all simulated on this one machine, one store on each; and the loss of a node.
+"""Run a system on several simulated Ray nodes on this host, with one store per node, and kill nodes.
 
-Owns the program that holds the cluster, and its end. Run as ``python -m local_system.nodes DIRECTORY NODES PARTITIONS`` it is
-that program: it prints a line when the system is up, and ends when its standard input does.
+``python -m local_system.nodes DIRECTORY NODES PARTITIONS`` runs the program that owns the cluster. It prints a line when the
+system is up, and exits when its standard input is closed.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class SystemOnNodes(LocalSystem):
         self._program: subprocess.Popen[str] | None = None
 
     def up(self) -> None:
-        """Start the cluster and the system: once."""
+        """Start the cluster and the system. Call this only once."""
         with (self.root / "nodes.log").open("ab") as log:
             self._program = subprocess.Popen(
                 [sys.executable, "-m", "local_system.nodes", str(self.root), str(self._nodes), str(self.partitions)],
@@ -58,19 +58,19 @@ class SystemOnNodes(LocalSystem):
         return said[-1].strip() == UP
 
     def node_of(self, actor: str) -> psutil.Process:
-        """The raylet of the node that the actor runs on."""
+        """Return the raylet of the node that the actor runs on."""
         raylet = psutil.Process(self.pid_of(actor)).parent()
         assert raylet is not None
         assert raylet.name() == "raylet"
         return raylet
 
     def head(self) -> psutil.Process:
-        """The raylet of the node that was there first: the GCS and the program are there, too."""
+        """Return the raylet of the head node, which also hosts the GCS and the owning program."""
         raylets = [process for process in self.processes() if process.name() == "raylet"]
         return min(raylets, key=lambda raylet: (raylet.create_time(), raylet.pid))
 
     def kill_node(self, raylet: psutil.Process) -> None:
-        """`kill -9` of the node's raylet and of every process that it has started, in one instant."""
+        """`kill -9` the node's raylet and all its descendants simultaneously."""
         doomed = [*raylet.children(recursive=True), raylet]
         for process in doomed:
             with contextlib.suppress(psutil.Error):
@@ -78,7 +78,7 @@ class SystemOnNodes(LocalSystem):
         eventually(lambda: all(map(_is_over, doomed)), COMMAND_TIMEOUT_S, "the node's processes have ended")
 
     def end(self) -> None:
-        """The program ends, and its cluster with it; whatever is left is killed."""
+        """Stop the owning program and its cluster, and kill any remaining processes."""
         if (program := self._program) is not None:
             assert program.stdin is not None
             assert program.stdout is not None
@@ -92,7 +92,7 @@ class SystemOnNodes(LocalSystem):
 
 
 def _is_over(process: psutil.Process) -> bool:
-    """Whether it has ended, be it that nobody has asked for its exit code yet."""
+    """Return whether the process has exited. A zombie counts as exited."""
     try:
         return bool(process.status() == psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
@@ -100,7 +100,7 @@ def _is_over(process: psutil.Process) -> bool:
 
 
 def main(directory: Path, nodes: int, partitions: int) -> None:
-    """Hold the system until standard input ends. As many spare SessionActors as partitions: a node may have several of them."""
+    """Run the system until standard input is closed. Each partition gets a spare, because one node may host several writers."""
     settings: dict[str, Any] = {"partitions": partitions, "spare_sessions": partitions, "data": directory / "data"}
     with simulated_nodes(nodes, directory), launch(**settings):
         print(UP, flush=True)

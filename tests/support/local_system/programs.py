@@ -1,7 +1,4 @@
-"""Load programs as the tests see them: started, asked, killed, started again on the same outbox.
-
-Owns the processes of ``local_system.load`` and their ends.
-"""
+"""Control ``local_system.load`` processes from tests: start them, send commands, kill them and restart them."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ ANSWER_S = 600.0
 
 
 class LoadProgram:
-    """One user's program through all its lives."""
+    """A handle for one load program across its restarts."""
 
     def __init__(self, system: LocalSystem, config: Config) -> None:
         self._system = system
@@ -32,20 +29,20 @@ class LoadProgram:
 
     @property
     def name(self) -> str:
-        """What it is called in the history."""
+        """The program's name in the history."""
         return self.config.name
 
     def wait_until_started(self) -> None:
-        """Its client is open, and its readers were begun."""
+        """Wait until the program's client is open and its readers have started."""
         self.answer(ANSWER_S, "start")
 
     def ask(self, command: str, argument: Any = None, *, deadline_s: float = ANSWER_S) -> dict[str, Any]:
-        """Have it do something, and wait for its answer."""
+        """Send a command and wait for the response."""
         self.tell(command, argument)
         return self.answer(deadline_s, command)
 
     def tell(self, command: str, argument: Any = None) -> None:
-        """Have it do something; `answer` waits for it."""
+        """Send a command without waiting. Call `answer` to get the response."""
         assert self._process.stdin is not None
         self._told += 1
         try:
@@ -55,7 +52,7 @@ class LoadProgram:
             raise AssertionError(self._died(command)) from None
 
     def answer(self, deadline_s: float, command: str) -> dict[str, Any]:
-        """The answer to the command that was told last. Late answers to commands that were waited for in vain are let go."""
+        """Wait for the response to the last command. Discard late responses to earlier commands."""
         deadline = time.monotonic() + deadline_s
         while True:
             try:
@@ -69,29 +66,29 @@ class LoadProgram:
                 return dict(answer)
 
     def signal(self, number: signal.Signals) -> None:
-        """Send it a signal."""
+        """Send a signal to the process."""
         self._process.send_signal(number)
 
     def kill(self) -> None:
-        """`kill -9`: nothing is flushed, nothing is closed."""
+        """`kill -9` the process, so that nothing is flushed or closed."""
         self._process.kill()
         self._process.wait()
 
     def live_again(self, **changes: Any) -> None:
-        """Its successor, on the same outbox."""
+        """Restart the program on the same outbox."""
         assert self._process.poll() is not None, f"{self.name} is still alive"
         self.config = replace(self.config, life=self.config.life + 1, seed=self.config.seed + 1, **changes)
         self._start()
         self.wait_until_started()
 
     def stop(self) -> None:
-        """Let it end by itself. Fails if it ends with an error."""
+        """Stop the program cleanly, and fail if it exits with an error."""
         self.tell("stop")
         code = self._process.wait(ANSWER_S)
         assert code == 0, self._died("stop")
 
     def end(self) -> None:
-        """It is gone afterwards."""
+        """Make sure that the process has exited."""
         self.kill()
         for stream in (self._process.stdin, self._process.stdout):
             if stream is not None:
@@ -108,7 +105,7 @@ class LoadProgram:
                 stderr=sink,
                 text=True,
             )
-        self._told = 0  # how many commands this life was given
+        self._told = 0  # The number of commands sent to this incarnation.
         self._answers: queue.Queue[str] = queue.Queue()
         threading.Thread(target=_lines, args=(self._process, self._answers), daemon=True).start()
 
@@ -121,11 +118,11 @@ class LoadProgram:
 
 
 def _lines(process: subprocess.Popen[str], answers: queue.Queue[str]) -> None:
-    """Hand on what the program says; an empty line when it says nothing more."""
+    """Forward the program's output lines to `answers`, followed by an empty line at EOF."""
     assert process.stdout is not None
     try:
         for line in process.stdout:
             answers.put(line)
     except ValueError:
-        pass  # closed while it was read
+        pass  # The pipe was closed during the read.
     answers.put("")

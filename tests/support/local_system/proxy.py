@@ -1,9 +1,8 @@
-"""A bad network between clients and actors, or a writer and its stores: it cuts connections, swallows acks, delays, is silent.
+"""A TCP proxy that resets connections, drops acks, and delays or stalls traffic between clients, writers and stores.
 
-Owns the sockets in between, in a thread of its own. It knows of the wire what it must to sit in the middle: where a
-frame ends, which ones are acks, and the answers that name addresses. These it rewrites, so that whoever comes in
-through it meets every actor through it. Nothing is changed inside a frame otherwise, and nothing is reordered:
-TCP would not do that either.
+It runs in its own thread, and parses just enough of the wire protocol to find frame boundaries, acks, and responses that
+contain addresses. It rewrites those addresses, so that a client of the proxy reaches every actor through the proxy. Like TCP,
+it never reorders or otherwise changes data.
 """
 
 from __future__ import annotations
@@ -27,17 +26,17 @@ CHUNK = 65_536
 
 
 class BadNetwork:
-    """Use as a context manager. The switches may be turned at any time, from any thread."""
+    """A fault-injecting proxy. Use as a context manager. Its fault attributes may be set at any time, from any thread."""
 
     def __init__(self, seed: int, *, rewrites: bool = True) -> None:
-        """`rewrites`: whoever comes in through it meets every other actor through it, too."""
+        """With `rewrites`, rewrite addresses in responses so that clients reach all other actors through the proxy too."""
         self._rewrites = rewrites
-        self.down = False  # nobody gets through: a new connection ends at once
-        self.swallow_acks = False  # acks vanish; everything else arrives
-        self.delay_s_max = 0.0  # each frame to a client arrives up to so much later
+        self.down = False  # If true, new connections are closed immediately.
+        self.swallow_acks = False  # If true, acks are dropped and all other frames are delivered.
+        self.delay_s_max = 0.0  # The maximum delay of each frame sent to a client.
         self.acks_swallowed = 0
         self.cuts = 0
-        self.begun = 0  # connections that somebody began, whatever became of them
+        self.begun = 0  # The number of connection attempts, successful or not.
         self._random = random.Random(seed)
         self._heard = asyncio.Event()
         self._heard.set()
@@ -58,15 +57,15 @@ class BadNetwork:
         self._loop.close()
 
     def front_of(self, address: str) -> str:
-        """The address behind which the actor at `address` is met through this network."""
+        """Return the proxy address that forwards to the actor at `address`."""
         return str(self._call(lambda: self._front_of(address)))
 
     def be_silent(self, silent: bool) -> None:
-        """Nothing arrives in either direction, and nobody is told; until it does again, and nothing was lost."""
+        """Stall or resume traffic in both directions. Connections stay open and no data is lost."""
         self._loop.call_soon_threadsafe(self._heard.clear if silent else self._heard.set)
 
     def cut(self) -> None:
-        """Reset every connection, in the middle of whatever is on its way."""
+        """Reset every connection, even with data in flight."""
         self._call(self._cut)
 
     def _call(self, work: Callable[[], Any]) -> Any:
@@ -152,7 +151,7 @@ class BadNetwork:
 
 
 class BadHttpNetwork(BadNetwork):
-    """The same between a browser and a gateway. `swallow_acks` swallows all answers: a stream would tell as much as an ack."""
+    """A proxy between a browser and a gateway. `swallow_acks` drops all responses, because a stream would reveal the ack."""
 
     async def _to_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(CHUNK):

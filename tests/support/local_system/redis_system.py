@@ -1,7 +1,4 @@
-"""A system some of whose stores are on real Redis servers, which can be hurt, too.
-
-Owns the servers and their ends. Each store has a server of its own.
-"""
+"""A local system with some stores on real Redis servers, one server per store, and faults to inject into those servers."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ PASSWORD = "correct-horse-battery-staple"
 
 
 class RedisSystem(LocalSystem):
-    """`kinds` says of each store, in their order, whether it is on "redis" or in "files". All servers have a password."""
+    """`kinds` lists each store's storage backend in order: "redis" or "files". All servers require a password."""
 
     def __init__(
         self,
@@ -58,29 +55,29 @@ class RedisSystem(LocalSystem):
                 server.kill()
 
     def client_of(self, store: str) -> redis.Redis:
-        """A client of the store's server."""
+        """Return a client of the store's Redis server."""
         return redis.Redis.from_url(self.servers[store].url)
 
     def contents_of(self, store: Path) -> StoreContents:
-        """What stands on the store."""
+        """Read the store's contents with the checker's parser."""
         if store.name in self.servers:
             return read_redis_store(self.client_of(store.name), store.name)
         return super().contents_of(store)
 
     def empty(self, store: str) -> None:
-        """FLUSHALL: of the store's data, nothing is left."""
+        """Delete all the store's data on its server with FLUSHALL."""
         self.client_of(store).flushall()
 
     def delete_directory(self, store: str) -> None:
-        """All that the store has is there no more: its keys, and what it keeps on its machine."""
+        """Delete both the store's Redis keys and its local directory."""
         if store in self.servers:
             self.empty(store)
         super().delete_directory(store)
 
     def pause_server(self, store: str) -> None:
-        """The server says nothing any more, and keeps its connections."""
+        """Pause the store's server. Its connections stay open but unresponsive."""
         os.kill(self.servers[store].pid, signal.SIGSTOP)
 
     def let_server_go_on(self, store: str) -> None:
-        """It goes on."""
+        """Resume the store's server."""
         os.kill(self.servers[store].pid, signal.SIGCONT)

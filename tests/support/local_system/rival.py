@@ -1,8 +1,8 @@
-"""A SessionActor that Ray knows nothing of, for one partition: what Ray makes when it is wrong about who is alive (G9).
+"""A SessionActor that is unknown to Ray, like the duplicate that Ray creates when it wrongly declares an actor dead (G9).
 
-Run as ``python -m local_system.rival DATA PARTITION DETOURS`` (DETOURS: JSON, another address for some stores, such as one of a
-bad network). It prints its address, and orders itself to take the partition over until it has it. It ends, as any writer
-does, when it finds that somebody has taken the partition from it.
+Run it as ``python -m local_system.rival DATA PARTITION DETOURS``. DETOURS is a JSON object that overrides store addresses, for
+example with a proxy's. The process prints its address and retries the takeover until it succeeds. Like any writer, it exits
+when deposed.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ AGAIN_S = 0.05
 
 
 class RunFileBook:
-    """Finds actors in the run file, as it is now, but for those to which there is a detour."""
+    """Resolves actor addresses from the current run file, unless `detours` overrides them."""
 
     def __init__(self, data: Path, detours: dict[str, str]) -> None:
         self._data, self._detours = data, detours
 
     async def address_of(self, name: str) -> str:
-        """The actor's "host:port"."""
+        """Return the actor's "host:port"."""
         actors = json.loads((self._data / "run.json").read_bytes())["actors"] | self._detours
         if name not in actors:
             raise Unavailable(f"{name} is not in the run file")
@@ -37,7 +37,7 @@ class RunFileBook:
 
 
 async def main(data: Path, partition: int, detours: dict[str, str]) -> None:
-    """Live until deposed."""
+    """Run until deposed."""
     record = json.loads((data / "cluster.json").read_bytes())
     stores = tuple(f"store-{k}" for k in range(1, record["stores"] + 1))
     config = SessionConfig(

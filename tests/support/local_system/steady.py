@@ -1,6 +1,6 @@
-"""Sends numbered messages to some sessions without an end; at the word "judge" it reads all of them again, and compares.
+"""Send numbered messages to several sessions continuously. On the command "judge", read them all back and compare.
 
-Run as ``python -m local_system.steady DATA``: it answers each word on its standard input with one line of JSON.
+Run it as ``python -m local_system.steady DATA``. It responds to each command on standard input with one line of JSON.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ PAUSES_S = {"fast": 0.02, "slow": 2.0}
 
 
 class Steady:
-    """One message to each session in a round; the next round begins after a pause, whatever has become of the last one."""
+    """Sends one message per session in each round. Rounds start at a fixed pace, without waiting for earlier acks."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._rounds: list[list[asyncio.Future[Ack]]] = []
-        self._acked = 0  # so many rounds are acked, each and all before it
+        self._acked = 0  # The number of consecutive rounds, from the first, that are fully acked.
         self._longest_s = dict.fromkeys(SESSIONS, 0.0)
         self._late_s = 0.0
         self._pause_s = PAUSES_S["fast"]
@@ -77,7 +77,7 @@ class Steady:
 
 
 async def main(data: Path) -> None:
-    """Until "judge" was answered."""
+    """Serve commands until "judge" has been handled."""
     run = find_run_file(data)
     assert run is not None
     loop = asyncio.get_running_loop()
@@ -90,13 +90,13 @@ async def main(data: Path) -> None:
             reading = loop.run_in_executor(None, sys.stdin.readline)
             await asyncio.wait([reading, sending], return_when=asyncio.FIRST_COMPLETED)
             if sending.done():
-                print(f"it cannot send: {sending.exception()}", file=sys.stderr, flush=True)
-                os._exit(1)  # a thread is still reading
+                print(f"sending failed: {sending.exception()}", file=sys.stderr, flush=True)
+                os._exit(1)  # A thread is still blocked reading standard input.
             word = reading.result().strip()
             print(json.dumps(await steady.answer(word)), flush=True)
         await sending
 
 
 if __name__ == "__main__":
-    gc.disable()  # it keeps all futures: after an hour a collection takes a second, which would look like a stall
+    gc.disable()  # All futures are retained, so after an hour a collection would take a second and look like a stall.
     asyncio.run(main(Path(sys.argv[1])))

@@ -1,7 +1,7 @@
-"""One system, started with `trilogue up` in a process of its own, on a disk, and seen by nobody else.
+"""An isolated on-disk system, started by running `trilogue up` in a subprocess.
 
-Owns its directories, its processes' ids and its end. Invariants: signals go only to processes of this system's own
-POSIX session; whatever was stopped is let go on, and everything is gone when it ends.
+Signals are sent only to processes in this system's own POSIX sessions. Teardown resumes paused processes, and removes all
+processes and directories.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ MEMORY_FILESYSTEMS = ("tmpfs", "ramfs")
 
 
 def directory_on_disk(prefix: str) -> Path:
-    """A new directory where `fdatasync` means something: the usual place for temporary files may be tmpfs."""
+    """Create a directory on a real disk, where `fdatasync` has an effect. The default temporary directory may be tmpfs."""
     named = os.environ.get("TRILOGUE_FAULT_DIR")
     for base in [named] if named else [tempfile.gettempdir(), "/var/tmp", str(Path.home())]:
         kind = subprocess.run(["stat", "--file-system", "--format=%T", base], capture_output=True, text=True).stdout.strip()
@@ -45,7 +45,7 @@ def directory_on_disk(prefix: str) -> Path:
 
 
 class LocalSystem:
-    """A running system. `root` is its own: data, state and what was recorded lie in it, and end with it."""
+    """A running system. Its data, state and recorded history are under `root`, which is deleted at teardown."""
 
     def __init__(self, partitions: int, up_options: tuple[str, ...] = ()) -> None:
         self.partitions = partitions
@@ -76,19 +76,19 @@ class LocalSystem:
     # ------------------------------------------------------------------ the command line
 
     def run(self, *arguments: str, timeout_s: float = COMMAND_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
-        """One command of `trilogue` on this system's data, whatever its exit code is."""
+        """Run a `trilogue` command on this system's data, without checking the exit code."""
         command = [sys.executable, "-m", "trilogue.cluster", *arguments, "--data", str(self.data)]
         return subprocess.run(
             command, env=self.environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s
         )
 
     def up(self, *options: str) -> None:
-        """`trilogue up`, on the same data every time."""
+        """Run `trilogue up`, always on the same data directory."""
         done = self.try_up(*options)
         assert done.returncode == 0, f"trilogue up: {done.stdout}{done.stderr}"
 
     def try_up(self, *options: str) -> subprocess.CompletedProcess[str]:
-        """As `up`, whatever its exit code is: what it leaves running is this system's."""
+        """Like `up`, without checking the exit code. Any processes that it leaves running are tracked for teardown."""
         usual = "--partitions", str(self.partitions), "--timeout", str(COMMAND_TIMEOUT_S)
         done = self.run("up", *usual, *self._up_options, *options, timeout_s=UP_TIMEOUT_S)
         if (self.data / "run.json").exists():
@@ -96,13 +96,13 @@ class LocalSystem:
         return done
 
     def verify(self) -> dict[str, Any]:
-        """What `trilogue verify` says. Fails if it finds anything."""
+        """Run `trilogue verify` and return its report. Fail if it finds a problem."""
         done = self.run("verify", "--json")
         assert done.returncode == 0, f"trilogue verify: {done.stdout}{done.stderr}"
         return dict(json.loads(done.stdout))
 
     def down(self) -> None:
-        """`trilogue down`: nothing of the system runs afterwards, and nothing points at it."""
+        """Run `trilogue down`, and assert that it leaves no process, run file or temporary directory."""
         temporary = Path(self.run_file()["ray"]["temp_dir"])
         done = self.run("down")
         assert done.returncode == 0, f"trilogue down: {done.stdout}{done.stderr}"
@@ -111,15 +111,15 @@ class LocalSystem:
         assert not (self.data / "run.json").exists(), "`trilogue down` left the run file"
         assert not temporary.exists(), f"`trilogue down` left {temporary}"
 
-    # ------------------------------------------------------------------ looking
+    # ------------------------------------------------------------------ inspection
 
     def run_file(self) -> dict[str, Any]:
-        """What `up` wrote."""
+        """The contents of the run file that `up` wrote."""
         return dict(json.loads((self.data / "run.json").read_bytes()))
 
     @property
     def token(self) -> str:
-        """What clients prove that they know."""
+        """The token that clients authenticate with."""
         return (self.data / "token").read_text().strip()
 
     @property
@@ -128,34 +128,34 @@ class LocalSystem:
         return sorted(self.data.glob("store-*"))
 
     def contents_of(self, store: Path) -> StoreContents:
-        """What stands on the store of this directory."""
+        """Read the contents of the store in this directory."""
         return read_store(store)
 
     def status(self) -> dict[str, Any]:
-        """What the actors say of themselves now; empty while none answers."""
+        """Return the actors' current status, or an empty dict if none responds."""
         try:
             return asyncio.run(gather(locate(None, self.data)))
         except TrilogueError:
             return {}
 
     def pid_of(self, actor: str) -> int:
-        """The id of the actor's process, as the actor itself says it."""
+        """Return the process id that the actor reports."""
         return eventually(lambda: self._pid(actor), COMMAND_TIMEOUT_S, f"{actor} answers")
 
     def until_replaced(self, actor: str, former_pid: int, deadline_s: float) -> None:
-        """Wait until the actor answers from another process."""
+        """Wait until the actor responds from a new process."""
         eventually(lambda: self._pid(actor) not in (0, former_pid), deadline_s, f"{actor} has a new process")
 
     def _pid(self, actor: str) -> int:
         return int(self.status().get("actors", {}).get(actor, {}).get("pid", 0))
 
     def is_well(self) -> bool:
-        """Whether every actor answers and every partition is open."""
+        """Return whether every actor responds and every partition is open."""
         status = self.status()
         return bool(status) and healthy(status)
 
     def lacks(self) -> str:
-        """What keeps each partition from having all of its log on all of its copies, in words; empty when nothing does."""
+        """Describe why each partition is not fully replicated. Return an empty string if all are."""
         for partition in range(self.partitions):
             owner = self.owner_of(partition)
             if owner is None:
@@ -167,28 +167,28 @@ class LocalSystem:
         return ""
 
     def owner_of(self, partition: int) -> dict[str, Any] | None:
-        """What the SessionActor says of itself that serves the partition now; None if there is none."""
+        """Return the status of the partition's current owner, or None if it has none."""
         actors = self.status().get("actors", {}).values()
         serving = [one for one in actors if one.get("partition") == partition and one.get("state") == "open"]
         return max(serving, key=lambda one: int(one["epoch"]), default=None)
 
     def acceptors(self) -> dict[str, str]:
-        """The acceptor of the register that each store that answers has now, by the store's name."""
+        """Return the register acceptor id of each responding store, by store name."""
         actors = self.status().get("actors", {})
         registers = {name: one["register"] for name, one in actors.items() if one.get("role") == "store"}
         return {name: one["acceptor"] for name, one in registers.items() if isinstance(one, dict)}
 
     def committed(self) -> list[int]:
-        """Up to which frame each partition is committed, as its owner says."""
+        """Return each partition's last committed frame, as reported by its owner."""
         return [int(one["committed"] or 0) for one in self.status().get("partitions", [])]
 
     def sessions_of(self, partition: int, count: int) -> list[str]:
-        """The names of `count` sessions that this partition owns."""
+        """Return `count` session names that map to this partition."""
         names = (f"room-{k}" for k in range(1_000_000))
         return [name for name in names if partition_of(name, self.partitions) == partition][:count] if count else []
 
     def processes(self) -> list[psutil.Process]:
-        """All that lives in the POSIX sessions that `up` has started for this system."""
+        """Return all processes in the POSIX sessions that `up` started for this system."""
         found = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
@@ -196,16 +196,16 @@ class LocalSystem:
                     found.append(process)
         return found
 
-    # ------------------------------------------------------------------ hurting
+    # ------------------------------------------------------------------ faults
 
     def signal(self, pid: int, number: signal.Signals) -> None:
         """Send a signal to a process of this system."""
-        assert os.getsid(pid) in self._sessions, f"process {pid} is none of ours"
+        assert os.getsid(pid) in self._sessions, f"process {pid} does not belong to this system"
         os.kill(pid, number)
         (self._stopped.add if number == signal.SIGSTOP else self._stopped.discard)(pid)
 
     def kill_everything(self) -> int:
-        """`kill -9` of all actors, the raylet, the GCS and the rest of that Ray; how many processes there were."""
+        """`kill -9` all actors and Ray processes, and return how many were killed."""
         count = 0
         while found := self.processes():
             count += len(found)
@@ -216,13 +216,13 @@ class LocalSystem:
         return count
 
     def delete_directory(self, store: str) -> None:
-        """A store's directory is there no more, in one instant."""
+        """Remove a store's directory atomically."""
         gone = self.root / f"deleted-{secrets.token_hex(4)}"
         (self.data / store).rename(gone)
         shutil.rmtree(gone)
 
     def end(self) -> None:
-        """Everything is gone afterwards, whatever state it was in."""
+        """Kill all processes and delete all files, whatever state the system is in."""
         for pid in list(self._stopped):
             with contextlib.suppress(OSError, AssertionError):
                 self.signal(pid, signal.SIGCONT)

@@ -1,7 +1,7 @@
-"""A system whose messages are trimmed while its processes are killed: load, trims, a floor, kills, and the judgement.
+"""A campaign that trims sessions and applies retention under load while processes are killed, then checks the history.
 
-Owns the order of things and the recording. Stores and SessionActors are plain processes (`BareSystem`) with small journal
-files, and this process is the Supervisor, the users and the reader. Nothing here waits for a duration, but between two trims.
+Stores and SessionActors are plain processes (`BareSystem`) with small journal files. This process acts as the Supervisor, the
+senders and the reader. The only fixed delay is the one between trims.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ KEEP_BYTES = 768 * KIB
 SENDERS = ("alice", "bob", "carol")
 SESSIONS = tuple(f"room-{k}" for k in range(6))
 TRIMMED = SESSIONS[:4]
-"""The others go by the floor alone."""
+"""The sessions that are trimmed explicitly. Only retention deletes messages from the others."""
 LEFT = 10
 BODY_BYTES = 2000
 WAITING_MAX = 400
@@ -56,7 +56,8 @@ PATIENCE_S = 600.0
 
 
 class TrimmedSystem:
-    """Use as an async context manager. `written_bytes` of bodies were acked so far: each store was given all of them."""
+    """The system under test, as an async context manager. `written_bytes` counts acked body bytes, which every store
+    received."""
 
     def __init__(self, root: Path, seed: int) -> None:
         record = NEW._replace(stores=4, first_stores=4, spare_sessions=1, keep_bytes=KEEP_BYTES)
@@ -127,7 +128,7 @@ class TrimmedSystem:
         self.history.acked.append(Acked(mark_of(body), monotonic_ns(), *numbers, by=ack.sender))
 
     async def until_written(self, count: int) -> None:
-        """Let the load go on until so many more bytes were acked."""
+        """Wait until `count` more bytes are acked."""
         wanted = self.written_bytes + count
         await self._in_thread(lambda: eventually(
             lambda: self.written_bytes >= wanted, PATIENCE_S, lambda: f"{wanted} bytes are acked: {self.written_bytes}"
@@ -146,12 +147,12 @@ class TrimmedSystem:
             try:
                 first = await self._clients[-1].trim(session, before=acked - left)
             except Unavailable:
-                return  # it may have been done: the log says which trims were
+                return  # The trim may have succeeded anyway. The checker finds out from the log.
             assert first >= acked - left
             self.trims += 1
 
     async def _read_on(self) -> None:
-        """Read every session again and again, each reading from where the one before ended."""
+        """Read every session repeatedly, resuming each time where the previous read ended."""
         readings = {session: Reading("reader", session, 0, monotonic_ns()) for session in SESSIONS}
         self.history.readings += readings.values()
         cursors = dict.fromkeys(SESSIONS, 0)
@@ -162,7 +163,7 @@ class TrimmedSystem:
             await asyncio.sleep(0.05)
 
     async def _read_page(self, reading: Reading, cursors: dict[str, int]) -> int:
-        """How many messages came."""
+        """Read one page and return the number of messages in it."""
         session = reading.session
         try:
             page = await self._clients[-1].history(session, after=cursors[session], limit=200)
@@ -177,7 +178,7 @@ class TrimmedSystem:
         return len(page)
 
     async def _read_all(self) -> None:
-        """Read each session from its beginning to its end, when nothing is under way any more."""
+        """Read each session from start to end, once nothing is in flight."""
         heads = await self._clients[-1].heads(SESSIONS)
         cursors = dict.fromkeys(SESSIONS, 0)
         for session in SESSIONS:
@@ -190,7 +191,7 @@ class TrimmedSystem:
     # ------------------------------------------------------------------ faults
 
     async def kill_owner(self) -> None:
-        """`kill -9` of the SessionActor; the other one takes the partition, and it comes back as a spare."""
+        """`kill -9` the owner. The spare takes over the partition, and the old owner restarts as a spare."""
         status = await self.status()
         was, self.owner = self.owner, "session-1" if self.owner == "session-0" else "session-0"
         self.system.kill(was)
@@ -199,7 +200,7 @@ class TrimmedSystem:
         await self.until(state="open")
 
     async def kill_store(self, store: str = "") -> str:
-        """`kill -9` of a member, if none is named: any; it comes back. Which it was."""
+        """`kill -9` and restart `store` (by default a random replica), and return its name."""
         store = store or self.random.choice((await self.status())["members"])
         self.system.kill(store)
         self.system.start(store)
@@ -207,7 +208,7 @@ class TrimmedSystem:
         return store
 
     async def lose_directory(self) -> None:
-        """The directory of store-4, which keeps no part of the register, is gone; then it is taken in again, and filled."""
+        """Delete the directory of store-4, which is not a voter. The store then rejoins and is backfilled."""
         if "store-4" not in (await self.until_whole())["members"]:
             [down] = self.random.sample((await self.status())["members"], 1)
             self.system.kill(down)
@@ -225,21 +226,21 @@ class TrimmedSystem:
         self.system.start(down)
 
     async def status(self) -> dict[str, Any]:
-        """What the owner says of itself."""
+        """Return the owner's status."""
         return await self.until(state="open")
 
     async def until(self, **wanted: Any) -> dict[str, Any]:
-        """The owner's status, once it shows all that is wanted."""
+        """Wait until the owner's status matches `wanted`, and return the status."""
         return dict(await self._in_thread(partial(self.system.until, self.owner, **wanted)))
 
     async def until_whole(self) -> dict[str, Any]:
-        """All of the log is on all of its stores."""
+        """Wait until the log is fully replicated."""
         return await self.until(members=lambda members: len(members) == 3, ranges=lambda ranges: len(ranges) == 1)
 
-    # ------------------------------------------------------------------ the end
+    # ------------------------------------------------------------------ checking
 
     async def rest(self) -> None:
-        """Everything that was handed over is acked, trims come to their end, and all that is left is read back."""
+        """Wait for all acks and trims, then read back all remaining messages."""
         self._pouring.clear()
         for task in self._tasks:
             task.cancel()
@@ -254,13 +255,15 @@ class TrimmedSystem:
         await self.until_whole()
 
     def disk_bytes(self) -> dict[str, int]:
-        """What each store's journal takes of the disk."""
+        """Return the disk usage of each store's journal in bytes."""
         stores = [self.root / store for store in self.system.stores]
         return {store.name: sum(path.stat().st_blocks * 512 for path in store.glob("journal-*.trl")) for store in stores}
 
     async def until_on_disk(self, bytes_max: int) -> dict[str, int]:
-        """Wait until no member's journal takes more than that; what each takes. A spare store keeps what it had: it is told
-        nothing any more."""
+        """Wait until no replica's journal exceeds `bytes_max`, and return their sizes.
+
+        Spare stores are excluded: they receive no trims, so they keep their old data.
+        """
         members = (await self.status())["members"]
 
         def small() -> dict[str, int]:
@@ -271,7 +274,7 @@ class TrimmedSystem:
         return dict(await self._in_thread(lambda: eventually(small, PATIENCE_S, lambda: f"{what}: {self.disk_bytes()}")))
 
     async def retried(self, count: int) -> int:
-        """Hand trimmed messages over again, as their senders did; how many were. Each gets its original seq."""
+        """Resubmit trimmed messages as their original senders, and return how many. Each must get its original seq."""
         gone = []
         for session in SESSIONS:
             first = 1
@@ -286,22 +289,22 @@ class TrimmedSystem:
         return len(asked)
 
     async def end(self) -> None:
-        """The clients close, and every process is killed."""
+        """Close the clients and kill every process."""
         for client in self._clients:
             await client.close()
         self.system.end()
 
     def contents(self) -> list[StoreContents]:
-        """What the stores hold."""
+        """Read the contents of all stores."""
         return [read_store(self.root / store) for store in self.system.stores]
 
     def anomalies(self, contents: list[StoreContents] | None = None) -> list[Anomaly]:
-        """What the checker finds."""
+        """Return the anomalies that the checker finds."""
         directories = [self.root / store for store in self.system.stores]
         return judge(self.history, contents or self.contents(), copies=3, register=read_register(directories))
 
     def verify(self) -> dict[str, Any]:
-        """What `trilogue verify` says of the directories."""
+        """Run `trilogue verify` on the store directories and return its report."""
         command = [sys.executable, "-m", "trilogue.cluster", "verify", "--json", "--data", str(self.root)]
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=PATIENCE_S)
         assert done.returncode == 0, f"trilogue verify: {done.stdout}{done.stderr}"

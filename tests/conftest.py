@@ -24,7 +24,7 @@ settings.register_profile(
 settings.load_profile("trilogue")
 
 WITHOUT_RAY = [Path(__file__).parent / floor for floor in ("unit", "model", "simulation")]
-WHERE = "Ray is not for this floor: move the test to tests/integration (see tests/README.md)"
+WHERE = "Ray is not allowed on this test level: move the test to tests/integration (see tests/README.md)"
 
 
 def pytest_configure() -> None:

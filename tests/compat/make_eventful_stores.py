@@ -63,7 +63,7 @@ def store(root, port):
         for name in ("store-2", "store-3", "store-1"):
             os.kill(json.loads((data / "run.json").read_bytes())["processes"][name], signal.SIGKILL)
             send(5)
-            until(lambda stores: sum(one["state"] == "open" for one in stores) == 5, "the store is back")
+            until(lambda stores: sum(one["state"] == "open" for one in stores) == 5, "the store has restarted")
         command("down")
         (data / "store-4" / "witness.json").unlink()
         with max((data / "store-5").glob("*.trl")).open("r+b") as file:

@@ -180,5 +180,5 @@ def test_handlers_continue_with_their_states_timers_and_steps(opened):
         assert opened.state("step-1", after=1) == {"result": "paid by the release"}
         eventually(lambda: opened.state("timer-1")["fired"], COMMAND_TIMEOUT_S, "the timer that is due fires")
         assert opened.state("timer-1", send=b"look") == {"fired": [["soon", b"wake up"]]}
-        eventually(lambda: opened.client.heads(["tallied"])["tallied"] >= 3, COMMAND_TIMEOUT_S, "the handler's message comes")
+        eventually(lambda: opened.client.heads(["tallied"])["tallied"] >= 3, COMMAND_TIMEOUT_S, "the handler's message arrives")
     assert [one.body for one in opened.client.history("tallied")] == [b"1", b"2", b"3"]

@@ -85,10 +85,10 @@ def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_returns_when_spac
     system.signal(pid, signal.SIGKILL)
     system.until_replaced(FULL, pid, ACTOR_BOUND_S)
     campaign.until_acked(10)
-    eventually(lambda: is_full() or store()["state"] == "open", ACTOR_BOUND_S, "a full disk keeps no store from being opened")
+    eventually(lambda: is_full() or store()["state"] == "open", ACTOR_BOUND_S, "the store opens despite its full disk")
 
     (system.data / FULL / "ballast").unlink()
-    eventually(system.is_well, ACTOR_BOUND_S, "all is well when there is space again")
+    eventually(system.is_well, ACTOR_BOUND_S, "the system is healthy after space is freed")
     eventually(lambda: FULL in campaign.owner(0)["spares"], ACTOR_BOUND_S, f"{FULL} is a spare")
     campaign.kill_actor(campaign.random.choice(campaign.owner(0)["members"]))
     assert FULL in campaign.owner(0)["members"], "the recovered store was the only spare"

@@ -60,8 +60,8 @@ def node(*arguments: str, **options: Any) -> subprocess.Popen[str]:
 
 def kill(system: LocalSystem, partition: int, role: str = "session") -> None:
     """`kill -9` the partition's writer or one of its stores, and wait until it has restarted as a spare."""
-    eventually(lambda: system.is_well() and not system.lacks(), COMMAND_TIMEOUT_S, "all is well")
-    owner = eventually(lambda: system.owner_of(partition), COMMAND_TIMEOUT_S, "it has a writer")
+    eventually(lambda: system.is_well() and not system.lacks(), COMMAND_TIMEOUT_S, "the system is healthy")
+    owner = eventually(lambda: system.owner_of(partition), COMMAND_TIMEOUT_S, "the partition has a writer")
     name = owner["name"] if role == "session" else owner["members"][0]
     system.signal(pid := system.pid_of(name), signal.SIGKILL)
     system.until_replaced(name, pid, COMMAND_TIMEOUT_S)

@@ -105,7 +105,7 @@ async def hurt(fault: str, system: LocalSystem, workers: list[Diarist], client: 
 def actor_to_kill(system: LocalSystem, role: str, dice: Random) -> int:
     """Return the process id of a partition's writer, or of one of its stores."""
     partition = dice.randrange(PARTITIONS)
-    owner = eventually(lambda: system.is_well() and system.owner_of(partition), COMMAND_TIMEOUT_S, "all actors are back")
+    owner = eventually(lambda: system.is_well() and system.owner_of(partition), COMMAND_TIMEOUT_S, "all actors have restarted")
     return system.pid_of(owner["name"] if role == "session" else dice.choice(owner["members"]))
 
 

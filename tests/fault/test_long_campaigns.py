@@ -112,13 +112,13 @@ def test_spares_do_not_depose_a_live_writer_and_an_isolated_writer_acks_nothing_
         campaign.probe(began, "a takeover by a rival", ACTOR_BOUND_S)
 
         rival.let_the_supervisor_go_on()
-        eventually(lambda: _gave_up(system.status()), ACTOR_BOUND_S, "a spare has tried to take it over, and has given up")
+        eventually(lambda: _gave_up(system.status()), ACTOR_BOUND_S, "a spare has attempted and abandoned a takeover")
         campaign.until_acked(100)
         rival.let_the_owner_go_on()
         assert rival.status()["epoch"] == rival.epoch, "the live writer must not be deposed"
 
         cut_off = campaign.random.choice(rival.members())
-        began = campaign.note_fault("the writer's way to a store is cut", SPARE_BOUND_S)
+        began = campaign.note_fault("the writer's link to a store is cut", SPARE_BOUND_S)
         networks[cut_off].down = True
         networks[cut_off].cut()
         campaign.probe(began, "a cut between a writer and a store", SPARE_BOUND_S)
@@ -127,15 +127,15 @@ def test_spares_do_not_depose_a_live_writer_and_an_isolated_writer_acks_nothing_
         eventually(lambda: cut_off in rival.status()["spares"], ACTOR_BOUND_S, f"{cut_off} is a spare")
 
         silent = campaign.random.choice(rival.members())
-        began = campaign.note_fault("the writer hears nothing from a store", SPARE_BOUND_S)
+        began = campaign.note_fault("the writer's link to a store stalls", SPARE_BOUND_S)
         networks[silent].be_silent(True)
-        campaign.probe(began, "silence between a writer and a store", SPARE_BOUND_S)
+        campaign.probe(began, "a stall between a writer and a store", SPARE_BOUND_S)
         assert silent not in rival.members()
         networks[silent].be_silent(False)
         campaign.until_acked(100)
         assert rival.status()["epoch"] == rival.epoch, "the writer must not have changed"
 
-        began = campaign.note_fault("the writer's way to all stores is cut", SPARE_BOUND_S)
+        began = campaign.note_fault("the writer's links to all stores are cut", SPARE_BOUND_S)
         for network in networks.values():
             network.down = True
             network.cut()
@@ -167,7 +167,7 @@ def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls_g4_g
             eventually(
                 lambda: counts()["acked"] >= before + count,
                 wanted_s,
-                lambda: f"{count} more acks than {before} through it: {counts()}, {program.ask('trouble')}",
+                lambda: f"{count} more acks than {before} via proxy: {counts()}, {program.ask('trouble')}",
             )
 
         for _ in range(KILLS):
@@ -181,13 +181,13 @@ def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls_g4_g
         for _ in range(3):
             network.swallow_acks = True
             swallowed = network.acks_swallowed
-            eventually(lambda n=swallowed: network.acks_swallowed >= n + 20, ACTOR_BOUND_S, "acks are on their way")
+            eventually(lambda n=swallowed: network.acks_swallowed >= n + 20, ACTOR_BOUND_S, "acks are in flight")
             if campaign.random.random() < 0.5:
                 network.cut()
             network.swallow_acks = False
             acked_more(100)
         network.be_silent(True)
-        eventually(lambda: program.ask("trouble")["trouble"], ACTOR_BOUND_S, "the client notices the silence")
+        eventually(lambda: program.ask("trouble")["trouble"], ACTOR_BOUND_S, "the client detects the stall")
         network.be_silent(False)
         acked_more(100)
         assert network.cuts > KILLS

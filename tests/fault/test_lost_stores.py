@@ -62,14 +62,14 @@ def test_voters_lost_one_after_another_are_replaced_automatically_g2_g11(system:
     for store in ("store-2", "store-3", "store-1"):
         charter = register(system)["charter"]
         lose(system, store)
-        eventually(lambda before=charter: register(system).get("charter", 0) > before, BACK_S, "the charter moves")
-        eventually(lambda: is_whole(system), BACK_S, "all is whole again")
+        eventually(lambda before=charter: register(system).get("charter", 0) > before, BACK_S, "the voter set changes")
+        eventually(lambda: is_whole(system), BACK_S, "the system has recovered")
         eventually(
             lambda: all(
                 len(one["ranges"]) == 1 for one in system.status()["actors"].values() if one.get("partition") is not None
             ),
             BACK_S,
-            "every member holds the whole log again",
+            "every replica holds the whole log again",
         )
     assert read(system) == TEXTS
     send(system, "and on")
@@ -83,7 +83,7 @@ def test_rescue_recovers_from_quorum_loss_in_a_running_system_g2_g8_g11(system: 
     assert "it is not lost" in refused.stderr
 
     lose(system, "store-2", "store-3")
-    eventually(lambda: register(system).get("may_lose", 0) == -1, BACK_S, "the register stands still")
+    eventually(lambda: register(system).get("may_lose", 0) == -1, BACK_S, "the quorum is lost")
     shown = system.run("status")
     assert shown.returncode == 1
     assert "IT STANDS STILL" in shown.stdout
@@ -94,7 +94,7 @@ def test_rescue_recovers_from_quorum_loss_in_a_running_system_g2_g8_g11(system: 
     done = system.run("rescue", "--lost", "store-2", "--lost", "store-3", "--yes")
     assert done.returncode == 0, done.stderr
     assert "no acked message is lost" in done.stderr
-    eventually(lambda: is_whole(system), BACK_S, "all is whole again")
+    eventually(lambda: is_whole(system), BACK_S, "the system has recovered")
     assert read(system) == TEXTS
     send(system, "and on")
     assert read(system) == [*TEXTS, "and on"]
@@ -115,7 +115,7 @@ def test_quorum_loss_in_a_stopped_system_is_reported_by_up_and_fixed_by_rescue_g
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     assert report["whole"]
-    eventually(lambda: is_whole(system), BACK_S, "all is whole again")
+    eventually(lambda: is_whole(system), BACK_S, "the system has recovered")
     assert read(system) == TEXTS
     send(system, "and on")
     assert system.verify()["ok"]

@@ -62,11 +62,11 @@ def make_members(campaign: Campaign) -> str:
         campaign.kill_actor(campaign.random.choice(members))
         return ""
 
-    return eventually(member, 2 * BACK_S, "a store on Redis is a member")
+    return eventually(member, 2 * BACK_S, "a store on Redis is a replica")
 
 
 def well_again(campaign: Campaign, what: str) -> None:
-    eventually(campaign.system.is_well, BACK_S, lambda: f"all is well after {what}: {_states(campaign)}")
+    eventually(campaign.system.is_well, BACK_S, lambda: f"the system is healthy after {what}: {_states(campaign)}")
     campaign.until_whole(BACK_S)
 
 
@@ -123,7 +123,7 @@ def test_the_system_starts_while_one_redis_server_is_down_and_uses_it_later_g2_g
         lambda: "start it, or give" in _states(campaign).get(store, ""), BACK_S, lambda: f"it waits: {_states(campaign)}"
     )
     server.start()
-    well_again(campaign, "a redis-server came later")
+    well_again(campaign, "a redis-server started late")
     campaign.check()
 
 
@@ -167,7 +167,7 @@ def test_a_server_restored_from_a_backup_under_load_gets_a_new_incarnation_and_i
     witness = campaign.system.data / store / "witness.json"
     then = witness.read_bytes()
     campaign.until_acked(100)
-    eventually(lambda: witness.read_bytes() != then, ACTOR_BOUND_S, "what it has now was written down")
+    eventually(lambda: witness.read_bytes() != then, ACTOR_BOUND_S, "the store has recorded its current position")
     began = campaign.note_fault("a redis-server restored from a backup", SPARE_BOUND_S)
     server.kill()
     shutil.rmtree(server.directory)

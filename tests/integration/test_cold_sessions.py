@@ -93,7 +93,7 @@ def test_evicted_sessions_keep_their_order_and_deduplicate_retries_G3_G4_G5_G7(s
 
 
 def test_unresponsive_store_does_not_delay_access_to_an_evicted_session_G11(tmp_path: Path) -> None:
-    """Without a second store to query, plain and keyed sends would wait for `request_timeout_ms`."""
+    """If the lookup waited for the paused store, sends and reads would block until `request_timeout_ms`."""
     with serving(tmp_path, stores=4, limits=NO_TIMEOUTS) as system:
 
         async def write() -> None:

@@ -31,7 +31,7 @@ def counter(code: str) -> App:
     return app
 
 
-def test_workers_restart_after_a_kill_and_release_their_resources_to_new_code_g5(system: Any) -> None:
+def test_workers_restart_after_a_kill_and_are_replaced_by_new_code_that_needs_their_cpus_g5(system: Any) -> None:
     old, new, sessions = counter("old"), counter("new"), [f"on-ray-{k}" for k in range(8)]
 
     def workers() -> set[str]:
@@ -47,14 +47,14 @@ def test_workers_restart_after_a_kill_and_release_their_resources_to_new_code_g5
         killed = min(workers())
         os.kill(int(killed.rpartition(":")[2]), signal.SIGKILL)
         assert {state["count"] for state in states()} == {2}
-        eventually(lambda: len(workers() - {killed}) == 2, DEADLINE_S, "Ray restarts it")
+        eventually(lambda: len(workers() - {killed}) == 2, DEADLINE_S, "Ray restarts the worker")
         assert not waiting.done()
         with new.start(workers=1, num_cpus=1, runtime_env={"env_vars": {"COLOUR": "blue"}}):
             waiting.result(DEADLINE_S)
             with pytest.raises(LaunchError, match="cannot start"):
                 unloadable().start(workers=1)
             assert states() == [{"count": 3, "code": "new", "colour": "blue"}] * 8
-        eventually(lambda: not workers(), DEADLINE_S, "they have ended")
+        eventually(lambda: not workers(), DEADLINE_S, "all workers have exited")
 
 
 def unloadable() -> App:

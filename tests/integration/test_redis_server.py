@@ -49,7 +49,7 @@ def test_a_server_exits_with_its_parent_process_even_after_kill_9(redis_binary: 
     )
     done = subprocess.run([sys.executable, "-c", program, redis_binary, tmp_path], capture_output=True, text=True)
     pid = int(done.stdout)
-    eventually(lambda: not Path(f"/proc/{pid}").exists(), 200.0, "the server is gone")
+    eventually(lambda: not Path(f"/proc/{pid}").exists(), 200.0, "the server has exited")
 
 
 def test_without_a_server_a_test_is_skipped_with_a_warning_and_fails_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -102,7 +102,7 @@ def test_a_restarted_supervisor_rediscovers_the_assignments_and_changes_nothing(
     before = [(one["actor"], one["epoch"]) for one in system.status()["partitions"]]
     pid = kill("supervisor")
     eventually(back(system, "supervisor", pid), "the Supervisor is back")
-    eventually(lambda: system.status()["failovers"] == 0, "it knows again who serves what")
+    eventually(lambda: system.status()["failovers"] == 0, "the Supervisor knows the assignments again")
     assert [(one["actor"], one["epoch"]) for one in system.status()["partitions"]] == before
 
 
@@ -123,7 +123,7 @@ def test_the_run_file_follows_an_actor_to_its_new_process(system: Any, kill: Cal
         known = find_run_file(system.data)
         return known is not None and known.processes["session-0"] == system.status()["actors"]["session-0"]["pid"]
 
-    eventually(noted, "the Supervisor has noted the new process")
+    eventually(noted, "the run file lists the new process")
 
 
 def test_a_restarted_actor_keeps_its_address(system: Any, kill: Callable[[str], int]) -> None:

@@ -127,7 +127,9 @@ def test_objects_passed_through_ray_load_in_both_versions_despite_an_added_field
 def test_without_a_common_version_the_error_names_what_to_upgrade(tmp_path: Path) -> None:
     with BareSystem(tmp_path, stores=1) as system:
         system.start("store-1", code=next_version.install(tmp_path / "next", alone=True))
-        eventually(lambda: "too old" in problem_of(gather(Known(system.addresses, TOKEN, None))), "`trilogue status` says it")
+        eventually(
+            lambda: "too old" in problem_of(gather(Known(system.addresses, TOKEN, None))), "`trilogue status` reports it"
+        )
         with pytest.raises(VersionMismatch, match=r"the trilogue on 127\.0\.0\.1 is too old.*upgrade it there"):
             run(system.client("alice").open())
 

@@ -31,11 +31,12 @@ TABLE = Path(__file__).with_name("BUGS.md")
 ALONE_SEEDS_MAX = 400
 
 HEAD = """\
-# Planted bugs, and what finds them
+# Planted bugs and how they are detected
 
-Each planted bug removes one rule from the product. The simulation runs the seeds of one profile, starting at 0, until it detects an
-anomaly. *Seeds* is the number of runs needed, and *at most* is the limit that the test allows. *By the checker alone* repeats this
-with the product's invariants disabled (at most 400 runs), so only the observations of clients, readers and the witness count.
+Each planted bug removes one rule from the product. The simulation runs the seeds of one profile, starting at 0, until it
+detects an anomaly. *Seeds* is the number of runs needed, and *at most* is the limit that the test allows. *By the checker
+alone* repeats this with the product's invariants disabled (at most 400 runs), so only the observations of clients, readers and
+the witness count.
 The register's bugs have their own simulation (`test_register_simulation.py`), which always runs without the invariants.
 The shells' bugs are planted in the real processes (`test_real_shells.py`).
 `make bugs` (`tests/simulation/bug_table.py`) generates this page, and a test compares the bug names with the code.
@@ -43,12 +44,12 @@ The shells' bugs are planted in the real processes (`test_real_shells.py`).
 """
 
 COLUMNS = """\
-| bug | what it does | profile | seeds (at most) | found as | by the judge alone |
+| bug | what it does | profile | seeds (at most) | found as | by the checker alone |
 |---|---|---|---|---|---|
 """
 
 REGISTER_COLUMNS = """\
-| bug | what it does | seeds (at most) | found as, by the judge alone |
+| bug | what it does | seeds (at most) | found as, by the checker alone |
 |---|---|---|---|
 """
 
@@ -112,13 +113,13 @@ def table(rows: dict[str, str]) -> str:
     """Render the whole page."""
     parts = [HEAD]
     for title, names in (
-        ("The log's model's twenty", planted.LOG_MODEL),
-        ("Of stores, sequencer, client and readers", planted.OWN),
+        ("Bugs from the log's model", planted.LOG_MODEL),
+        ("Bugs in stores, sequencer, client and readers", planted.OWN),
     ):
         parts.append(f"## {title}\n\n{COLUMNS}" + "\n".join(rows[name] for name in names) + "\n\n")
-    for title, names in (("The register's model's six", REGISTER_MODEL), ("Of the register", REGISTER_OWN)):
+    for title, names in (("Bugs from the register's model", REGISTER_MODEL), ("Other bugs in the register", REGISTER_OWN)):
         parts.append(f"## {title}\n\n{REGISTER_COLUMNS}" + "\n".join(rows[name] for name in names) + "\n\n")
-    parts.append(f"## Of the shells\n\n{REAL_COLUMNS}" + "\n".join(rows[name] for name in REAL_BUGS) + "\n\n")
+    parts.append(f"## Bugs in the shells\n\n{REAL_COLUMNS}" + "\n".join(rows[name] for name in REAL_BUGS) + "\n\n")
     absent = "\n".join(f"- `{name}`: {why}." for name, why in planted.ABSENT.items())
     return "".join(parts) + f"Not planted:\n\n{absent}\n"
 

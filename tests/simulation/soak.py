@@ -86,7 +86,7 @@ KINDS = {"": play_chunk, " --real": play_real_chunk, " --handlers": play_handler
 def report(seeds: int, covered: Counter[str], failed: int, took_s: float) -> str:
     """Format the final report."""
     hours = covered["simulated ms in all"] / 3_600_000
-    lines = [f"{seeds} stories, {hours:.2f} simulated hours, in {took_s:.0f} s; {failed} broke a promise"]
+    lines = [f"{seeds} runs, {hours:.2f} simulated hours, in {took_s:.0f} s; {failed} failed"]
     for prefix, title in (("fault: ", "faults injected"), ("history: ", "the history"), ("", "transitions covered")):
         names = [name for name in sorted(covered) if name.startswith(prefix) and "simulated ms" not in name]
         if not prefix:
@@ -138,7 +138,7 @@ def main() -> int:
     """Return exit code 0 if all guarantees held, and 1 otherwise."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, what in (("--real", "the real processes"), ("--handlers", "handlers")):
-        parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"stories of {what}")
+        parser.add_argument(name, dest="option", action="store_const", const=f" {name}", default="", help=f"simulate {what}")
     parser.add_argument("--seeds", type=int, help="the number of seeds to run (default: until Ctrl-C)")
     parser.add_argument("--minutes", type=float)
     parser.add_argument("--first", type=int, help="the first seed")

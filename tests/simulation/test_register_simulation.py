@@ -77,11 +77,11 @@ def test_checker_finds_nothing_in_a_good_history() -> None:
         ("is both", [*in_force("x", 1, b"d"), *in_force("x", 1, b"e", B2)]),
         ("without a majority", [("accepted", "a", 1, "x", B1, (1, b"d", False)), ("set", "x", 0, b"d", 1)]),
         ("without a majority", [*in_force("x", 1, b"d", number=2), ("set", "x", 0, b"d", 1)]),
-        ("never in force", [("found", "x", 1, b"d", 0)]),
-        ("had been in force before", [*in_force("x", 1, b"d"), ("found", "x", 0, None, 1)]),
-        ("never done, and is there", [("said_never", b"d"), *in_force("x", 1, b"d")]),
-        ("never done, and had been", [*in_force("x", 1, b"d"), ("said_never", b"d")]),
-        ("which is in force", [*in_force("x", 1, b"d"), ("not_in_force", "x", 1, b"e", 1, b"d", True, 1)]),
+        ("never chosen", [("found", "x", 1, b"d", 0)]),
+        ("had been chosen before", [*in_force("x", 1, b"d"), ("found", "x", 0, None, 1)]),
+        ("never applied, but is chosen", [("said_never", b"d"), *in_force("x", 1, b"d")]),
+        ("never applied, but was chosen", [*in_force("x", 1, b"d"), ("said_never", b"d")]),
+        ("which is current", [*in_force("x", 1, b"d"), ("not_in_force", "x", 1, b"e", 1, b"d", True, 1)]),
     ],
 )
 def test_checker_finds_each_kind_of_anomaly(what: str, facts: list[tuple[Any, ...]]) -> None:

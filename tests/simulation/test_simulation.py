@@ -31,8 +31,8 @@ CHUNKS, CHUNK_SEEDS = 20, 30
 REPLAY = Path(__file__).with_name("replay.py")
 
 SCENARIOS: dict[str, tuple[int, str]] = {
-    "a store was declared that lacked what was committed while it joined": (52, "joins"),
-    "ranges were merged on the word of a copy that was ordered before the store was cut": (42, "joins"),
+    "a declared replica lacked frames committed while it joined": (52, "joins"),
+    "ranges were merged after a backfill that predated the store's truncation": (42, "joins"),
 }
 """Regression runs as (seed, profile). They fail if the bug `declare_behind` or `any_fill` is planted."""
 
@@ -57,10 +57,10 @@ TRANSITIONS = [
     "takeover: of more than one range", "register: compare-and-set lost", "register: ensemble replaced",
     "register: ensemble reduced", "register: ensemble made whole again", "register: ranges merged",
     "register: three ranges or more", "register: a last range replaced in place", "join: the chain was cut",
-    "join: the chain goes on", "join: older frames were kept", "fill: absorbed", "frame superseded",
+    "join: the chain continues", "join: older frames were kept", "fill: absorbed", "frame superseded",
     "store refuses: full", "store refuses: deposed", "disk: fsync failed", "disk: incarnation raised", "change: dropped",
     "gave up: its writer is alive", "fault: the source of a tail was lost",
-    "fault: the connection to a joining store was half open", "fault: an owner stood still in a change",
+    "fault: the connection to a joining store was half open", "fault: an owner was paused during a change",
     "client: a number given up", "client: a number too early", "client: an old retry",
     "client: a delivery for several readers", "client: a head was told", "states: a session went",
     "states: some senders of a session went", "states: a run waits for a look-up", "states: told",
@@ -68,8 +68,8 @@ TRANSITIONS = [
     "keys: a number stands for an earlier message", "keys: one came again after its time",
     "client: a message was cancelled", "client: told that it is not stored",
     "client: told that it may be stored", "client: given up, and stored after all",
-    "client: a reader was told of a trim", "client: a trim was answered", "owner: a floor was logged",
-    "serving: a subscription ended at a trim", "store: a frame became thin", "log time: a leap was logged",
+    "client: a reader was told of a trim", "client: a trim was answered", "owner: a low watermark was logged",
+    "serving: a subscription ended at a trim", "store: a frame was compacted", "log time: a jump was logged",
 ]  # fmt: skip
 
 

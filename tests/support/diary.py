@@ -83,17 +83,17 @@ def anomalies_of(
         waiting: dict[str, str | None] = {}
         for what, mark, sends, timers in entries:
             if isinstance(what, str) and waiting.pop(what, None) != mark:
-                found.append(f"timer: {what} of {session} has rung, and was not set")
+                found.append(f"timer: {what} of {session} fired, but was not set")
             waiting |= timers
             for target, text in sends:
                 sent[f"@{group}/{session}", target].append(text)
-        found += [f"timer: {name} of {session} has not rung" for name, mark in waiting.items() if mark is not None]
+        found += [f"timer: {name} of {session} has not fired" for name, mark in waiting.items() if mark is not None]
     for target in (*diaries, *TARGETS):
         for one in messages.get(target, ()):
             if one.sender.startswith("@"):
                 arrived[one.sender, target].append(one.body.decode())
     for way in sorted(sent.keys() | arrived.keys()):
         if sent[way] != arrived[way]:
-            found.append(f"sends: {way[0]} has sent {sent[way]} to {way[1]}, and {arrived[way]} are there")
+            found.append(f"sends: {way[0]} has sent {sent[way]} to {way[1]}, but {arrived[way]} arrived")
     results: dict[str, str] = {}
     return found + [f"steps: {step} has changed" for step, result in steps if results.setdefault(step, result) != result]

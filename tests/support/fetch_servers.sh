@@ -3,8 +3,8 @@
 # Streams into the environment given ($1, default .venv).
 #
 # The set-up calls it. The packages are the distribution's own, fetched and checked by apt-get with lists of its own, and unpacked into
-# $1/servers: no root is needed, nothing is installed or started, nothing outside $1 is changed. What is on the PATH already is left to be
-# used. It never fails the set-up: what cannot be had is said in one line, and the tests that need it say so again.
+# $1/servers: no root is needed, nothing is installed or started, nothing outside $1 is changed. Programs already on the PATH are
+# skipped. This never fails the set-up: an unavailable program is reported in one line, and again by the tests that need it.
 set -u
 venv=$(cd "${1:-.venv}" && pwd) || exit 0
 home=$venv/servers
@@ -46,7 +46,7 @@ wrap() {
     program=$(compgen -G "$home/*/usr/bin/$1" | head -1)
     [ -n "$program" ] || return 1
     libraries=$(find "${program%/usr/bin/*}" -name '*.so*' -printf '%h\n' | sort -u | paste -sd:)
-    [ "$1" != chromium ] || program=${program%/bin/*}/lib/chromium/chromium  # its script knows only /usr
+    [ "$1" != chromium ] || program=${program%/bin/*}/lib/chromium/chromium  # its launcher script hard-codes /usr
     printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$@"\n' "$libraries" "$program" >"$venv/bin/$1"
     chmod +x "$venv/bin/$1"
     "$venv/bin/$1" --version >/dev/null 2>&1 || { rm -f "$venv/bin/$1"; return 1; }
@@ -61,7 +61,7 @@ if [ "${ID:-}" = debian ] && [ -n "${VERSION_CODENAME:-}" ] && ! offered valkey-
 fi
 
 for server in "${wanted[@]}"; do
-    wrap "$server" && continue  # it came with another one
+    wrap "$server" && continue  # already unpacked with another package
     offered "$server" || continue
     timeout 600 apt-get "${options[@]}" -y --no-install-recommends --download-only install "$server" \
         >"$home/apt/install.log" 2>&1 || continue

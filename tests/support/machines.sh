@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Several "machines" on one: each with an address, a disk and processes of its own. Linux, root, iproute2, util-linux.
+# Simulate machines on one host, each with its own address, disk and processes. Needs Linux, root, iproute2, util-linux.
 #
-#   machines.sh up 3              machines 1 … 3, at 10.99.0.1 … 10.99.0.3, on a network that leads nowhere else
+#   machines.sh up 3              machines 1 … 3, at 10.99.0.1 … 10.99.0.3, on an isolated network
 #   machines.sh run 2 CMD…        run CMD on machine 2 and wait for it
-#   machines.sh off 2             power off: it falls silent, without a goodbye to anybody; its disk stays
-#   machines.sh on 2 [ADDRESS]    power on, with the same disk; with ADDRESS (10.99.0.N) as a machine that came back elsewhere
-#   machines.sh cut 2             pull its cable; `heal 2` puts it back
-#   machines.sh down              end all of them and remove their disks
+#   machines.sh off 2             power off: peers are not notified, and the disk is kept
+#   machines.sh on 2 [ADDRESS]    power on, with the same disk; ADDRESS (10.99.0.N) gives it a new address
+#   machines.sh cut 2             disconnect it from the network; `heal 2` reconnects it
+#   machines.sh down              stop all machines and remove their disks
 #
-# Each machine's disk is at $MACHINES/disk, the same path on every one of them. All else of the file system is shared.
+# Each machine's disk is at $MACHINES/disk, the same path on every machine. The rest of the file system is shared.
 set -euo pipefail
 : "${MACHINES:?name a directory on a disk}"
 ns=m-$(printf %s "$MACHINES" | cksum | cut -c1-4)
@@ -27,7 +27,7 @@ on() { # K [ADDRESS]
   ip -n "$ns-$k" link set lo up
   ip -n "$ns-$k" addr add "$address/24" dev eth0
   ip -n "$ns-$k" link set eth0 up
-  ip -n "$ns-$k" route add default via 10.99.0.254  # nobody is there; some programs look for a default route
+  ip -n "$ns-$k" route add default via 10.99.0.254  # a dummy gateway, because some programs need a default route
   mkdir -p "$MACHINES/disks/$k/home" "$MACHINES/disk"
   ip netns exec "$ns-$k" setsid unshare -m -p -u --fork --mount-proc --kill-child bash -c "
     mount --make-rprivate / && mount --bind '$MACHINES/disks/$k' '$MACHINES/disk'
@@ -43,7 +43,7 @@ on() { # K [ADDRESS]
   echo "machine $k did not start: see $MACHINES/log-$k" >&2; exit 1
 }
 off() { # K
-  ip -n "$ns-net" link set "$ns-c$1" down  # first the cable: a machine without power says no goodbye
+  ip -n "$ns-net" link set "$ns-c$1" down  # disconnect first, so that peers see no connection close
   kill -9 "$(first "$1")"; rm -f "$MACHINES/pid-$1"
   for _ in $(seq 600); do [ -z "$(ip netns pids "$ns-$1")" ] && break; sleep 0.1; done
   ip netns del "$ns-$1"; ip -n "$ns-net" link del "$ns-c$1" 2>/dev/null || true

@@ -612,7 +612,7 @@ def test_a_partition_missing_from_the_register_is_lost(run: GoodRun) -> None:
 def test_a_register_without_a_majority_is_reported(run: GoodRun) -> None:
     run.say((1, "123"))
     assert run.register is not None
-    run.register.problems.append("1 of the 3 acceptors of charter 1 are there: no majority")
+    run.register.problems.append("1 of the 3 acceptors of voter set 1 exist: no majority")
     assert run.kinds() == {Kind.DAMAGED}
 
 
@@ -688,7 +688,7 @@ def test_an_event_of_unknown_kind_is_refused(tmp_path: Path) -> None:
 
 def test_two_messages_with_the_same_mark_are_a_recorder_error(run: GoodRun) -> None:
     run.history.handed.append(run.history.handed[0])
-    with pytest.raises(ValueError, match="one mark"):
+    with pytest.raises(ValueError, match="the same mark"):
         judge(run.history, run.stores)
 
 

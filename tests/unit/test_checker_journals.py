@@ -222,7 +222,7 @@ def test_a_needless_backfill_a_frame_above_its_fence_and_a_stale_fence_are_detec
     frames = frames_of(6)
     other = Writer().frame(0, run_of(1, 1, b"another"), epoch=9)
     lie_down(tmp_path, frames[:5], join(3, 8, 77), FillRecord(0, other))
-    assert any("was filled in, and was not missing" in damage for damage in read_store(tmp_path).damage)
+    assert any("was backfilled, but was not missing" in damage for damage in read_store(tmp_path).damage)
     lie_down(tmp_path, [], FenceRecord(0, 3, WRITER, WHERE), other)
     assert any("above the fence of epoch 3" in damage for damage in read_store(tmp_path).damage)
     lie_down(tmp_path, [], FenceRecord(0, 3, WRITER, WHERE), FenceRecord(0, 2, WRITER, WHERE))
@@ -310,7 +310,7 @@ def test_a_truncated_compacted_file_is_damage(tmp_path: Path) -> None:
     while at % 8 or data[at + 6] not in (0, 32):
         at = data.rindex((0x4C52547F).to_bytes(4, "little"), 0, at)
     path.write_bytes(data[:at])
-    assert any("should go on to byte" in damage for damage in read_store(tmp_path).damage)
+    assert any("should extend to byte" in damage for damage in read_store(tmp_path).damage)
 
 
 def test_a_compacted_frame_at_the_wrong_offset_is_damage(tmp_path: Path) -> None:

@@ -30,9 +30,9 @@ class Bug(NamedTuple):
 
 
 BUGS = {
-    "a conflict counts": Bug(24, Dispatcher, "written", "not outcome.code and ", ""),
-    "a duplicate counts": Bug(12, Dispatcher, "written", " and not outcome.duplicate", ""),
-    "after a conflict it takes the next number": Bug(2, Dispatcher, "written", "cell.commit = None", "cell.number += 1"),
+    "a conflict counts as success": Bug(24, Dispatcher, "written", "not outcome.code and ", ""),
+    "a duplicate counts as success": Bug(12, Dispatcher, "written", " and not outcome.duplicate", ""),
+    "a conflict retries with the next number": Bug(2, Dispatcher, "written", "cell.commit = None", "cell.number += 1"),
     "the newest commit is trimmed": Bug(0, Dispatcher, "written", "session, write.first_n)", "session, write.first_n + 1)"),
     "sends leave before their commit": Bug(
         2, Dispatcher, "_commit", "self._write(", "cell.unsent = commit.sends; self._send(cell); self._write("
@@ -41,30 +41,30 @@ BUGS = {
         0, Dispatcher, "_go_on", "elif cell.unsent:", "elif cell.unsent and commit and cell.head <= commit.cursor:"
     ),
     "a loaded commit is not sent again": Bug(0, Dispatcher, "loaded", ", commit.sends", ", ()"),
-    "a send without an answer is dropped": Bug(18, Dispatcher, "_sent", "self.effects.append(write)", "self._answered(cell)"),
+    "a send without a response is dropped": Bug(18, Dispatcher, "_sent", "self.effects.append(write)", "self._answered(cell)"),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
     "forgotten numbers begin at 1 again": Bug(7, Commit, "sending", "else number", "else 1"),
     "an operator drops the sends": Bug(30, Commit, "paused", "_replace(", "_replace(sends=(), "),
     "no second alarm is set": Bug(86, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
-    "a trimmed commit is not looked for again": Bug(347, Access, "newest", "if head != heads[session]", "if False"),
-    "commits lie in another partition": Bug(
+    "a trimmed commit is not looked up again": Bug(347, Access, "newest", "if head != heads[session]", "if False"),
+    "commits are stored in another partition": Bug(
         10, Names, "commits", "self._here(", "Names('g', (self.partition + 1) % self.partitions, self.partitions)._here("
     ),
     "expired messages are handled again": Bug(218, Dispatcher, "loaded", "if number:", "if False:"),
-    "news with a hole are kept": Bug(396, Dispatcher, "_keep", "not follows or ", ""),
-    "a group that begins now reads back": Bug(13, Dispatcher, "loaded", "if self._begin else", "if False else"),
-    "a checkpoint names nobody": Bug(1, Dispatcher, "_write_checkpoint", "self._span, busy,", "self._span, {},"),
+    "feed batches with a gap are kept": Bug(396, Dispatcher, "_keep", "not follows or ", ""),
+    "a group that starts now reads old messages": Bug(13, Dispatcher, "loaded", "if self._begin else", "if False else"),
+    "a checkpoint omits busy sessions": Bug(1, Dispatcher, "_write_checkpoint", "self._span, busy,", "self._span, {},"),
     "a checkpoint forgets where to begin": Bug(82, Dispatcher, "checkpoint_loaded", "session, begins_after)", "session)"),
-    "a new pattern looks at nothing old": Bug(9, Dispatcher, "checkpoint_loaded", "else self._begin", "else frame"),
+    "a new pattern ignores old messages": Bug(9, Dispatcher, "checkpoint_loaded", "else self._begin", "else frame"),
     "a parked session leaves no note": Bug(0, Dispatcher, "_commit", "(self._names.parked, cell.session.encode())", ""),
     "an alarm trusts the commit in memory": Bug(1, Dispatcher, "_ring", "= True,", "= cell.commit is None,"),
-    "spans are jumped over": Bug(2, Dispatcher, "tick", "min(span, self._span + 1)", "span"),
+    "alarm spans are skipped": Bug(2, Dispatcher, "tick", "min(span, self._span + 1)", "span"),
     "alarms that come during a read are dropped": Bug(11, Dispatcher, "_take_alarms", "self._loading.last", "self._span"),
     "alarms are trimmed when they are read": Bug(
         628, Dispatcher, "alarms_loaded", "self._take_alarms(run)",
         "self._take_alarms(run); self.effects.append(Trim(run[1], run[4] + 1))",
     ),
-    "a timer stays when it has rung": Bug(2, Call, "run", "context.cancel(self._order.timer)", "pass"),
+    "a timer is kept after it fires": Bug(2, Call, "run", "context.cancel(self._order.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
         3038, Dispatcher, "_begin_next", "commit.steps or (claim is not None and commit.steps_timer)", "False"
     ),
@@ -85,8 +85,8 @@ BUGS = {
     "a retry never becomes due": Bug(1, Dispatcher, "_begin_next", "not 0 < parked.retry_us <= self.now_us", "True"),
     "stored attempts are forgotten": Bug(1, Dispatcher, "_fail", "before.attempts,", "0,"),
     "a dead letter is not sent": Bug(1, Dispatcher, "_give_up", "[*sends, (target, encoded)]", "sends"),
-    "a dead letter's event is not passed": Bug(1, Dispatcher, "_give_up", "skipped()", "retried()"),
-    "a silent worker keeps its turn": Bug(51, Feeds, "_first", "one.since_ms <= silent_ms", "False"),
+    "a dead letter's event is not skipped": Bug(1, Dispatcher, "_give_up", "skipped()", "retried()"),
+    "an unresponsive worker keeps its partition": Bug(51, Feeds, "_first", "one.since_ms <= silent_ms", "False"),
 }  # fmt: skip
 
 

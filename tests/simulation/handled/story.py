@@ -315,7 +315,7 @@ class Story:
         found = [f"steps: {step} has run {n} times without a crash" for step, n in self._diary.runs.items() if n > 1]
         found = found if self._is_calm else []
         counts = Counter((one["session"], one["seq"]) for one in letters if one["seq"])
-        found += [f"dead letters: {event} is there {n} times" for event, n in counts.items() if n > 1]
+        found += [f"dead letters: {event} is stored {n} times" for event, n in counts.items() if n > 1]
         for session in dict.fromkeys(SESSIONS):
             stored = messages.get(self._names_of(session).commits(session), ())
             for parked in (commit_of(one.body).parked for one in stored):

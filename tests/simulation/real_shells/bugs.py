@@ -103,10 +103,10 @@ async def _connect_once(self: Any, store: str, connected: Any = StoreLinks._keep
 
 REAL_BUGS: dict[str, RealBug] = {
     "ack_before_sync": RealBug(
-        "G1", "a store answers before its disk has what it was sent", [(StoreActor, "_flush_now", _answer_first)]
+        "G1", "a store confirms an append before it is on disk", [(StoreActor, "_flush_now", _answer_first)]
     ),
     "copies_before": RealBug(
-        "G1", "an ack claims as many copies as there were before a store was given up",
+        "G1", "an ack still counts the copy on a store that was dropped",
         [
             (ReplicatedLog, "_run", _count_behind),
             (ReplicatedLog, "copies", property(lambda self: getattr(self, "counted", self._config.copies))),
@@ -114,25 +114,25 @@ REAL_BUGS: dict[str, RealBug] = {
         seeds=5, plan=A_STORE_IS_GIVEN_UP,
     ),
     "old_member_answers": RealBug(
-        "G3", "sessions are asked of any store, which answers with what it has",
+        "G3", "session states are read from a store that may lack frames",
         [(ReplicatedLog, "ask", _ask_anybody), (StoreReader, "_ask", _answer_with_what_is_there)],
     ),
     "numbered_anew": RealBug(
-        "G5", "a client that is started again numbers anew what its outbox holds", [(OutboxFile, "load", _numbered_anew)]
+        "G5", "a restarted client renumbers the messages in its outbox", [(OutboxFile, "load", _numbered_anew)]
     ),
     "votes_written_later": RealBug(
-        "G9", "a store answers a vote in the register before it is on disk",
+        "G9", "a store sends a register vote before it is on disk",
         [(Acceptor, "_keep", _keep_later), (Acceptor, "_commit", _commit_with_earlier)],
     ),
     "deaf_after_a_loss": RealBug(
-        "G7", "a reader is not subscribed again when its connection is lost", [(PartitionReader, "lost", lambda self: None)]
+        "G7", "a reader is not resubscribed after its connection is lost", [(PartitionReader, "lost", lambda self: None)]
     ),
     "saved_at_once": RealBug(
         "G10", "a message counts as saved before it is in the outbox's file", [(OutboxOnDisk, "saved", _saved_at_once)],
         plan=CLIENTS_ARE_KILLED,
     ),
     "connects_once": RealBug(
-        "G11", "a store that was lost is not connected to again", [(StoreLinks, "_keep_connected", _connect_once)]
+        "G11", "a lost store is never reconnected", [(StoreLinks, "_keep_connected", _connect_once)]
     ),
 }  # fmt: skip
 

@@ -119,8 +119,8 @@ GATEWAY_BUGS = {
     "the index's file has no edits": (Catalogue, "edits_below", lambda *_: []),
     "If-Match is ignored": (sequencer, "decide", lambda relay, *more: relays.decide(relay._replace(if_head=-1), *more)),
     "numbers outlive a deletion": (relaying, "producer_id_of", lambda name, producer, _: ids.producer_id_of(name, producer, 0)),
-    "a lost answer makes a duplicate": (actor, "compared", lambda _relay, duplicate, _original: duplicate),
-    "readers hear of no revision": (Readers, "changed", lambda *_: None),
+    "a lost response causes a duplicate": (actor, "compared", lambda _relay, duplicate, _original: duplicate),
+    "readers are not notified of revisions": (Readers, "changed", lambda *_: None),
 }
 
 

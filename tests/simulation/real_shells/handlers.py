@@ -48,7 +48,7 @@ class HandlersStory(Story):
         user = Process(self.world, "user", lambda _: None, self.system.network).create_task(self._use())
         self.suffer()
         self.world.run(4 * PATIENCE_S, until=user.done)
-        return [*self.world.problems, *(user.result() if user.done() else ["stuck: the user gets no answer"])]
+        return [*self.world.problems, *(user.result() if user.done() else ["stuck: the client gets no response"])]
 
     async def _use(self) -> list[str]:
         system, dice = self.system, self.world.dice

@@ -151,13 +151,13 @@ class Story:
 
         flushed = system.ask_programs(flush, PATIENCE_S)
         if len(flushed) < len(CLIENTS):
-            return [f"stuck: not all of {name} is acked" for name in CLIENTS if name not in flushed]
+            return [f"stuck: {name} has unacked messages" for name in CLIENTS if name not in flushed]
         backs = system.ask_programs(lambda program: program.obey("read back", None), PATIENCE_S)
         if len(backs) < len(CLIENTS):
             return [f"stuck: {name} cannot read" for name in CLIENTS if name not in backs]
         heads = {session: max(back["heads"][session] for back in backs.values()) for session in SESSIONS}
         read = system.ask_programs(lambda program: program.obey("read to", heads), PATIENCE_S)
-        found = [f"behind: {name} was not given all that it follows" for name in CLIENTS if name not in read]
+        found = [f"behind: {name} has not received all its messages" for name in CLIENTS if name not in read]
         if not world.run(PATIENCE_S, until=self._is_whole):
             found.append(f"not whole: {system.register().partitions}")
         world.run(1.0)  # Let each store receive its last frame.
@@ -317,7 +317,7 @@ def play(
         said = pipe.read()
     os.waitpid(child, 0)
     shutil.rmtree(root, ignore_errors=True)
-    return Outcome(*json.loads(said)) if said else Outcome(seed, ["crash: its process has ended without a word"])
+    return Outcome(*json.loads(said)) if said else Outcome(seed, ["crash: the child process exited without a result"])
 
 
 def _play_here(

@@ -217,7 +217,7 @@ class System:
             await asyncio.gather(program.pour(), *(program.read(*one) for one in readable.items()))
 
     def _program_ended(self, name: str, program: asyncio.Task[None]) -> None:
-        self.world.problems.append(f"error: {name} has ended by itself: {program.exception()!r}")
+        self.world.problems.append(f"error: {name} exited unexpectedly: {program.exception()!r}")
 
     def ask_programs(self, ask: Callable[[Program], Coroutine[Any, Any, Any]], patience_s: float) -> dict[str, Any]:
         """Run `ask` on each program and return the results. Programs that do not finish within `patience_s` are omitted."""

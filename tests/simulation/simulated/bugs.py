@@ -696,13 +696,13 @@ LOG_MODEL: dict[str, Bug] = {
         400,
     ),
     "cas_before_copy": Bug(
-        "declares the new range before the tail is on its new members",
+        "declares the new range before the tail is on its new replicas",
         [(LogWriter, "go_on", _with_open_at(0))],
         "changes",
         400,
     ),
     "unjoined_member": Bug(
-        "declares a store a member before it has joined",
+        "declares a store a replica before it has joined",
         [
             (LogWriter, "_consider", _declare_first),
             (LogWriter, "_on_settled", _join_afterwards),
@@ -718,40 +718,40 @@ LOG_MODEL: dict[str, Bug] = {
         200,
     ),
     "redecide": Bug(
-        "a taker changes its mind about the tail within one epoch",
+        "a new writer chooses a different tail within one epoch",
         [(PartitionWriter, "handle", _choose_again)],
         "takeovers",
         500,
     ),
     "torn_certain": Bug(
-        "a store that cut a damaged tail comes back under its old incarnation",
+        "a store that truncated a damaged tail restarts under its old incarnation",
         [(StoreProcess, "identity", property(_same_incarnation)), (PartitionState, "doubt", lambda self: None)],
         "disks",
         200,
         glue=True,
     ),
     "fence_overtakes": Bug(
-        "answers a fence from the durable tail while older appends are queued",
+        "responds to a fence with the durable tail while older appends are queued",
         [(StoreProcess, "_flush", _remember_flushed), (StoreState, "_fence", _fence_overtakes)],
         "takeovers",
         1000,
         glue=True,
     ),
-    "fence_volatile": Bug("answers a fence before it is durable", [(StoreState, "_fence", _fence_volatile)], "zombies", 1000),
+    "fence_volatile": Bug("confirms a fence before it is durable", [(StoreState, "_fence", _fence_volatile)], "zombies", 1000),
     "lax_epoch": Bug(
-        "appends need an epoch at or above the fence, and the writer does not fence a member that comes back",
+        "appends need an epoch at or above the fence, and the writer does not fence a returning replica",
         [(StoreState, "_append", _obey(lambda fence: fence.epoch)), (LogWriter, "_on_up", _no_fence_on_return)],
         "mixed",
         200,
     ),
     "ack_unbound": Bug(
-        "counts what a member holds whatever frames these are",
+        "counts a replica's frames without checking that they match",
         [(LogWriter, "_matching", _whatever_it_holds)],
         "takeovers",
         400,
     ),
     "resume_epoch": Bug(
-        "a process that is started again goes on in the epoch that the record names",
+        "a restarted process resumes the epoch in the partition record",
         [
             (PartitionWriter, "__init__", _same_writer),
             (Takeover, "_on_record", _keep_record),
@@ -761,7 +761,7 @@ LOG_MODEL: dict[str, Bug] = {
         200,
     ),
     "cas_unknown_is_no": Bug(
-        "takes a compare-and-set without an answer to have failed",
+        "treats a compare-and-set without a response as failed",
         [(LogWriter, "_on_tick", _no_answer_is_no), (LogWriter, "_on_settled", _settled_too_late)],
         "changes",
         400,
@@ -773,7 +773,7 @@ LOG_MODEL: dict[str, Bug] = {
         400,
     ),
     "index_blind": Bug(
-        "reads the sessions' state from a member that does not hold the whole log",
+        "reads the sessions' state from a replica that does not hold the whole log",
         [
             (LogWriter, "whole", property(lambda self: list(self.connected))),
             (StoreProcess, "is_whole", lambda self, upto: True),
@@ -794,7 +794,7 @@ LOG_MODEL: dict[str, Bug] = {
         "merges ranges before the copy is complete", [(LogWriter, "_fill_or_merge", _merge_early)], "changes", 50
     ),
     "cut_vouched": Bug(
-        "a joining store drops what the record vouches for",
+        "a joining store drops frames that the partition record confirms",
         [(StoreState, "_join", _nothing_vouched)],
         "changes",
         500,
@@ -814,7 +814,7 @@ OWN: dict[str, Bug] = {
         50,
     ),
     "index_in_between": Bug(
-        "what an index is writing is in neither of its halves",
+        "index entries being flushed are visible neither in memory nor on disk",
         [(PartitionIndex, "_in_memory", _nothing_leaves)],
         "takeovers",
         100,
@@ -826,32 +826,32 @@ OWN: dict[str, Bug] = {
         100,
     ),
     "index_uncommitted": Bug(
-        "the index takes in a frame that is not known to be committed",
+        "the index adds a frame that is not known to be committed",
         [(IndexKeeper, "advance", _index_ahead)],
         "mixed",
         4000,
     ),
-    "two_of_three": Bug("acks before the last store has it", [(LogWriter, "stored", _two_of_three)], "mixed", 50),
+    "two_of_three": Bug("acks before the last store has the frame", [(LogWriter, "stored", _two_of_three)], "mixed", 50),
     "declare_behind": Bug(
-        "declares a store that lacks what was committed while it joined",
+        "declares a replica that lacks frames committed while it joined",
         [(LogWriter, "go_on", _declare_behind)],
         "joins",
         1500,
     ),
     "any_fill": Bug(
-        "believes the end of a copy that was ordered before the store was cut and joined anew",
+        "trusts a backfill that was ordered before the store was truncated and rejoined",
         [(LogWriter, "handle", _any_fill)],
         "joins",
         2500,
     ),
     "one_must_remember": Bug(
-        "a writer with a tail in hand waits for a member that has not lost its memory, when all have",
+        "a writer that has the tail waits for an undamaged replica although all are damaged",
         [(log, "replacement", _one_must_remember)],
         "disks",
         400,
     ),
     "fill_unchained": Bug(
-        "fills in whatever a store holds below the base, though it may have lost the end that superseded it",
+        "backfills any frame that a store holds below the base, though the store may have lost the frame that superseded it",
         [
             (SessionProcess, "is_asked_for", staticmethod(lambda frame, crc: True)),
             (PartitionState, "wants", lambda self, header: header.index == self.base - 1),
@@ -861,24 +861,24 @@ OWN: dict[str, Bug] = {
         600,
     ),
     "nothing_again": Bug(
-        "a member that comes back is not given what it lacks", [(LogWriter, "_send_from", _nothing_again)], "storms", 50
+        "a returning replica is not sent its missing frames", [(LogWriter, "_send_from", _nothing_again)], "storms", 50
     ),
     "believe_anybody": Bug(
-        "believes a store that cannot tell what it held",
+        "trusts a store that may have lost data",
         [(Takeover, "_decide_if_enough", _believe_anybody)],
         "takeovers",
         600,
     ),
     "fence_at_a_tie": Bug("accepts a fence of an equal epoch", [(StoreState, "_fence", _fence_at_a_tie)], "zombies", 200),
-    "fence_unwritten": Bug("never writes a fence down", [(StoreState, "_fence", _fence_unwritten)], "zombies", 600),
-    "yes_volatile": Bug("says yes before its sync", [(StoreState, "_append", _yes_volatile)], "storms", 100),
+    "fence_unwritten": Bug("never persists a fence", [(StoreState, "_fence", _fence_unwritten)], "zombies", 600),
+    "yes_volatile": Bug("confirms an append before its sync", [(StoreState, "_append", _yes_volatile)], "storms", 100),
     "any_writer": Bug("a store obeys any writer", [(StoreState, "_append", _obey(lambda _: 0))], "zombies", 200),
-    "dedupe_in_memory": Bug("dedupe knows only what came since the start", [(SessionStates, "told", _no_senders)], "mixed", 50),
+    "dedupe_in_memory": Bug("dedupe covers only messages since startup", [(SessionStates, "told", _no_senders)], "mixed", 50),
     "seq_starts_again": Bug("seqs start again after a takeover", [(SessionStates, "told", _seq_starts_again)], "mixed", 50),
     "retry_as_new": Bug("a retry is given a new number", [(Sequencer, "submit", _retry_as_new)], "mixed", 50),
     "refuse_first": Bug("a refusal comes before dedupe", [(Sequencer, "submit", _refuse_first)], "mixed", 50),
     "holes_in_n": Bug("a sender's numbers may have holes", [(Sequencer, "submit", _holes_in_n)], "storms", 200),
-    "ack_at_once": Bug("acks when it has given the number", [(Sequencer, "submit", _ack_at_once)], "mixed", 50),
+    "ack_at_once": Bug("acks as soon as the seq is assigned", [(Sequencer, "submit", _ack_at_once)], "mixed", 50),
     "retry_answered_early": Bug(
         "answers a retry before its original is committed",
         [(Sequencer, "_retry", _retry_answered_early)],
@@ -886,41 +886,41 @@ OWN: dict[str, Bug] = {
         200,
     ),
     "evict_uncommitted": Bug(
-        "a session goes from memory while a frame of its is in flight",
+        "a session is evicted while one of its frames is in flight",
         [(SessionStates, "evict", _evict_uncommitted), (Sequencer, "committed", _committed_of_nobody)],
         "mixed",
         50,
     ),
     "ask_for_less": Bug(
-        "asks for a session's state without the frames that it wrote itself",
+        "looks up a session's state without the writer's own frames",
         [(SessionStates, "evict", _evict_and_ask_for_less)],
         "mixed",
         50,
     ),
     "unknown_is_new": Bug(
-        "takes a sender for new in a session of which not all senders are known",
+        "treats a sender as new although the session's senders are only partly cached",
         [(SessionStates, "told", _all_told)],
         "mixed",
         50,
     ),
     "answer_overrules": Bug(
-        "a store's answer overrules what is known of a session that is in memory",
+        "a store's response overwrites a cached session state",
         [(SessionStates, "told", _answer_overrules)],
         "mixed",
         200,
     ),
     "head_forgotten": Bug(
-        "a session that comes back has nothing that may be read", [(SessionStates, "told", _head_forgotten)], "readers", 50
+        "a reloaded session has no readable messages", [(SessionStates, "told", _head_forgotten)], "readers", 50
     ),
     "drop_busy_senders": Bug(
-        "a sender goes from memory while a frame of its is in flight",
+        "a sender is evicted while one of its frames is in flight",
         [(SessionStates, "drop_senders", _drop_busy_senders)],
         "mixed",
         200,
     ),
-    "read_at_once": Bug("shows readers what is not committed", [(Sequencer, "submit", _read_at_once)], "takeovers", 200),
+    "read_at_once": Bug("delivers uncommitted messages to readers", [(Sequencer, "submit", _read_at_once)], "takeovers", 200),
     "credit_drops": Bug(
-        "a subscription without credit leaves out what it cannot send",
+        "a subscription without credit skips messages",
         [(Subscriptions, "_on_committed", _drop_without_credit)],
         "readers",
         50,
@@ -932,37 +932,37 @@ OWN: dict[str, Bug] = {
         50,
     ),
     "deaf_before_it_begins": Bug(
-        "does not hear the credit that comes while it is looked up what a subscription is to follow",
+        "ignores credit that arrives while a subscription's sessions are being looked up",
         [(Subscriptions, "_on_subscribed", _deaf_before_it_begins), (Subscriptions, "has", _has_or_will)],
         "readers",
         3000,
     ),
     "page_for_one": Bug(
-        "of those that share a page only the first one gets it",
+        "a shared page is delivered only to the first subscription",
         [(Subscriptions, "_on_page", _one_gets_the_page)],
         "readers",
         200,
     ),
     "leaps_to_live": Bug(
-        "a slow reader is fed live again before its pages have come",
+        "a slow reader returns to live delivery before its pages arrive",
         [(Subscriptions, "_on_committed", _live_while_a_page_is_read)],
         "readers",
         50,
     ),
     "arrival_order": Bug("the inbox trusts the order of arrival", [(Inbox, "add", _arrival_order)], "readers", 50),
-    "early_is_next": Bug("the inbox leaps over a hole", [(Inbox, "_keep", _early_is_next)], "readers", 50),
+    "early_is_next": Bug("the inbox skips over a gap", [(Inbox, "_keep", _early_is_next)], "readers", 50),
     "cursor_first": Bug(
-        "moves the cursor before the message was handed on",
+        "advances the cursor before the message is delivered",
         [(ClientProcess, "_arrived", _cursor_first)],
         "readers",
         50,
         glue=True,
     ),
     "submit_unsaved": Bug(
-        "submits what is not in the outbox's file yet", [(FileOutbox, "save", _submit_unsaved)], "readers", 200
+        "submits messages before they are in the outbox file", [(FileOutbox, "save", _submit_unsaved)], "readers", 200
     ),
     "never_submitted": Bug(
-        "tells the sender of a message that was on its way that it is not stored",
+        "reports a message in flight as not stored",
         [(Deadlines, "_give_up", _never_submitted)],
         "weather",
         50,
@@ -971,22 +971,22 @@ OWN: dict[str, Bug] = {
         "a number that was stored becomes a skip", [(Sequencer, "_give_up", _skip_whatever_it_is)], "weather", 50
     ),
     "given_up_in_memory": Bug(
-        "what was given up is sent by the next process", [(FileOutbox, "give_up", _given_up_in_memory)], "weather", 50
+        "a message that was given up is sent after a restart", [(FileOutbox, "give_up", _given_up_in_memory)], "weather", 50
     ),
     "keys_forgotten": Bug(
-        "a writer knows only the keys that came since it has the partition",
+        "a writer knows only the keys received since its takeover",
         [(SessionStates, "lacks", staticmethod(_nothing_is_lacking))],
         "keys",
         50,
     ),
     "alias_unlogged": Bug(
-        "a repeated key's number is given out, and nothing is logged for it",
+        "a repeated key consumes a sender number without logging it",
         [(Sequencer, "_number", _alias_without_a_record)],
         "keys",
         50,
     ),
     "key_by_local_clock": Bug(
-        "a key's time begins when its writer hears of it",
+        "a key's lifetime starts when the writer learns of the key",
         [(SessionStates, "note_key", _time_from_being_told)],
         "keys",
         50,
@@ -998,7 +998,7 @@ OWN: dict[str, Bug] = {
         50,
     ),
     "leaps_are_time": Bug(
-        "what log time leaps over makes messages and keys older", [(LogClock, "_add_leap", lambda *_: None)], "clocks", 200
+        "clock jumps count towards the age of messages and keys", [(LogClock, "_add_leap", lambda *_: None)], "clocks", 200
     ),
     "key_twice_in_a_run": Bug(
         "two messages of one run may have the same new key", [(sequencer, "new_upto", _each_key_alone)], "keys", 50
@@ -1013,43 +1013,46 @@ OWN: dict[str, Bug] = {
         "the outbox's file keeps messages without their keys", [(FileOutbox, "_begin", _without_keys)], "keys", 50
     ),
     "thin_without_asking": Bug(
-        "a store lets the bodies of all committed messages go",
+        "a store deletes the bodies of all committed messages",
         [(PartitionIndex, "gone", lambda self: lambda frame_index, item: True)],
         "trims",
         20,
     ),
-    "thin_one_too_many": Bug(
-        "the last message that is left is gone, too", [(PartitionIndex, "gone", _one_too_many)], "trims", 20
-    ),
+    "thin_one_too_many": Bug("compaction deletes one message too many", [(PartitionIndex, "gone", _one_too_many)], "trims", 20),
     "numbers_go_too": Bug(
-        "of what is gone a store does not even keep the numbers", [(compaction, "compact_frame", _without_numbers)], "trims", 50
+        "compaction drops the numbers of trimmed messages", [(compaction, "compact_frame", _without_numbers)], "trims", 50
     ),
     "keys_go_too": Bug(
-        "keys go with their messages, though they are honoured",
+        "unexpired keys are deleted with their messages",
         [(compaction, "compact_frame", _without_keys_of_gone)],
         "trims",
         200,
     ),
-    "trims_in_memory": Bug("trims are not written to the catalogue", [(Segments, "flush", _flush_without_trims)], "trims", 50),
+    "trims_in_memory": Bug(
+        "trims are not written to the on-disk index", [(Segments, "flush", _flush_without_trims)], "trims", 50
+    ),
     "floor_in_memory": Bug(
-        "a floor is forgotten when the index is written", [(PartitionIndex, "leave", _floor_left)], "trims", 50
+        "the low watermark is lost when the index is flushed", [(PartitionIndex, "leave", _floor_left)], "trims", 50
     ),
     "silent_hole": Bug(
-        "a page that was trimmed begins with what is left", [(PartitionIndex, "runs", _from_what_is_left)], "trims", 20
+        "a read of trimmed messages silently starts at the first available one",
+        [(PartitionIndex, "runs", _from_what_is_left)],
+        "trims",
+        20,
     ),
     "trimmed_when_numbered": Bug(
-        "a trim is answered before it is committed", [(Serving, "note", _told_at_once)], "trims", 100, glue=True
+        "a trim is confirmed before it is committed", [(Serving, "note", _told_at_once)], "trims", 100, glue=True
     ),
     "subscription_leaps": Bug(
-        "a subscription goes on behind what was trimmed, without a word",
+        "a subscription silently skips trimmed messages",
         [(Subscriptions, "_on_gone", _leap_over_what_is_gone)],
         "trims",
         20,
     ),
-    "no_pace": Bug("connects again at once, for ever", [(Pace, "wait_s", lambda self, now: 0.0)], "weather", 50),
-    "oldest_is_meant": Bug("takes any ack for the oldest message's", [(Flow, "acked", _oldest_is_meant)], "mixed", 200),
+    "no_pace": Bug("reconnects without backoff", [(Pace, "wait_s", lambda self, now: 0.0)], "weather", 50),
+    "oldest_is_meant": Bug("applies any ack to the oldest message", [(Flow, "acked", _oldest_is_meant)], "mixed", 200),
     "settled_when_saved": Bug(
-        "the outbox's file takes what it has saved to be settled",
+        "the outbox file treats saved messages as acked",
         [(FileOutbox, "committed", _settled_when_saved)],
         "readers",
         50,

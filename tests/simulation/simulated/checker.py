@@ -70,7 +70,7 @@ def read_log(frames: list[bytes]) -> Log:
             if record[0] == 4:
                 floor = max(floor, record[1])
                 if record[1] >= index:
-                    wrong.append(f"trimmed: frame {index} lets frame {record[1]} go")
+                    wrong.append(f"trimmed: frame {index} expires frame {record[1]}")
             elif record[0] == 8:
                 # A clock jump that reaches into the past does not revive a key that had already expired (seeds 15131, 19625).
                 over.update(at for at, stored_us in times.items() if _age_us(leaps, stored_us, now_us) >= KEY_HONOURED_US)
@@ -80,7 +80,7 @@ def read_log(frames: list[bytes]) -> Log:
             elif record[0] == 7:
                 _, session, sender_id, first_n, first_seq, now_us, count, keyed = record
                 if not thin:
-                    wrong.append(f"gone: frame {index} is whole, and lacks {first_seq} of {session}")
+                    wrong.append(f"gone: frame {index} is not compacted, but lacks {first_seq} of {session}")
                 placed += [Placed(session, first_seq + k, sender_id, first_n + k, None) for k in range(count)]
                 runs.setdefault(session, []).append((index, first_seq, first_seq + count - 1, True))
                 gone_upto[session] = first_seq + count - 1
@@ -104,7 +104,7 @@ def read_log(frames: list[bytes]) -> Log:
             elif record[0] == 3:
                 _, session, sender_id, n, seq, now_us, _ = record
                 if (session, sender_id, n) in aliases:
-                    wrong.append(f"duplicated: {session} {sender_id} {n} stands for two")
+                    wrong.append(f"duplicated: {session} {sender_id} {n} is used twice")
                 honoured = _age_us(leaps, times.get((session, seq), -KEY_HONOURED_US), now_us) < KEY_HONOURED_US
                 if not honoured and seq > gone_upto.get(session, 0):
                     wrong.append(f"alias: {n} of {sender_id} stands for {seq} of {session}, whose key is not honoured")
@@ -172,7 +172,7 @@ def judge(history: list[tuple[Any, ...]], logs: dict[str, list[bytes]], still_un
     crcs = [*map(_its_crc, frames)]
     for other, theirs in logs.items():
         if [*map(_its_crc, theirs)] != crcs[: len(theirs)] or len(frames) - len(theirs) > 1:
-            found.append(f"disagree: {other} holds another log than {name}")
+            found.append(f"disagree: {other} holds a different log from {name}")
         its = read_log(theirs)
         found += [f"{one} ({other})" for one in [*its.wrong, *_judge_keys(history, its)]]
     log = read_log(together([*logs.values()]))
@@ -232,13 +232,13 @@ def _judge_facts(
             if kind == "may_end":
                 may_end.add(number)
             elif kind == "submitted" and number in given_up:
-                found.append(f"resurrected: {number} was given up, and is sent")
+                found.append(f"resurrected: {number} was given up, but was sent")
             elif kind == "given_up":
                 given_up.add(number)
                 if number not in may_end:
                     found.append(f"given up: {number} had no deadline")
                 elif not fact[3] and number in by_number:
-                    found.append(f"given up: {number} is stored, and its sender was told that it is not")
+                    found.append(f"given up: {number} is stored, but was reported as not stored")
         elif kind in ("acked", "told"):
             sender_id, session, n, seq = fact
             number = (session, sender_id, n)
@@ -274,7 +274,7 @@ def _judge_facts(
                 found.append(f"lost: {fact} was saved in the outbox")
         elif kind not in NO_FACTS:
             found.append(f"{kind}: {fact}")
-    found += [f"lost: {number} is in the log and was never handed over" for number in by_number if number not in bodies]
+    found += [f"lost: {number} is in the log but was never sent" for number in by_number if number not in bodies]
     return found
 
 
@@ -351,7 +351,7 @@ def _judge_readers(history: list[tuple[Any, ...]], last_seq: dict[str, int], beg
             name, session, acked, head = fact
             if not acked <= head <= last_seq.get(session, 0):
                 found.append(
-                    f"heads: {name} was told {head} of {session}: {acked} was acked to it, {last_seq.get(session, 0)} is there"
+                    f"heads: {name} was told {head} of {session}: {acked} was acked to it, {last_seq.get(session, 0)} is stored"
                 )
         elif kind == "followed":
             name, session, last = fact
@@ -371,7 +371,7 @@ def _judge_attempts(history: list[tuple[Any, ...]]) -> list[str]:
             tried = begun.setdefault(fact[0], [])
             tried.append(now)
             if len(tried) > 15 + max(0.0, 2 * ((now - tried[0]) / 1000 - 0.73)):
-                found.append(f"hammers: {fact[0]} began {len(tried)} connections in {now - tried[0]} ms without an answer")
+                found.append(f"hammers: {fact[0]} began {len(tried)} connections in {now - tried[0]} ms without a response")
     return found
 
 
@@ -389,5 +389,5 @@ def _judge_real_time(history: list[tuple[Any, ...]], by_number: dict[tuple[str, 
             acked_upto[session] = max(acked_upto.get(session, 0), seq)
     for number, after in handed_after.items():
         if number in by_number and by_number[number].seq <= after:
-            found.append(f"real time: {number} is at {by_number[number].seq}, handed over after {after} was acked")
+            found.append(f"real time: {number} is at {by_number[number].seq}, enqueued after {after} was acked")
     return found

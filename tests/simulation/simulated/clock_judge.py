@@ -47,10 +47,12 @@ def judge_clocks(history: list[tuple[Any, ...]], frames: list[bytes], made_ms: d
             elif record[0] == 4:
                 floor = max(floor, record[1])
                 if made - youngest[record[1]] < KEEP_MS - SLACK_MS:
-                    found.append(f"young: what was {made - youngest[record[1]]} ms old was let go up to frame {record[1]}")
+                    found.append(
+                        f"young: messages only {made - youngest[record[1]]} ms old were expired up to frame {record[1]}"
+                    )
         youngest.append(newest)
     for index, frame in enumerate(frames, 1):
         if index > floor and youngest[index] > youngest[index - 1] and made_ms[crc_of(frame)] < end_ms - KEEP_MS - LATE_MS:
-            found.append(f"kept: frame {index} is {end_ms - made_ms[crc_of(frame)]} ms old, and is still there")
+            found.append(f"kept: frame {index} is {end_ms - made_ms[crc_of(frame)]} ms old, but has not expired")
             break
     return found

@@ -71,7 +71,7 @@ class Faults(Clockwork):
         owner = self._pick([one for one in self.owners if one.open and not one.paused])
         if owner is not None and owner.log.committed:
             upto = self.dice.randrange(1, owner.log.committed + 1)
-            self.count("owner: a floor was logged")
+            self.count("owner: a low watermark was logged")
             owner.note(Floor(FLOOR, upto, owner.log_time_us()))
 
     def _pick(self, those: list[Any]) -> Any:
@@ -331,7 +331,7 @@ class Faults(Clockwork):
         """Like `pause_an_owner`, in the middle of an ensemble change."""
         changing = [one for one in self.owners if not one.paused and one.log is not None and one.log._change is not None]
         if changing:
-            self.count("fault: an owner stood still in a change")
+            self.count("fault: an owner was paused during a change")
             self._pause(self.dice.choice(changing), 100, 600)
         elif tries:
             self.again(1, self.pause_a_changing_owner, tries - 1)
@@ -356,7 +356,7 @@ class Faults(Clockwork):
         for owner in self.owners:
             link = owner.connections.get(owner.log._filling) if owner.log is not None else None
             if link is not None and not self.stores[link.info.name].paused:
-                self.count("fault: a store stood still while it was filled")
+                self.count("fault: a store was paused during its backfill")
                 store = self.stores[link.info.name]
                 others = [one.name for one in owner.log.members if one.name != store.name]
                 store.paused = True

@@ -58,18 +58,20 @@ def _one_voice_is_in_force(self: Any, old: Any, new: Any, then: Any, in_force: b
 
 REGISTER_MODEL = {
     "old_charter_ok": RegisterBug(
-        "a charter is left without a mark: rounds go on under the old one", [(proposals, "_marked", lambda value: value)], 40
+        "values are not marked as moved, so rounds continue in the old voter set",
+        [(proposals, "_marked", lambda value: value)],
+        40,
     ),
     "ballot_reuse": RegisterBug(
-        "a proposer that is started again begins its ballots anew",
+        "a restarted proposer reuses its ballots",
         [(votes, "prepare", _tie_is_a_promise), (Ballots, "draw", _same_ballots)],
         60,
     ),
-    "amnesia": RegisterBug("an acceptor that lost its memory takes part", [(charters, "takes_part", lambda *_: True)], 40),
-    "promise_unsynced": RegisterBug("answers before the promise is durable", [(votes, "prepare", _promise_is_not_kept)], 60),
-    "timeout_is_no": RegisterBug("takes a round without an answer to have failed", [(Proposal, "_again", _silence_is_no)], 20),
+    "amnesia": RegisterBug("an acceptor that lost its state still votes", [(charters, "takes_part", lambda *_: True)], 40),
+    "promise_unsynced": RegisterBug("responds before the promise is durable", [(votes, "prepare", _promise_is_not_kept)], 60),
+    "timeout_is_no": RegisterBug("treats a round without a response as failed", [(Proposal, "_again", _silence_is_no)], 20),
     "retry_says_no": RegisterBug(
-        "a repeated compare-and-set that finds another version says that it was never done",
+        "a repeated compare-and-set that finds another version reports that it never took effect",
         [(Proposal, "_not_in_force", _retry_says_no)],
         150,
     ),
@@ -77,7 +79,7 @@ REGISTER_MODEL = {
 
 REGISTER_OWN = {
     "one_voice_is_in_force": RegisterBug(
-        "takes what one acceptor holds to be in force", [(Proposal, "_propose", _one_voice_is_in_force)], 60
+        "treats one acceptor's value as chosen", [(Proposal, "_propose", _one_voice_is_in_force)], 60
     ),
 }
 

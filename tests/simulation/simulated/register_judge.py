@@ -43,7 +43,7 @@ class Judge:
         if versions.setdefault(version, data) != data:
             self.anomalies.append(f"forked: version {version} of {name} is both {versions[version]!r} and {data!r}")
         if data in self.never:
-            self.anomalies.append(f"denied: {data!r} was reported as never done, and is there")
+            self.anomalies.append(f"denied: {data!r} was reported as never applied, but is chosen")
         if key == NEXT and version:
             following, acceptors = msgpack.unpackb(data)
             self.charters[following] = set(acceptors.values())
@@ -54,9 +54,9 @@ class Judge:
 
     def _is_there(self, what: str, name: str, version: int, data: bytes | None, floor: int) -> None:
         if self.chosen.get(name, {0: b""}).get(version) != (data or b""):
-            self.anomalies.append(f"invented: {what} {version} of {name}, which was never in force: {data!r}")
+            self.anomalies.append(f"invented: {what} {version} of {name}, which was never chosen: {data!r}")
         if version < floor:
-            self.anomalies.append(f"stale: {what} {version} of {name}, when {floor} had been in force before the question")
+            self.anomalies.append(f"stale: {what} {version} of {name}, when {floor} had been chosen before the request")
 
     def found(self, name: str, version: int, data: bytes | None, floor: int) -> None:
         """Check the result of a read."""
@@ -75,7 +75,7 @@ class Judge:
         """Check a compare-and-set that reported a conflict. Unless `tried`, its own value must never be chosen."""
         self.refused += 1
         if version == wanted:
-            self.anomalies.append(f"refused: no to a change of version {wanted} of {name}, which is in force")
+            self.anomalies.append(f"refused: no to a change of version {wanted} of {name}, which is current")
         self._is_there("told", name, version, data, floor)
         if not tried:
             self.said_never(own)
@@ -84,4 +84,4 @@ class Judge:
         """Record that a compare-and-set was promised that its own data was never chosen and never will be."""
         self.never.add(own)
         if any(own in versions.values() for versions in self.chosen.values()):
-            self.anomalies.append(f"denied: {own!r} was reported as never done, and had been there")
+            self.anomalies.append(f"denied: {own!r} was reported as never applied, but was chosen")

@@ -344,7 +344,7 @@ class SessionProcess(Serving):
     def _look_at_the_clocks(self) -> None:
         reading = self._read_clocks()
         if reading is not None and (leaps := self.time.look(reading.clock_us, self.world.boot_us())) is not None:
-            self.world.count("log time: a leap was logged")
+            self.world.count("log time: a jump was logged")
             self.note(leaps)
         if self.world.profile == "clocks":
             self._let_go()

@@ -209,7 +209,7 @@ class StoreProcess(Process):
                     self.world.count("fill: absorbed")
                     self._write(Fill(frame), self.frames.fill, index, frame, base)
                 case WriteJoin(_, fence, number, first, prev_crc, intervals, kept, base):
-                    self.world.count("join: the chain was cut" if kept is not None else "join: the chain goes on")
+                    self.world.count("join: the chain was cut" if kept is not None else "join: the chain continues")
                     self.world.count("join: older frames were kept" if kept else "join: nothing was kept")
                     entry = Join(fence, number, first, prev_crc, tuple(intervals))
                     if kept is None:
@@ -384,7 +384,7 @@ class StoreProcess(Process):
             for at, entry in enumerate(self.disk.entries):
                 if entry is frame or (isinstance(entry, Fill) and entry.frame is frame):
                     if left is not frame:
-                        self.world.count("store: a frame became thin")
+                        self.world.count("store: a frame was compacted")
                         self.disk.entries[at] = left if entry is frame else Fill(left)
                         self.frames.by_index[frame_index] = left
                     break

@@ -46,9 +46,7 @@ class Witness:
         self.world.taken_over(process, machine)
         for index, crc in self.committed_frames.items():
             if self.by[index] < log.epoch and index > log.committed and own.get(index) != crc:
-                self._found(
-                    f"lost: frame {index} was committed by epoch {self.by[index]}, and epoch {log.epoch} has not got it"
-                )
+                self._found(f"lost: frame {index} was committed by epoch {self.by[index]}, but epoch {log.epoch} lacks it")
 
     def sent(self, machine: Any, frames: list[bytes]) -> None:
         """Record the frames that a writer sends."""

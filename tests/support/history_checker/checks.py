@@ -68,7 +68,7 @@ def _lost(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iter
     for mark, ack in acked.items():
         if mark not in truth.places:
             session = handed[mark].session if mark in handed else "?"
-            yield Anomaly(Kind.LOST, mark, f"acked as {session} {ack.seq} by {ack.copies} stores, and not on all of them")
+            yield Anomaly(Kind.LOST, mark, f"acked as {session} {ack.seq} by {ack.copies} stores, but missing on some")
     unnamed = truth.unnamed()
     for mark in sorted(history.saved - acked.keys() - truth.places.keys() - history.failed.keys()):
         outbox = handed[mark].outbox
@@ -98,7 +98,9 @@ def _places(history: History, truth: Truth, handed: dict[str, HandedOver]) -> It
         said = (ack.seq, ack.sender_id, ack.n)
         if places and said not in [(one.seq, one.sender_id, one.n) for one in places]:
             found = ", ".join(f"seq {one.seq} as {one.sender_id} n {one.n}" for one in places)
-            yield Anomaly(Kind.REORDERED, ack.mark, f"acked at seq {ack.seq} as {ack.sender_id} n {ack.n}, stands at {found}")
+            yield Anomaly(
+                Kind.REORDERED, ack.mark, f"acked at seq {ack.seq} as {ack.sender_id} n {ack.n}, but stored at {found}"
+            )
 
 
 def _dense(truth: Truth) -> Iterator[Anomaly]:
@@ -108,7 +110,7 @@ def _dense(truth: Truth) -> Iterator[Anomaly]:
             if one.seq > before + 1:
                 yield Anomaly(Kind.GAP, session, f"seq {one.seq} follows {before}")
             elif one.seq <= before:
-                yield Anomaly(Kind.DUPLICATED, session, f"seq {one.seq} was given out again, after {before}")
+                yield Anomaly(Kind.DUPLICATED, session, f"seq {one.seq} was assigned again, after {before}")
     for (session, sender_id), numbers in truth.numbers.items():
         for before, n in zip([0, *numbers], numbers, strict=False):
             if n > before + 1:
@@ -125,9 +127,7 @@ def _sender_order(history: History, truth: Truth) -> Iterator[Anomaly]:
         for place in truth.places.get(one.mark, [])[:1]:
             seq, mark = last.get(lane, (0, ""))
             if place.seq < seq:
-                yield Anomaly(
-                    Kind.SENDER_ORDER, one.session, f"{one.mark} at {place.seq} was handed over after {mark} at {seq}"
-                )
+                yield Anomaly(Kind.SENDER_ORDER, one.session, f"{one.mark} at {place.seq} was enqueued after {mark} at {seq}")
             last[lane] = max((seq, mark), (place.seq, one.mark))
 
 
@@ -147,7 +147,7 @@ def _real_time(history: History, truth: Truth, handed: dict[str, HandedOver]) ->
             if before and highest[before - 1].seq >= place.seq and highest[before - 1].mark != one.mark:
                 first = highest[before - 1]
                 late_ms = (one.at_ns - first.at_ns) / 1e6
-                what = f"{one.mark} at {place.seq} was handed over {late_ms:.3f} ms after {first.mark} was acked at {first.seq}"
+                what = f"{one.mark} at {place.seq} was enqueued {late_ms:.3f} ms after {first.mark} was acked at {first.seq}"
                 yield Anomaly(Kind.REAL_TIME, one.session, what)
 
 
@@ -166,7 +166,7 @@ def _made_up(truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
             if place.is_gone and mark not in truth.named:
                 continue
             if one is None:
-                yield Anomaly(Kind.MADE_UP, f"{place.session} {place.seq}", f"{mark} was never handed over")
+                yield Anomaly(Kind.MADE_UP, f"{place.session} {place.seq}", f"{mark} was never sent")
             elif (one.session, one.sender) != (place.session, place.sender):
                 yield Anomaly(Kind.MADE_UP, f"{place.session} {place.seq}", f"{mark} was for {one.session} by {one.sender}")
 
@@ -178,7 +178,7 @@ def _answers(history: History, handed: dict[str, HandedOver], copies: int) -> It
     by_number: dict[tuple[str, str, int], int] = {}
     for ack in history.acked:
         if ack.mark not in handed:
-            yield Anomaly(Kind.MADE_UP, ack.mark, "acked, but never handed over")
+            yield Anomaly(Kind.MADE_UP, ack.mark, "acked, but never sent")
             continue
         session = handed[ack.mark].session
         if ack.copies < copies:
@@ -218,7 +218,7 @@ def _reading(reading: Reading, truth: Truth) -> Iterator[Anomaly]:
     begins = sorted(reading.begins)
     for first in begins:
         if first > truth.trimmed(reading.session):
-            what = f"was told that history begins at {first}, and trims on record end at {truth.trimmed(reading.session)}"
+            what = f"was told that history begins at {first}, but logged trims end at {truth.trimmed(reading.session)}"
             yield Anomaly(Kind.LOST, who, what)
     for read in reading.reads:
         if at is not None and read.seq > at + 1 and read.seq in begins:
@@ -234,7 +234,7 @@ def _reading(reading: Reading, truth: Truth) -> Iterator[Anomaly]:
         stands = truth.at(reading.session, read.seq)
         if stands is None or (stands.mark, stands.sender_id, stands.n) != (read.mark, read.sender_id, read.n):
             there = f"{stands.mark} of {stands.sender_id} n {stands.n}" if stands else "nothing"
-            what = f"saw {read.mark} of {read.sender_id} n {read.n} at {read.seq}, where {there} stands"
+            what = f"saw {read.mark} of {read.sender_id} n {read.n} at {read.seq}, but {there} is stored there"
             yield Anomaly(Kind.NOT_COMMITTED, who, what)
 
 
@@ -252,7 +252,7 @@ def _read_all(history: History, truth: Truth, handed: dict[str, HandedOver]) -> 
                 yield Anomaly(Kind.LOST, who, f"{one.mark} at {one.seq} was not read back")
         for ack in acks.get(reading.session, []):
             if ack.at_ns < reading.began_ns and ack.seq > reading.read_upto:
-                what = f"was told that it ends at {reading.read_upto} when {ack.mark} had been acked at {ack.seq}"
+                what = f"was told that the session ends at {reading.read_upto} when {ack.mark} had been acked at {ack.seq}"
                 yield Anomaly(Kind.LOST, who, what)
 
 
@@ -275,7 +275,7 @@ def _came_back(history: History, handed: dict[str, HandedOver]) -> Iterator[Anom
         for session in fault.sessions:
             stall_s = stalls.after(fault, session)
             if stall_s is None:
-                yield Anomaly(Kind.NEVER_CAME_BACK, session, f"nothing that was handed over after {fault.what} was acked")
+                yield Anomaly(Kind.NEVER_CAME_BACK, session, f"no message enqueued after {fault.what} was acked")
             elif stall_s > fault.bound_s:
                 what = f"{stall_s:.1f} s from {fault.what} to the first ack of a later message: {fault.bound_s:g} s at most"
                 yield Anomaly(Kind.NEVER_CAME_BACK, session, what)

@@ -121,11 +121,11 @@ class Holding:
         """Return the reason why the frame does not fit the chain, or an empty string if it fits."""
         at = index - self.base
         if not 0 <= at <= len(self.chain) or index < 1:
-            return f"lies beside the frames {self.base} to {self.last}"
+            return f"is not adjacent to the frames {self.base} to {self.last}"
         if frame.prev_crc != self.crc_before(index):
             return "does not chain to the one before"
         if frame.committed_upto >= index:
-            return "vouches for itself"
+            return "marks itself as committed"
         if at and frame.epoch < self.chain[at - 1].epoch:
             return "follows one of a higher epoch"
         if at < len(self.chain) and index <= self.committed_upto:
@@ -257,9 +257,9 @@ class _Log:
             if there.get(number):
                 self._segment(number, there[number], heads[number], heads.get(number + 1), is_last=number == last)
             else:
-                self._lose(number, 0, "it is missing")
+                self._lose(number, 0, "the segment is missing")
         if self._last_flags == CLOSED or not there:
-            self._lose(last + 1, 0, "it is missing")
+            self._lose(last + 1, 0, "the segment is missing")
 
     def _segment(self, number: int, data: Bytes, head: _Head | None, following: _Head | None, *, is_last: bool) -> None:
         self._last_flags = 0
@@ -272,7 +272,7 @@ class _Log:
         end = head.end if head is not None and original else following.previous if following is not None else 0
         reached = self._records(number, data, end or len(data), may_be_torn=is_last and head is not None and not original)
         if end and reached != end:
-            self._lose(number, reached, f"it should go on to byte {end}")
+            self._lose(number, reached, f"it should extend to byte {end}")
         if original and following is not None and original != following.previous and self._settled is None:
             self._lose(number, 0, f"it was compacted from {original} bytes, and had {following.previous}")
         if original and is_last:
@@ -379,7 +379,7 @@ class _Log:
         """Decode a record into its index and frame, which may be complete, compacted or unreadable."""
         header = record if record.flags == FRAME else self._record(data, record.offset + HEADER.size)
         if header is None or (header.flags, header.partition, header.epoch) != (FRAME, record.partition, record.epoch):
-            raise _Bad(f"a thin frame of partition {record.partition} without its header")
+            raise _Bad(f"a compacted frame of partition {record.partition} without its header")
         records = []
         if record.payload is not None:
             try:
@@ -413,7 +413,7 @@ class _Log:
             holding = self._holding(partition)
             held = holding.held(index) if index >= holding.base else None
             if self._settled is None and frame.crc != (holding.base_prev if index == holding.base - 1 else held and held.crc):
-                self._contents.damage.append(f"partition {partition} frame {index} was filled in, and was not missing")
+                self._contents.damage.append(f"partition {partition} frame {index} was backfilled, but was not missing")
             holding.fill(index, frame._replace(extent=(number, record.offset, record.following)))
         elif record.flags not in (RAISED, CLOSED) and (record.flags != HEAD or record.offset):
             self._settled = set()  # a GAP

@@ -72,7 +72,7 @@ def read_register(directories: Sequence[Path]) -> Register:
     charter = next((one.charters[number] for one in acceptors.values() if number in one.charters), {})
     voters = [one for one in acceptors.values() if one.own_id in charter.values()]
     if charter and 2 * len(voters) <= len(charter):
-        problems.append(f"{len(voters)} of the {len(charter)} acceptors of charter {number} are there: no majority")
+        problems.append(f"{len(voters)} of the {len(charter)} acceptors of voter set {number} exist: no majority")
     keys = {key for one in acceptors.values() for _, key in one.cells if key.startswith(KEY)}
     partitions = {int(key.removeprefix(KEY)): said for key in keys if (said := _in_force(key, number, acceptors.values()))}
     return Register(number, charter, partitions, problems)

@@ -178,12 +178,12 @@ def _gone_too_early(
             if own[0] == GONE:
                 before = truth.trims.get(own[1], 1)
                 if index > floor and own[4] + own[6] > before:
-                    text = f"{own[1]} {own[4]} to {own[4] + own[6] - 1} though its trims end at {before}, the floor at {floor}"
+                    text = f"{own[1]} {own[4]} to {own[4] + own[6] - 1} though its trims end at {before}, retention at {floor}"
                     yield Anomaly(Kind.NOT_TRIMMED, where, text)
                 if (own[1:6], own[6]) != (whole[1:6], _messages(whole)):
-                    yield Anomaly(Kind.STORES_DISAGREE, where, f"it says {str(own)[:100]}, others {str(whole)[:100]}")
+                    yield Anomaly(Kind.STORES_DISAGREE, where, f"this store has {str(own)[:100]}, others {str(whole)[:100]}")
             elif own != whole:
-                yield Anomaly(Kind.STORES_DISAGREE, where, f"it says {str(own)[:100]}, others {str(whole)[:100]}")
+                yield Anomaly(Kind.STORES_DISAGREE, where, f"this store has {str(own)[:100]}, others {str(whole)[:100]}")
 
 
 def _messages(record: list[Any]) -> int:
@@ -215,7 +215,7 @@ class _Agreement:
         self._last = self._living(said.ranges[-1])
         if len(self._last) < copies:
             names = ", ".join(store.name for store in self._last) or "none"
-            text = f"of {', '.join(said.ranges[-1].members)}, which should have it, {names} are there"
+            text = f"of {', '.join(said.ranges[-1].members)}, which should have it, only {names} exist"
             self._object(Kind.STORES_DISAGREE, f"partition {partition}", text)
         for store in holders:
             highest = max(frame.epoch for frame in (*store.partitions[partition].frames[-1:], _NONE))

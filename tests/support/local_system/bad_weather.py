@@ -35,7 +35,7 @@ def kill_newborn(campaign: Campaign, name: str, times: int = 3) -> None:
         campaign.system.signal(pid, signal.SIGKILL)
         campaign.system.until_replaced(name, pid, ACTOR_BOUND_S)
     campaign.probe(began, what, ACTOR_BOUND_S)
-    eventually(campaign.system.is_well, ACTOR_BOUND_S, f"all is well after {name} was killed {times} times")
+    eventually(campaign.system.is_well, ACTOR_BOUND_S, f"the system is healthy after {name} was killed {times} times")
 
 
 def pause_owner(campaign: Campaign, partition: int) -> None:
@@ -54,8 +54,8 @@ def pause_owner(campaign: Campaign, partition: int) -> None:
         system.signal(pid, signal.SIGCONT)
     campaign.probe(woke, "SIGCONT of a writer", SPARE_BOUND_S)
     system.until_replaced(name, pid, ACTOR_BOUND_S)
-    eventually(lambda: not psutil.pid_exists(pid), ACTOR_BOUND_S, "the process that was paused has ended by itself")
-    eventually(system.is_well, ACTOR_BOUND_S, f"all is well after {name} was paused")
+    eventually(lambda: not psutil.pid_exists(pid), ACTOR_BOUND_S, "the paused process has exited")
+    eventually(system.is_well, ACTOR_BOUND_S, f"the system is healthy after {name} was paused")
     assert campaign.owner(partition)["epoch"] == successor["epoch"], "the old writer must not disturb its successor"
     campaign.no_acks_below(partition, int(successor["epoch"]), woke)
 
@@ -75,7 +75,7 @@ def pause_store(campaign: Campaign, name: str) -> None:
         woke = campaign.note_fault(f"SIGCONT of {name}", SPARE_BOUND_S)
         system.signal(pid, signal.SIGCONT)
     campaign.probe(woke, "SIGCONT of a store", SPARE_BOUND_S)
-    eventually(system.is_well, ACTOR_BOUND_S, f"all is well after {name} was paused")
+    eventually(system.is_well, ACTOR_BOUND_S, f"the system is healthy after {name} was paused")
     campaign.until_whole()
 
 
@@ -99,7 +99,7 @@ def diverge(campaign: Campaign, kill_it: bool) -> None:
     for pid in pids.values():
         system.signal(pid, signal.SIGCONT)
     campaign.probe(began, what, ACTOR_BOUND_S)
-    eventually(system.is_well, ACTOR_BOUND_S, f"all is well after {behind} was left behind")
+    eventually(system.is_well, ACTOR_BOUND_S, f"the system is healthy after {behind} was left behind")
     campaign.until_whole()
 
 

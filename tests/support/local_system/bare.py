@@ -102,7 +102,7 @@ class BareSystem:
 
     def take(self, session: str, partition: int = 0, epoch: int = 0) -> None:
         """Order the SessionActor, as soon as it responds, to take over the partition from the writer of `epoch`."""
-        eventually(lambda: self.ask(session, Say.TAKE, partition, epoch) != "", PATIENCE_S, f"{session} takes the order")
+        eventually(lambda: self.ask(session, Say.TAKE, partition, epoch) != "", PATIENCE_S, f"{session} accepts the order")
 
     def until(self, session: str, **wanted: Any) -> dict[str, Any]:
         """Wait until the SessionActor's status matches `wanted` (values or predicates), and return the status."""

@@ -160,11 +160,11 @@ class Campaign:
         self.system.signal(pid, signal.SIGKILL)
         self.probe(began, f"kill -9 of a {kind}", SPARE_BOUND_S)
         self.system.until_replaced(name, pid, ACTOR_BOUND_S)
-        eventually(self.system.is_well, ACTOR_BOUND_S, f"all is well after {name} was killed")
+        eventually(self.system.is_well, ACTOR_BOUND_S, f"the system is healthy after {name} was killed")
 
     def until_whole(self, deadline_s: float = ACTOR_BOUND_S) -> None:
         """Wait until every partition's log is fully replicated again."""
-        eventually(lambda: not self.system.lacks(), deadline_s, lambda: f"all copies are whole: {self.system.lacks()}")
+        eventually(lambda: not self.system.lacks(), deadline_s, lambda: f"all copies are complete: {self.system.lacks()}")
 
     def may_lose(self, store: str) -> bool:
         """Return whether the fault model allows this store to lose all data. The register must keep a majority."""
@@ -181,7 +181,7 @@ class Campaign:
         self.system.delete_directory(name)
         self.probe(began, "a store's directory deleted", SPARE_BOUND_S)
         self.system.until_replaced(name, pid, ACTOR_BOUND_S)
-        eventually(self.system.is_well, ACTOR_BOUND_S, f"all is well after {name} was emptied")
+        eventually(self.system.is_well, ACTOR_BOUND_S, f"the system is healthy after {name} was emptied")
         self.until_whole()
 
     def kill_actors(self, names: Sequence[str]) -> None:
@@ -193,7 +193,7 @@ class Campaign:
         self.probe(began, f"kill -9 of {len(names)} actors at once", ACTOR_BOUND_S)
         for name, pid in pids.items():
             self.system.until_replaced(name, pid, ACTOR_BOUND_S)
-        eventually(self.system.is_well, ACTOR_BOUND_S, f"all is well after {names} were killed")
+        eventually(self.system.is_well, ACTOR_BOUND_S, f"the system is healthy after {names} were killed")
 
     def kill_everything(self, programs: Sequence[str] = ()) -> None:
         """`kill -9` the whole system, including Ray, and these programs. Then run `trilogue up` on the same data."""

@@ -41,5 +41,5 @@ if __name__ == "__main__":
     while child := os.fork():
         print(child, flush=True)
         if not os.WIFSIGNALED(os.waitpid(child, 0)[1]):
-            sys.exit("the worker has ended by itself")
+            sys.exit("the worker exited unexpectedly")
     uvloop.run(work(*sys.argv[1:]))

@@ -203,7 +203,7 @@ class Program:
                 for message in page:
                     self._note_read(reader, message)
                 at = page[-1].seq
-            assert at >= heads[session], f"history of {session} ends at {at}, heads says {heads[session]}"
+            assert at >= heads[session], f"history of {session} ends at {at}, but its head is {heads[session]}"
             self._recorder.note({"e": "read all", "reader": reader, "session": session, "upto": heads[session]})
         self._recorder.flush()
         return {"heads": heads}

@@ -75,7 +75,7 @@ class SystemOnNodes(LocalSystem):
         for process in doomed:
             with contextlib.suppress(psutil.Error):
                 process.kill()
-        eventually(lambda: all(map(_is_over, doomed)), COMMAND_TIMEOUT_S, "the node's processes have ended")
+        eventually(lambda: all(map(_is_over, doomed)), COMMAND_TIMEOUT_S, "the node's processes have exited")
 
     def end(self) -> None:
         """Stop the owning program and its cluster, and kill any remaining processes."""

@@ -58,7 +58,7 @@ class LoadProgram:
             try:
                 line = self._answers.get(timeout=max(0.0, deadline - time.monotonic()))
             except queue.Empty:
-                raise AssertionError(f"{self.name} did not answer {command!r} within {deadline_s:g} s") from None
+                raise AssertionError(f"{self.name} did not respond to {command!r} within {deadline_s:g} s") from None
             if not line:
                 raise AssertionError(self._died(command))
             number, answer = json.loads(line)
@@ -114,7 +114,7 @@ class LoadProgram:
 
     def _died(self, command: str) -> str:
         last = self._log_file().read_text(errors="replace")[-2000:]
-        return f"{self.name} ended with {self._process.wait(ANSWER_S)} when it was asked to {command!r}: {last}"
+        return f"{self.name} exited with {self._process.wait(ANSWER_S)} during the command {command!r}: {last}"
 
 
 def _lines(process: subprocess.Popen[str], answers: queue.Queue[str]) -> None:

@@ -72,7 +72,7 @@ class Steady:
             found = [(message.seq, message.body.decode()) for message in await self._client.history(session, limit=10**6)]
             expected = [(number, f"{number - 1}") for number in range(1, len(acks) + 1)]
             if found != expected or [ack.seq for ack in acks] != [seq for seq, _ in expected]:
-                wrong.append(f"{session}: {len(acks)} were acked, and {len(found)} are there")
+                wrong.append(f"{session}: {len(acks)} were acked, but {len(found)} are stored")
         return {"messages": len(self._rounds) * len(SESSIONS), "wrong": wrong}
 
 

@@ -163,7 +163,7 @@ class LocalSystem:
             if len(owner["members"]) < self.copies:
                 return f"partition {partition} is on {owner['members']} only"
             if len(owner["ranges"]) > 1:
-                return f"partition {partition} has not been filled up: its ranges are {owner['ranges']}"
+                return f"partition {partition} has not been backfilled: its ranges are {owner['ranges']}"
         return ""
 
     def owner_of(self, partition: int) -> dict[str, Any] | None:

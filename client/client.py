@@ -1,7 +1,7 @@
-"""The client: one outbox, a connection for each partition, one event loop.
+"""The async client: one outbox, one connection per partition, one event loop.
 
-Here are the public calls, and how the parts are put together: ``outbox`` decides what is sent and what an answer means,
-``links`` and ``routes`` reach the system, ``history``, ``subscriptions`` and ``tables`` read.
+This module has the public API and wires the parts together. ``outbox`` decides what to send and interprets responses, ``links``
+and ``routes`` connect to the system, and ``history``, ``subscriptions`` and ``tables`` read.
 """
 
 from __future__ import annotations
@@ -52,21 +52,22 @@ logger = logging.getLogger(__name__)
 
 
 class Client:
-    """Sends to sessions and reads them: ``async with Client(sender="alice", outbox="alice.db") as client: …``.
+    """Sends messages to sessions and reads them: ``async with Client(sender="alice", outbox="alice.db") as client: …``.
 
-    `sender` is the name under which `send` and `post` speak unless a call says otherwise. `outbox` is a file that holds what
-    is not acked yet, across crashes of this process (G10); without one it is held in memory. `address` ("host:port", several
-    separated by commas) and `token` say where the system is; without them the environment, this process's Ray and the file
-    that `up` wrote are asked, in this order. A `token` that is a `Path` names its file, which is read again when the token has
-    ended. `tls` is a directory of certificates (TRILOGUE_TLS_DIR). Any call that the token has no right for raises `Forbidden`.
+    A client belongs to the event loop and process that opened it. Calls from another loop or thread raise `UsageError` and have
+    no effect; only `waiting`, `state`, `trouble` and `conflicts` may be read there. After a fork, every call in the child
+    raises `UsageError`, except `close`, which does nothing. Any call that the token does not permit raises `Forbidden`.
 
-    Entering raises `OutboxInUse`, `OutboxUnusable`, `NotAuthorized`, and `Unavailable` when no system was found; with an
-    outbox file the system need only be *named*: messages wait in the file until it answers. `open` does the same without a
-    block.
-
-    A client belongs to the event loop and the process in which it was opened. From another loop or thread each call raises
-    `UsageError` before it does anything; only `waiting`, `state`, `trouble` and `conflicts` may be read there. After a fork,
-    each call raises it in the child process, and `close` does nothing there: the parent's client goes on.
+    Args:
+        sender: The default sender name for `send` and `post`.
+        outbox: A file that keeps unacked messages across crashes of this process (G10). By default they are kept in memory.
+        address: "host:port", or several separated by commas. By default the client tries the environment, this process's Ray
+            cluster and the file that `trilogue up` wrote, in that order.
+        token: The token, or a `Path` to its file, which is read again when the token is refused. Discovered like `address`.
+        tls: A directory of certificates. Defaults to TRILOGUE_TLS_DIR.
+        limits: The size limits and timeouts of this client.
+        close_timeout_s: How long `close` waits for outstanding acks.
+        connect_timeout_s: How long `open` waits for the system to respond.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class Client:
     ) -> None:
         for name, seconds in (("close_timeout_s", close_timeout_s), ("connect_timeout_s", connect_timeout_s)):
             if isinstance(seconds, str | timedelta | None) or not seconds >= 0:
-                raise UsageError(f"{name}={seconds!r}: give 0 or more seconds, as a number")
+                raise UsageError(f"{name}={seconds!r}: pass 0 or more seconds, as a number")
         self._sender = check_sender(sender) if sender is not None else None
         self._path = str(whole_path(outbox)) if outbox is not None else None
         self._find = partial(find, address, token, os.path.abspath(tls) if tls else None)
@@ -93,39 +94,37 @@ class Client:
         self._tasks = Tasks(_died)
         self._outbox = Outbox(limits, _fresh_id, lambda: None)  # an empty one, until `open` makes the real one
         self._file: OutboxOnDisk | None = None
-        self._due = Timer(self._expire)  # when the next message is given up
-        self._linger = Timer(self._pump)  # when delayed messages are submitted at the latest
+        self._due = Timer(self._expire)  # Fires at the next message deadline.
+        self._linger = Timer(self._pump)  # Fires when delayed messages must be submitted.
         self._presence = Presence(lambda: self._outbox.messages, NOT_OPEN, limits)
         self._links: Links | None = None
         self._tables: Tables | None = None
-        self._unsent = 0  # messages that had no outcome when it closed, until `close` has said so
+        self._unsent = 0  # Messages that were pending at close, until `close` has reported them.
 
     # ------------------------------------------------------------------ sending
 
     def post(
         self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
     ) -> asyncio.Future[Ack]:
-        """Hand `body` over for `session`, at once; the future is the Ack.
+        """Enqueue `body` for `session`, and immediately return a future for its `Ack`.
 
-        The message has its number when this returns: one sender's messages in one session are stored in the order of the
-        calls (G4), each once (G5). Cancelling the future only stops the waiting. `body` is bytes; a bytearray or memoryview
-        is copied. The future fails with `ConflictingRetry` or `ProofOfLoss` if the system finds such a thing, and with
-        `ClientClosed` or `Unsent` when the client ends first.
+        One sender's messages in one session are stored in call order (G4), each exactly once (G5). Cancelling the future only
+        stops the waiting. The future fails with `ConflictingRetry` or `ProofOfLoss` if the system detects either, and with
+        `ClientClosed` or `Unsent` if the client closes first. `body` is bytes; a bytearray or memoryview is copied.
 
-        Without `deadline_s` it never times out. With it, a message that has no answer after that many seconds is given up: no
-        process sends it again. If it was never sent, the future fails with `GivenUp` at once: it is not stored. If it was on
-        its way, the client first asks what became of it, for at most a second more. If it was stored, the future is the Ack.
-        Otherwise it fails with `GivenUp`: `may_be_stored` is false if the message is certainly not stored, and true if nobody
-        answered (0 or 1 copies). Later messages of the sender follow in any case. A deadline ends with its process: the next
-        client with this outbox file sends what a crash has left there, unless it had been given up.
+        By default a message never times out. With `deadline_s`, a message that is unacked after that many seconds is given up:
+        no process sends it again, and the sender's later messages still follow. If it was never sent, the future fails with
+        `GivenUp` immediately. If it was in flight, the client waits up to one more second for its outcome, and returns the
+        `Ack` if it was stored. `GivenUp.may_be_stored` is false if the message is certainly not stored, and true if there was
+        no response (0 or 1 copies). Deadlines do not survive a crash: the next client of the outbox file sends every message
+        not yet given up.
 
-        `key` is the program's own id of the request, for programs that may hand a message over twice: in this session, for 24
-        hours of the log's time, the second message is not stored. Its Ack has the original's seq and `duplicate`, whatever
-        client or sender it comes from. With another body under the same key the future fails with `ConflictingKey`, and
-        nothing is stored.
+        `key` is an idempotency key. For 24 hours of log time, a second message with that key in this session is not stored,
+        from any client or sender. Its `Ack` has the original's seq and `duplicate`. If its body differs, it fails with
+        `ConflictingKey`.
 
-        Raises `InvalidSession`, `InvalidSender`, `InvalidRange`, `InvalidKey`, `MessageTooLarge`, `TypeError` (a str: call
-        ``.encode()``) and `Overloaded` (the outbox is full: await `drain`); then nothing was handed over.
+        Raises `InvalidSession`, `InvalidSender`, `InvalidRange`, `InvalidKey`, `MessageTooLarge`, `TypeError` (for a str body)
+        or `Overloaded` (the outbox is full: await `drain`). In all these cases nothing was enqueued.
         """
         home = self._home
         if not home.is_open or home.pid != process.pid or home.thread != get_ident() or not self._loop.is_running():
@@ -143,7 +142,7 @@ class Client:
     async def send(
         self, session: str, body: bytes, *, sender: str | None = None, deadline_s: float | None = None, key: str | None = None
     ) -> Ack:
-        """As `post`, and wait for the Ack. Cancelling this only stops the waiting: the message is sent all the same."""
+        """Like `post`, but wait for the `Ack`. Cancellation only stops the waiting; the message is still sent."""
         home = self._home
         if not home.is_open or home.pid != process.pid or home.thread != get_ident() or not self._loop.is_running():
             home.check_open()
@@ -158,19 +157,17 @@ class Client:
         return await future
 
     async def write(self, session: str, body: bytes, *, n: int, sender: str | None = None) -> Ack:
-        """Store `body` as number `n` of `sender` in this session, unless another `write` has taken that number.
+        """Store `body` as message number `n` of `sender` in this session, unless another `write` has taken that number.
 
-        All clients that write under one name share its numbers 1, 2, 3, …; readers see them as `Message.n`. So read up to
-        number k, decide, and write k + 1: of several who do so, one succeeds. Messages of `send` have numbers of their own, and
-        are not held back.
+        All clients that write under one sender name share its numbers 1, 2, 3, …, which readers see as `Message.n`. To compare
+        and set, read up to number k and write k + 1: exactly one concurrent writer succeeds. `send` uses separate numbers.
 
-        Raises `ConflictingRetry` if the number is taken, and `NumberTooHigh` if the one before is not; then nothing was stored.
-        If the number is taken by an equal body, the call succeeds, with `Ack.duplicate`: so put an id of your own into the
-        body. If that message was trimmed, nobody can compare it, and it is a conflict: also if it was this call's own, and its
-        answer was lost.
+        Raises `ConflictingRetry` if the number is taken, and `NumberTooHigh` if the previous number is not; nothing was stored.
+        If the number holds an equal body, the call succeeds with `Ack.duplicate`, so include a unique id in the body. A trimmed
+        message cannot be compared and counts as a conflict, even if this call stored it and lost the response.
 
-        The message is not kept in the outbox. After `Unavailable`, or if this is cancelled, it may be stored: the same call
-        again finds out. For wrong names and bodies it raises what `post` raises.
+        The message bypasses the outbox. After `Unavailable` or a cancellation it may be stored; repeat the call to find out.
+        Invalid names and bodies raise the same errors as in `post`.
         """
         writes = self._open_writes()
         body = self._outbox.check(session, body, sender)
@@ -178,17 +175,17 @@ class Client:
         return await writes.write(session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX), body)
 
     def cancel(self, future: asyncio.Future[Ack]) -> bool:
-        """Give up the message of this future, which `post` has returned, if it was never sent.
+        """Give up the message of a future from `post`, if the message has not been sent yet.
 
-        True: it is not stored and never will be. The future fails with `GivenUp`, with an outbox file as soon as that is
-        written there. A second call returns the same. False: it was sent, or has its outcome, and nothing is changed
-        (``future.cancel()`` would only stop the waiting).
+        Returns True, also on repeated calls, if the message will never be stored. The future then fails with `GivenUp`, after
+        that is recorded in the outbox file if there is one. Returns False and changes nothing if the message was already sent
+        or settled. In contrast, ``future.cancel()`` only stops the waiting.
         """
         self._home.check_open()
         return self._give_up(future)
 
     async def drain(self) -> None:
-        """Wait until the outbox has room for a message of any size. If it is full now, wait until it is half empty."""
+        """Wait until the outbox has room for a message of any size. If it is full, wait until it is half empty."""
         self._home.check_open()
         outbox = self._outbox
         if not outbox.has_room:
@@ -198,140 +195,134 @@ class Client:
                 await drained
 
     async def saved(self) -> None:
-        """Wait until all that was handed over so far is in the outbox's file, on disk (G10). Raises `OutboxUnusable`."""
+        """Wait until all messages posted so far are durable in the outbox file (G10). Raises `OutboxUnusable`."""
         self._home.check_open()
         if self._file is None:
-            raise UsageError("this client's outbox is in memory, so nothing is ever saved: give Client(outbox=FILE)")
+            raise UsageError("this client's outbox is in memory, so nothing is ever saved: use Client(outbox=FILE)")
         await self._file.saved()
 
     async def flush(self) -> None:
-        """Wait until all that was handed over so far is acked, also what a former process has left in the outbox file.
+        """Wait until all messages posted so far are acked, including those that a previous process left in the outbox file.
 
-        If a message is refused for good, this raises its error (its own future has it, too) when all others are acked.
+        If a message is permanently refused, its error is raised after all others are acked. Its own future fails too.
         """
         self._home.check_open()
         await self._flush()
 
     @property
     def waiting(self) -> int:
-        """How many messages were handed over and have no outcome yet, also those that a former process left in the file. One
-        that was given up counts until the system has confirmed that."""
+        """The number of pending messages, including those from a previous process and those given up but not yet settled."""
         self._home.check_process()
         return self._outbox.messages
 
     @property
     def conflicts(self) -> list[str]:
-        """Which messages of a former process were refused for good, and why: one line each, the newest 1000."""
+        """One line for each message of a previous process that was permanently refused, with the reason (the last 1000)."""
         self._home.check_process()
         return list(self._outbox.conflicts)
 
     @property
     def state(self) -> ClientState:
-        """How this client stands with the system: `standing` ("online", "connecting" or "offline"), `since_s` (Unix time, for
-        show), `waiting` (messages without an outcome) and `trouble` (one line).
+        """The connection state: `standing`, `since_s` (Unix time, for display), `waiting` (pending messages) and `trouble`.
 
-        Online: nothing is known to be wrong with the partitions that it uses. Connecting: something is wrong, for less than two
-        seconds, or the client still reaches some process of the system. Offline: it reaches none. A connection that died
-        without a word is noticed within 6 s when an answer is due on it, and within 14 s when it is idle.
+        `standing` is "online" if no partition in use has a known error. It is "connecting" if an error has lasted less than two
+        seconds, or some process of the system is still reachable, and "offline" otherwise. An unresponsive connection is
+        detected within 6 s while a response is due, and within 14 s while it is idle.
         """
         self._home.check_process()
         return self._presence.state
 
     def states(self) -> States:
-        """``async for state in client.states(): …``: the state now, and again whenever its standing or trouble changes.
+        """Iterate over the current state and each change of `standing` or `trouble`: ``async for state in client.states()``.
 
-        A slow reader gets the newest state, not each one. A change of `waiting` alone is not reported. The iteration ends when
-        the client closes. A wait may be cancelled: the iterator can still be used.
+        A slow reader skips to the newest state. A change of `waiting` alone is not reported. The iteration ends when the client
+        closes. The iterator stays usable after a cancelled wait.
         """
         self._home.check_process()
         return States(self._presence, self._home.check_loop)
 
     @property
     def trouble(self) -> str:
-        """One line that says why messages do not go out now; empty when nothing is known to be wrong."""
+        """A one-line reason why messages cannot be sent now, or an empty string if there is no known error."""
         self._home.check_process()
         return self._links.trouble if self._links is not None else NOT_OPEN
 
     # ------------------------------------------------------------------ reading
 
     async def history(self, session: str, after: int = 0, limit: int = 100, last: int | None = None) -> list[Message]:
-        """The session's messages after seq `after`, at most `limit`, in order and without a hole; `last=50`: the newest 50.
+        """Return up to `limit` messages after seq `after`, in order and without gaps. `last=50` returns the newest 50 instead.
 
-        Fewer than asked for means that there are no more. It has all that was acked to this client before the call. Raises
-        `InvalidSession`, `InvalidRange`, and `Unavailable` when the system does not answer for a while.
+        A shorter result means that there are no more messages. Everything acked to this client before the call is visible.
+        Raises `InvalidSession`, `InvalidRange`, or `Unavailable` if the system does not respond in time.
 
-        Raises `HistoryTrimmed`, and returns nothing, when the message after `after` is gone, or a later one is trimmed while
-        this reads. ``after=error.first_available - 1`` begins with what is there. `last` never raises it: it returns those of
-        the newest messages that are there.
+        Raises `HistoryTrimmed` if a requested message was trimmed, before or during the read. Pass
+        ``after=error.first_available - 1`` to read the rest. With `last`, trimmed messages are omitted instead.
         """
         return await self._open_history().history(session, after, limit, last)
 
     async def table(self, session: str, after: int = 0, limit: int | None = None) -> pyarrow.Table:
-        """The session's messages after seq `after`, in order and without a hole, as a `pyarrow.Table`; at most `limit`.
+        """Return up to `limit` messages after seq `after` as a `pyarrow.Table`, in order and without gaps.
 
-        Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased);
-        names are dictionary-encoded. It ends with the last message that the session had at the time of the call. It is read in
-        pages of about a MiB, so it takes little more memory than the table itself. Raises what `history` raises.
+        Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased).
+        Names are dictionary-encoded. The table ends at the session's last message at the time of the call. It is read in pages
+        of about 1 MiB, so it needs little memory beyond the table itself. Raises the same errors as `history`.
         """
         return await self._open_tables().table(session, after, limit)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
-        """The last seq of each session, 0 for a session without messages. Raises what `history` raises."""
+        """Return the last seq of each session, or 0 for an empty session. Raises the same errors as `history`."""
         return await self._open_history().heads(sessions)
 
     async def trim(self, session: str, *, before: int) -> int:
-        """Remove the session's messages below seq `before`, for good; return the first seq that is there now.
+        """Permanently delete the session's messages below seq `before`, and return the first available seq.
 
-        When this returns, nobody can read them any more, whatever fails: a reader that asks for one of them gets
-        `HistoryTrimmed`. Seqs go on where they were, and a retry of a message that is gone is still answered with its seq
-        (G5). The stores give their disk space back later. ``before=last_seq + 1`` removes all messages. If an earlier call
-        has removed more, the result is above `before`.
+        Once this returns, reading those messages raises `HistoryTrimmed`, even after failures. Seqs are not reused, and a retry
+        of a trimmed message still gets its original seq (G5). Disk space is reclaimed later. ``before=last_seq + 1`` deletes
+        all messages. The result exceeds `before` if an earlier call deleted more.
 
-        Raises `InvalidSession`, `InvalidRange` for a `before` above the last seq + 1 (nothing was changed), and
-        `Unavailable` when the system does not answer for a while: then the messages may be removed, now or a little later.
-        Calling it again is harmless.
+        Raises `InvalidSession`, or `InvalidRange` if `before` exceeds the last seq + 1; nothing was changed. After
+        `Unavailable` the trim may still take effect. It is safe to repeat the call.
         """
         return await self._open_history().trim(check_writable(session), before)
 
     def subscribe(
         self, sessions: Sessions, after: int | None = 0, *, cursor: str | None = None, on_change: OnChange = None
     ) -> Subscription:
-        """The session's messages after seq `after`, then each new one as it comes; `after=None`: new ones only.
+        """Subscribe to the session's messages after seq `after`, or with `after=None` to new messages only.
 
-        ``async for message in client.subscribe(…)``; in an ``async with`` it ends with the block. A mapping `{session: after}`
-        follows many sessions in one subscription, tens of thousands if need be: in order in each session, in no order between
-        them. However many they are, at most 8192 messages or 4 MiB wait here for the reader. A slow reader gets the rest from
-        the stores later, and misses nothing. With `cursor="name"`, what the reader has confirmed (`Subscription.confirm`) is
-        kept in the outbox's file. Where a session has such a cursor, reading begins there, and `after` is ignored.
-        Raises `InvalidSession`, `InvalidRange`, and `UsageError` for a cursor without an outbox file. The iteration raises
-        `HistoryTrimmed` where the next message of a session is gone (see `Subscription`).
+        Use ``async for message in client.subscribe(…)``, optionally inside ``async with``, which closes the subscription. A
+        mapping `{session: after}` follows up to tens of thousands of sessions, each in order but with no order between them. At
+        most 8192 messages or 4 MiB are buffered in total; a slow reader gets the rest from the stores and misses nothing.
 
-        A message comes once, also if it is edited later. `on_change` is called with a session's name whenever `edits` may have
-        something new: after an edit, and each time that the subscription has been made, also again after a lost connection.
+        With `cursor="name"`, `Subscription.confirm` saves the position in the outbox file, and a saved position overrides
+        `after`. A message is delivered once, even if it is edited later. `on_change` is called with a session's name whenever
+        `edits` may have changed: after an edit, on subscribing and after each reconnect.
+
+        Raises `InvalidSession`, `InvalidRange`, or `UsageError` for a cursor without an outbox file. The iteration raises
+        `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`).
         """
         return self._open_subscriptions().subscribe(sessions, after, cursor, on_change)
 
     def sync(self, cursors: Mapping[str, int]) -> Missed:
-        """What was missed: each session's messages after the given seq, up to the last one at the time of the call.
+        """Iterate over each session's missed messages, from after the given seq to its last message at the time of the call.
 
-        ``async for message in client.sync({"room-42": 17, …})``: in order in each session, in no order between them, and then
-        it ends. It asks for the last seqs of all sessions at once, and then reads only sessions with new messages. The mapping
-        is not changed: note what you got, and begin there if the iteration was cut short. A cancelled wait takes no message:
-        the iterator can still be used. Raises what `heads` raises.
+        Use ``async for message in client.sync({"room-42": 17, …})``. Each session is in order, with no order between sessions.
+        Only sessions with new messages are read. The mapping is not modified, so track your progress to resume an interrupted
+        iteration. A cancelled wait consumes no message and leaves the iterator usable. Raises the same errors as `heads`.
 
-        If some of what was missed is gone, it raises `HistoryTrimmed` at the end, after all messages of the other sessions.
-        ``error.gone`` has each session that this is about, with its first available seq: put that seq less one into the
-        mapping, and call `sync` again to read what is left of them.
+        If missed messages were trimmed, `HistoryTrimmed` is raised after all other sessions are delivered. ``error.gone`` maps
+        each affected session to its first available seq. To read the rest, call `sync` again with that seq minus one.
         """
         return self._open_subscriptions().sync(cursors)
 
     # ------------------------------------------------------------------ editing
 
     async def replace(self, session: str, seq: int, body: bytes, *, sender: str | None = None) -> None:
-        """Give this message another body. It keeps its seq, and `Message.edit` says "replaced". The old body stays on disk.
+        """Replace the body of a message. It keeps its seq, and `Message.edit` becomes "replaced". The old body stays on disk.
 
-        A token with rights may replace its own sender's messages, and all of a session that it may trim. Raises `InvalidRange`
-        if the message is not there, or erased, and `SessionClosed`. After `Unavailable` it may be done, now or a little later.
+        A restricted token may replace its own sender's messages, and any message of a session that it may trim. Raises
+        `SessionClosed`, or `InvalidRange` if the message is missing or erased. After `Unavailable` the edit may still take
+        effect.
         """
         self._home.check_open()
         body = as_bytes(body)
@@ -339,17 +330,17 @@ class Client:
         await self._edit(session, seq, body, sender)
 
     async def erase(self, session: str, seq: int, *, sender: str | None = None) -> None:
-        """As `replace`, for good: the message is empty from now on, and `Message.edit` says "erased". Again is harmless.
+        """Permanently empty a message and set `Message.edit` to "erased". Idempotent; rights and errors are as for `replace`.
 
-        The partition's stores take all its bodies out of their files within about `erase_every_ms`.
+        The stores remove all versions of the body from their files within about `erase_every_ms`.
         """
         self._home.check_open()
         await self._edit(session, seq, None, sender)
 
     async def edits(self, session: str, after: int = 0) -> list[Edit]:
-        """The edits that are in force, after the session's revision `after`, in order: for a reader that keeps messages.
+        """Return the session's current edits after revision `after`, in order, for readers that cache messages.
 
-        Each has `seq`, `revision` and `body` (None: erased). Raises what `heads` raises.
+        Each edit has `seq`, `revision` and `body`, which is None if erased. Raises the same errors as `heads`.
         """
         self._home.check_open()
         stores = self._bulk.stores_of(partition_of(check_session(session), await self._bulk.partitions()))
@@ -360,22 +351,22 @@ class Client:
             check_writable(session), check_count("seq", seq, 1, SEQ_MAX), body, self._outbox.name(sender)
         )
 
-    # ------------------------------------------------------------------ what is unread
+    # ------------------------------------------------------------------ read positions
 
     async def read(self, session: str, seq: int | None, *, member: str | None = None) -> None:
-        """Note that `member` (this client's sender) has read up to `seq`. A position never goes back.
+        """Record that `member` (by default this client's sender) has read up to `seq`. A position never moves backwards.
 
-        0 only puts the session on the member's list, and None takes it off. Raises `InvalidRange` for a seq that the session
-        does not have yet. After `Unavailable` it may be noted.
+        A `seq` of 0 only adds the session to the member's list, and None removes it. Raises `InvalidRange` if `seq` is beyond
+        the session's last message. After `Unavailable` the position may still be recorded.
         """
         self._home.check_open()
         await self._positions.read(self._outbox.name(member), {check_session(session): seq})
 
     async def unread(self, member: str | None = None) -> dict[str, int]:
-        """For each session on the member's list, how many seqs follow its position: also own messages, and trimmed ones.
+        """Return the number of unread seqs in each session on the member's list, including own and trimmed messages.
 
-        It counts every `send` and `read` that had returned before the call, in any client. Sessions that the token may not read
-        are left out. Raises what `heads` raises.
+        The counts reflect every `send` and `read` that returned before the call, in any client. Sessions that the token may not
+        read are omitted. Raises the same errors as `heads`.
         """
         self._home.check_open()
         rights = self._outbox.rights()
@@ -384,9 +375,11 @@ class Client:
     # ------------------------------------------------------------------ opening and closing
 
     async def open(self) -> Client:
-        """Open the client and return it, for code without a block: ``client = await Client(sender="alice").open()``.
+        """Open the client and return it, for use without ``async with``. Call `close` when you are done.
 
-        Call `close` when it is no longer needed. ``async with`` does both.
+        Like entering the block, this raises `OutboxInUse`, `OutboxUnusable`, `NotAuthorized`, or `Unavailable` if no system is
+        reachable. With an outbox file it is enough that the address is known: messages wait in the file until the system
+        responds.
         """
         self._home.check_process()
         if self._home.is_shut:
@@ -418,11 +411,11 @@ class Client:
             error.add_note(f"and when the client closed: {unsent}")
 
     async def close(self) -> None:
-        """Wait for at most `close_timeout_s` until everything is acked, then end. May be called again.
+        """Wait up to `close_timeout_s` for outstanding acks, then close the client. Idempotent.
 
-        What is still not acked stays in the outbox's file; without one, this raises `Unsent`. If this is cancelled, it stops
-        waiting for acks and ends the client, and the next call raises `Unsent`. In a child process, after a fork, it does
-        nothing: the client belongs to the parent.
+        Unacked messages stay in the outbox file; without a file, this raises `Unsent`. If the call is cancelled, the client
+        closes without waiting, and the next call raises `Unsent`. In a forked child it does nothing, because the parent owns
+        the client.
         """
         home = self._home
         if home.is_inherited:
@@ -466,7 +459,7 @@ class Client:
         self._links.begin()
 
     async def _reach(self, routes: Routes) -> None:
-        """Wait until the system answers. With an outbox file try only once: messages can wait there."""
+        """Wait until the system responds. With an outbox file, try only once, since messages can wait in the file."""
         deadline = self._loop.time() + self._connect_timeout_s
         problems = ["no answer"]
 
@@ -482,10 +475,10 @@ class Client:
         except Unavailable as error:
             if not self._outbox.durable:
                 text = f"the system that {routes.source} names did not answer within {self._connect_timeout_s:g} s: {error}"
-                raise Unavailable(f"{text}; see `trilogue status`, or give outbox=FILE to have messages sent later") from None
+                raise Unavailable(f"{text}; see `trilogue status`, or pass outbox=FILE to have messages sent later") from None
 
     async def _end(self) -> int:
-        """End everything that runs; return how many messages had no outcome."""
+        """Stop all tasks and connections, and return the number of pending messages."""
         self._due.stop()
         self._linger.stop()
         if self._links is not None:
@@ -501,13 +494,13 @@ class Client:
             left = self._outbox.messages - self._outbox.given_up
             for waiter in self._outbox.fail_rest():
                 if isinstance(waiter, asyncio.Future):
-                    waiter.exception()  # marks it as retrieved: `close` raises it, or the file holds the message
+                    waiter.exception()  # Mark it as retrieved: `close` raises the error, or the file keeps the message.
         return left
 
-    # ------------------------------------------------------------------ how the parts work together
+    # ------------------------------------------------------------------ internal callbacks
 
     def _wake(self) -> None:
-        """Save and submit at the end of this turn of the event loop, all that was handed over in it together."""
+        """Schedule a save and submit, so that all messages of this loop iteration go out together."""
         self._loop.call_soon(self._send_off)
 
     def _send_off(self) -> None:
@@ -534,7 +527,7 @@ class Client:
         await flushed
 
     def _watch(self, lane: Lane, waiter: Waiter, deadline_s: float, passed_s: float = 0.0) -> None:
-        """Give up the newest message of `lane` after `deadline_s`; `passed_s` of them have already passed."""
+        """Give up the queue's newest message after `deadline_s`, of which `passed_s` have already elapsed."""
         due = self._loop.time() + deadline_s - passed_s
         self._deadlines.watch(lane, waiter, due, deadline_s)
         self._due.at(due)
@@ -569,21 +562,21 @@ class Client:
     def _open_tables(self) -> Tables:
         self._home.check_open()
         if self._tables is None:
-            from trilogue.client.tables import Tables  # Arrow takes a moment to load
+            from trilogue.client.tables import Tables  # Imported lazily, because Arrow is slow to load.
 
             self._tables = Tables(self._history)
         return self._tables
 
 
 def parts_of(client: Client) -> tuple[History, Relays, Positions, Bulk]:
-    """The parts of an open client that a gateway uses."""
+    """Return the internal parts of an open client that a gateway uses."""
     return client._open_history(), client._relays, client._positions, client._bulk
 
 
 def _fresh_id() -> str:
-    """A random 128-bit outbox id, in hex digits."""
+    """Return a random 128-bit outbox id in hex."""
     return secrets.token_hex(16)
 
 
 def _died(name: str, error: BaseException) -> None:
-    logger.error("%s has ended: this is a bug", name, exc_info=error)
+    logger.error("task %s has crashed: this is a bug", name, exc_info=error)

@@ -1,10 +1,10 @@
-"""Asks SessionActors about sessions: pages of their history, their heads, and trims. A session's *head* is its last seq. Rules:
+"""Requests to SessionActors for history pages, heads and trims. A session's *head* is its last seq. Rules:
 
-1. A page may be shorter than asked for; the next one begins where it ended. The result has no hole, or an error is raised.
-2. If a head is below a seq that this client had seen before it asked, the answer came from an old SessionActor: the client
-   finds out where the partition is, and asks again.
-3. If the first message of a page is gone, `HistoryTrimmed` is raised, and the pages before it are not returned. Only a call for
-   the newest messages returns those that are left.
+1. A page may be shorter than requested, and the next page continues from its end. A result never has a gap.
+2. If a head is below a seq that this client saw before the request, the response came from a stale SessionActor. The client
+   looks up the partition and retries.
+3. If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. Only a request for
+   the newest messages returns the remaining ones.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ SEQ_MAX = 2**62
 
 Item = TypeVar("Item")
 Decode = Callable[[str, Any, int], list[Item] | None]
-"""(session, the runs of a page as arrays, after) -> its content; None unless that follows `after` without a hole."""
+"""Decodes (session, raw runs, after) into items, or returns None if they do not follow `after` without a gap."""
 
 
 def check_count(name: str, value: object, low: int, high: int) -> int:
     """Return `value` if it is an int within the bounds; raise `InvalidRange` otherwise."""
     if type(value) is not int:
-        raise InvalidRange(f"{name} is an int, not {type(value).__name__}: give {name}={low} or more")
+        raise InvalidRange(f"{name} must be an int, not {type(value).__name__}: pass {name}={low} or more")
     if not low <= value <= high:
-        raise InvalidRange(f"{name}={value} is out of its bounds: give {low} to {high}")
+        raise InvalidRange(f"{name}={value} is out of range: pass {low} to {high}")
     return value
 
 
 class History:
-    """One client's questions about sessions."""
+    """Reads and trims sessions for one client."""
 
     def __init__(self, links: Links) -> None:
         self.links = links
         self._messages_max = links.limits.history_messages_max
 
     async def history(self, session: str, after: int, limit: int, last: int | None) -> list[Message]:
-        """As `Client.history`."""
+        """Implement `Client.history`."""
         check_session(session)
         check_count("after", after, 0, SEQ_MAX)
         check_count("limit", limit, 1, LIMIT_MAX)
@@ -65,9 +65,9 @@ class History:
         return await self.left(session, after, head)
 
     async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
-        """One page of history, and the head. The runs follow `after` without a hole; there are none if the session ends there.
+        """Return one page of runs that follow `after` without a gap, and the head. The page is empty at the session's end.
 
-        Raises `HistoryTrimmed` when the message after `after` is gone. A SessionActor of version 5 takes a `size` in bytes.
+        Raises `HistoryTrimmed` if the next message was trimmed. SessionActors of wire version 5 accept a `size` in bytes.
         """
         return await self._page(_runs_after, session, after, limit, *size)
 
@@ -82,9 +82,9 @@ class History:
                     raise Unavailable(f"session {session!r} begins with {raw}, so nothing after {after} was trimmed")
                 raise HistoryTrimmed(session, after + 1, raw)
             if (items := decode(session, raw, after)) is None:
-                raise Unavailable(f"the history of session {session!r} after {after} came with a hole")
+                raise Unavailable(f"the history of session {session!r} after {after} has a gap")
             if not items and head > after:
-                raise Unavailable(f"the history of session {session!r} after {after} came empty, though it goes up to {head}")
+                raise Unavailable(f"the history of session {session!r} after {after} is empty, although its head is {head}")
             return items, head
 
         items, head = await self.links.ask(session, read, Say.HISTORY, session, after, min(limit, self._messages_max), *size)
@@ -92,19 +92,19 @@ class History:
         return items, head
 
     async def trim(self, session: str, before: int) -> int:
-        """As `Client.trim`."""
+        """Implement `Client.trim`."""
         check_session(session)
         check_count("before", before, 1, SEQ_MAX)
 
         def read(answer: Any) -> int:
             if type(answer) is not int or answer < before:
-                raise Unavailable(f"TRIM of session {session!r} before {before} was answered with {str(answer)[:80]}")
+                raise Unavailable(f"TRIM of session {session!r} before {before} got the invalid response {str(answer)[:80]}")
             return answer
 
         return await self.links.ask(session, read, Say.TRIM, session, before)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
-        """As `Client.heads`."""
+        """Implement `Client.heads`."""
         if isinstance(sessions, str):
             raise UsageError(f"heads takes a list of sessions: write heads([{sessions!r}])")
         wanted = list(dict.fromkeys(check_session(session) for session in sessions))
@@ -120,7 +120,7 @@ class History:
         return {session: found[session] for session in wanted}
 
     async def heads_by_partition(self, groups: list[list[str]]) -> list[list[int]]:
-        """The heads of sessions whose names were checked. Each group is of one partition."""
+        """Return the heads of sessions with validated names. Each group must be within one partition."""
 
         async def of(group: list[str]) -> list[int]:
             size, heads = self.links.limits.heads_sessions_max, list[int]()
@@ -135,7 +135,7 @@ class History:
 
         def read(answer: Any) -> list[int]:
             if type(answer) is not list or len(answer) != len(sessions) or {*map(type, answer)} != {int}:
-                raise Unavailable("HEADS was answered in an unknown shape")
+                raise Unavailable("the response to HEADS is malformed")
             for session, head, before in compress(zip(sessions, answer, seen, strict=True), map(ne, answer, seen)):
                 check_head(session, head, before)
                 self.links.heads.note(session, head)
@@ -154,7 +154,7 @@ class History:
         return messages
 
     async def left(self, session: str, after: int, upto: int) -> list[Message]:
-        """The messages after `after`, up to `upto`, that were not trimmed."""
+        """Return the untrimmed messages with `after` < seq <= `upto`."""
         while after < upto:
             try:
                 return await self._pages(session, after, upto - after)
@@ -164,13 +164,13 @@ class History:
 
 
 def check_head(session: str, head: int, seen: int) -> None:
-    """Raise `Unavailable` if this client had seen a later seq of the session before it asked (rule 2)."""
+    """Raise `Unavailable` if `head` is below a seq that this client saw before the request (rule 2)."""
     if head < seen:
-        raise Unavailable(f"session {session!r} ends at {head} there, but this client has seen {seen}")
+        raise Unavailable(f"session {session!r} is reported to end at {head}, but this client has seen {seen}")
 
 
 def _read_newest(session: str, seen: int, answer: Any) -> tuple[list[Message], int]:
-    """Take an answer to NEWEST apart: its messages, or none if they have a hole or were trimmed; and the head."""
+    """Parse a NEWEST response into its messages and the head. The list is empty if there is a gap or a trim."""
     raw, head = answer
     check_head(session, head, seen)
     if type(raw) is int:
@@ -188,7 +188,7 @@ def _runs_after(session: str, raw: Any, after: int) -> list[Run] | None:
     runs = runs_of(session, raw)
     for run in runs:
         if type(run.sender_id) is not str or type(run.first_n) is not int:
-            raise ValueError("a run of unknown shape")
+            raise ValueError("a run is malformed")
         if run.first_seq != after + 1:
             return None
         after += len(run.bodies)

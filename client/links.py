@@ -1,18 +1,17 @@
-"""The connections to the partitions' SessionActors, and what is asked over them.
+"""The connections to the partitions' SessionActors, and the requests that are sent over them.
 
-A *link* is one partition's connection, made again whenever it is lost. Messages are submitted on it, and readers get theirs.
-Rules:
+A *link* is one partition's connection, which is reopened whenever it is lost. It carries submissions and deliveries. Rules:
 
-1. A link has one connection at a time, and makes one attempt at a time. It ignores what comes from an older connection.
-2. After a loss it asks where the partition is now: at once, then after longer and longer waits, until it knows a newer writer.
-   To that one it connects at once. It tries the lost address again only if no newer writer has appeared for a while: another
-   process may listen there now. It gives up an attempt that hangs when the partition is elsewhere.
-3. A silent connection is pinged, and closed when no answer comes: within 6 s if an answer is due, within 15 s otherwise. If
-   this process was itself stopped or busy, the time of the silence begins anew.
-4. While an answer is due and the connection is silent, the link asks others every 300 ms where the partition is, and leaves the
-   connection if it is elsewhere. While the SessionActor waits for a store, it asks with each ping.
-5. A question is repeated, at a new address if needed, until its deadline. A final refusal is raised at once.
-6. A client that has never reached the system takes messages all the same: they wait until the partitions are known.
+1. A link has at most one connection and one connection attempt. It ignores messages from an older connection.
+2. After a loss, the link looks up the partition immediately and then with backoff, and connects as soon as it knows a newer
+   writer. It retries the lost address only if no newer writer appears for a while, since another process may listen there now.
+   A hanging attempt is abandoned when the partition has moved.
+3. A quiet connection is pinged, and closed if there is no reply: within 6 s while a response is due, and within 15 s otherwise.
+   The timer restarts if this process was itself stopped or busy.
+4. While a response is due and nothing arrives, the link looks up the partition every 300 ms, and closes the connection if the
+   partition has moved. While the SessionActor waits for a store, the link does a look-up with each ping.
+5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
+6. A client that has never reached the system still accepts messages. They wait until the partitions are known.
 """
 
 from __future__ import annotations
@@ -42,33 +41,33 @@ logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 Read = Callable[[Any], Result]
-"""Turns an answer into a result. Raises `Unavailable` if the answer is of no use: then somebody else is asked."""
+"""Converts a response into a result. It raises `Unavailable` for an unusable response, which causes a retry elsewhere."""
 
 
 class Delivery(NamedTuple):
-    """Runs of one session that a SessionActor delivers: unpacked once for all their readers."""
+    """Runs of one session that a SessionActor has delivered, unpacked once for all their readers."""
 
     session: str
     first_seq: int
     last_seq: int
-    dense: bool  # each run follows the one before
+    dense: bool  # True if the runs have no gaps between them.
     runs: list[Run]
-    messages: list[Message]  # shared by all readers: nobody changes it
-    size_bytes: int  # as the readers' credit counts them
+    messages: list[Message]  # Shared by all readers, and must not be modified.
+    size_bytes: int  # The size that counts against a reader's credit.
 
 
 def runs_of(session: str, raw: Any) -> list[Run]:
-    """The runs in an answer. Raises `ValueError` or `TypeError` when they are not runs of this session."""
+    """Parse the runs of a response. Raises `ValueError` or `TypeError` if they are malformed or of another session."""
     runs = [Run._make(item) for item in raw]
     for run in runs:
         shape = run.kind in EDITS and run.session == session and type(run.first_seq) is int and run.first_seq > 0
         if not shape or not run.bodies or len(run.bodies) != len(run.sent_at_us):
-            raise ValueError("a run of unknown shape, or of another session")
+            raise ValueError("a run is malformed, or belongs to another session")
     return runs
 
 
 def delivery_of(raw: Any) -> Delivery:
-    """The delivery in a DELIVER message. Raises `ValueError`, `TypeError` or `IndexError` for an unknown shape."""
+    """Parse the runs of a DELIVER message. Raises `ValueError`, `TypeError` or `IndexError` if they are malformed."""
     session = raw[0][1]
     runs = runs_of(session, raw)
     messages: list[Message] = []
@@ -84,19 +83,19 @@ def delivery_of(raw: Any) -> Delivery:
 
 
 class Reader(Protocol):
-    """A subscription, as its link sees it."""
+    """The callbacks through which a link notifies a subscription."""
 
     def delivered(self, delivery: Delivery) -> None:
-        """Committed runs came. Other readers may get the same object."""
+        """Handle committed runs. Other readers may get the same object."""
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
-        """The SessionActor has ended this subscription. With the code TRIMMED, `gone` is a session and its first seq now."""
+        """Handle the end of the subscription. With the code TRIMMED, `gone` is a session and its first available seq."""
 
     def changed(self, session: str) -> None:
-        """The session has a new revision."""
+        """Handle a new revision of the session."""
 
     def lost(self) -> None:
-        """The connection is gone."""
+        """Handle the loss of the connection."""
 
 
 class Link:
@@ -108,25 +107,25 @@ class Link:
         self.connection: Connection | None = None
         self.readers: dict[int, Reader] = {}
         self.trouble = "not connected yet"
-        self.tried = False  # whether it was open once, or the first attempt has failed
-        self._route: Route | None = None  # of this connection, or of the last one
+        self.tried = False  # True once the link has been open or its first attempt has failed.
+        self._route: Route | None = None  # The route of the current or the last connection.
         self._routes, self._limits, self._tasks, self._on_news = routes, limits, tasks, on_news
         self._loop = asyncio.get_running_loop()
-        self._requests = 0  # how many wait for an answer
-        self._polls = 0  # how many wait for one that may take long
+        self._requests = 0  # Number of requests in flight.
+        self._polls = 0  # Number of long polls in flight.
         self._connecting = False
-        self._proven = False  # whether something useful came over this connection
-        self._gone = asyncio.Event()  # set when the connection is lost
+        self._proven = False  # True once this connection has carried an ack, a delivery or a response.
+        self._gone = asyncio.Event()  # Set when the connection is lost.
         self._readable = asyncio.Event()
-        self._end: TrilogueError | None = None  # the client was closed
+        self._end: TrilogueError | None = None  # Set when the client is closed.
         self._draining = False
-        # silence (rules 3 and 4)
+        # Detection of unresponsive connections (rules 3 and 4).
         self._heard_at = self._pinged_at = 0.0
-        self._retry_at = 0.0  # when the flow wants to submit again
-        self._look_at = 0.0  # when the timer rings
+        self._retry_at = 0.0  # When `Flow.retry` is due.
+        self._look_at = 0.0  # When the timer fires.
         self._timer = Timer(self._look)
-        self._is_watched = False  # whether the timer rings soon; for an idle connection it rings later
-        self._leaving: asyncio.Task[None] | None = None  # asks whether the partition is elsewhere
+        self._is_watched = False  # True if the timer runs at the short interval rather than the idle interval.
+        self._leaving: asyncio.Task[None] | None = None  # Polls whether the partition has moved.
         self._look_s = limits.look_ms / 1000
         self._tick_s, self._tick_min_s = limits.link_tick_ms / 1000, limits.link_tick_min_ms / 1000
         flow.submit_now = self._submit_now
@@ -136,7 +135,7 @@ class Link:
     # ------------------------------------------------------------------ submissions
 
     def pump(self) -> None:
-        """Submit what is waiting, as much as the bounds in flight and the socket allow."""
+        """Submit waiting messages, as far as the in-flight limits and the socket buffer allow."""
         connection = self.connection
         if connection is None:
             return
@@ -159,7 +158,7 @@ class Link:
             self._watch()
 
     def _submit_now(self, lane: Lane) -> bool:
-        """As `pump`, for a lane that has the only message of the client. False: nothing was sent, it has to be saved first."""
+        """Submit the client's only pending message directly. Return False if it must take the normal path through `pump`."""
         connection = self.connection
         if connection is None or not connection.writable:
             return False
@@ -176,12 +175,12 @@ class Link:
         self._draining = False
         self.pump()
 
-    # ------------------------------------------------------------------ questions
+    # ------------------------------------------------------------------ requests
 
     async def readable(self, deadline: float) -> Connection:
-        """The connection, as soon as the SessionActor serves reads. It does so also while it waits for a store.
+        """Return the connection once the SessionActor serves reads, which it also does while it waits for a store.
 
-        Raises `Unavailable` at `deadline`, with the reason.
+        Raises `Unavailable` with the reason at `deadline`.
         """
         while self.connection is None or not self._readable.is_set():
             if self._end is not None:
@@ -194,10 +193,10 @@ class Link:
         return self.connection
 
     async def ask(self, connection: Connection, read: Read[Result], say: Say, *items: Any) -> Result:
-        """Ask over `connection`, which `readable` has returned; return what `read` makes of the answer.
+        """Send a request on a connection from `readable`, and return the response as converted by `read`.
 
-        Raises `Unavailable` if it may succeed later. If the partition has moved, or the answer is of no use, it closes the
-        connection.
+        Raises `Unavailable` if a retry may succeed. Closes the connection if the partition has moved or the response is
+        unusable.
         """
         self._requests += 1
         try:
@@ -218,12 +217,12 @@ class Link:
             self.leave(connection, str(error))
             raise
         except (ValueError, TypeError) as error:
-            why = f"{say.name} was answered in an unknown shape: {error}"
+            why = f"the response to {say.name} has an unknown shape: {error}"
             self.leave(connection, why)
             raise Unavailable(why) from None
 
     async def poll(self, wait_ms: int, say: Say, *items: Any) -> Any:
-        """Ask for something that may take `wait_ms`: a silence means no more than for a reader. Raises `Unavailable`."""
+        """Send a long poll that may take `wait_ms`, so a late response triggers no look-up. Raises `Unavailable`."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
         self._polls += 1
         try:
@@ -237,29 +236,29 @@ class Link:
         return answer
 
     def leave(self, connection: Connection | None, why: str) -> None:
-        """Close this connection, unless that was done already: its SessionActor does not have the partition any more."""
+        """Close this connection if it is still current, because its SessionActor no longer owns the partition."""
         if connection is not None and connection is self.connection:
             connection.close(why)
             self._set_trouble(why)
 
     def why(self) -> str:
-        """Why messages do not go out now, and what to do."""
+        """Return a message for users that explains why the partition is unavailable."""
         return f"partition {self.partition} does not answer yet: {self.trouble} (`trilogue status` says more)"
 
     def close(self, error: TrilogueError) -> None:
-        """End the connection. Call this when the tasks have ended. All that still wait for it get the error."""
+        """Close the connection and fail its waiters with `error`. Call this after the tasks have stopped."""
         if self.connection is not None:
             self.connection.close("the client closes")
         self._end = error
         self._readable.set()
 
     def _set_trouble(self, trouble: str) -> None:
-        """Note what is wrong now ("": nothing), and tell the client."""
+        """Record the current error ("" if there is none), and notify the client."""
         self.trouble = trouble
         self.tried = True
         self._on_news()
 
-    # ------------------------------------------------------------------ the connection's life
+    # ------------------------------------------------------------------ connecting
 
     async def _run(self) -> None:
         attempt = 0
@@ -291,12 +290,12 @@ class Link:
                 lost_at = self._loop.time()
 
     async def _next_route(self, lost_at: float) -> Route | None:
-        """Where to connect now. None: no other writer is known than the one that was lost just now (rule 2)."""
+        """Return the route to connect to, or None if the only known writer is the one that was just lost (rule 2)."""
         if self._routes.writers.get(self.partition) in (None, self._route):
             await self._routes.refresh()
         route = self._routes.writers.get(self.partition)
         if route is None:
-            raise Unavailable(f"partition {self.partition} has no SessionActor yet: `trilogue status` says what it waits for")
+            raise Unavailable(f"partition {self.partition} has no SessionActor yet: see `trilogue status` for the reason")
         if route == self._route and self._loop.time() - lost_at < self._limits.old_route_ms / 1000:
             return None
         return route
@@ -310,20 +309,20 @@ class Link:
         except BaseException as error:
             said = self.trouble if self.connection is not None else ""
             self._lost("")
-            if said and isinstance(error, Unavailable):  # it sent why before `connect` returned, and was left for that
+            if said and isinstance(error, Unavailable):  # Keep the reason that the peer sent before `connect` returned.
                 raise Unavailable(said) from None
             raise
         finally:
             self._connecting = False
-        if connection.closed:  # meanwhile
+        if connection.closed:  # The connection was closed before `connect` returned.
             self._gone.set()
         elif self.connection is None:
             self.connection = connection
-            self.trouble = f"{route.address} has not said yet that it is open"
+            self.trouble = f"{route.address} has not sent OPEN yet"
         self._watch()
 
     async def _reach(self, route: Route) -> Connection:
-        """Connect to that writer. Raises `Unavailable`, also if this hangs and the partition is elsewhere by now."""
+        """Connect to the writer. Raises `Unavailable` on failure, or if the partition moves while the attempt hangs."""
         address = route.address
         connecting = asyncio.ensure_future(
             self._routes.connect(address, on_message=self._on_message, on_closed=self._on_closed)
@@ -332,7 +331,7 @@ class Link:
         try:
             await asyncio.wait((connecting, moved), return_when=asyncio.FIRST_COMPLETED)
             if not connecting.done():
-                raise Unavailable(f"{address} does not answer, and partition {self.partition} is elsewhere now")
+                raise Unavailable(f"{address} does not respond, and partition {self.partition} has moved")
             return connecting.result()
         finally:
             moved.cancel()
@@ -363,7 +362,7 @@ class Link:
         if connection is not self.connection:
             if self.connection is not None or not self._connecting:
                 return
-            self.connection = connection  # this message came before `connect` has returned
+            self.connection = connection  # This message arrived before `connect` returned.
         now = self._heard_at = self._loop.time()
         try:
             if message[0] == ACKED:
@@ -375,7 +374,7 @@ class Link:
             else:
                 self._take(connection, message)
         except (ValueError, TypeError, IndexError, KeyError, AttributeError) as error:
-            raise ProtocolError(f"a message {message[:1]} of unknown shape: {error}") from error
+            raise ProtocolError(f"message {message[:1]} has an unknown shape: {error}") from error
 
     def _take(self, connection: Connection, message: list[Any]) -> None:
         match message[0]:
@@ -408,7 +407,7 @@ class Link:
                 _, partition, text, readable = message
                 self._on_waiting(connection, partition, text, readable)
             case _:
-                raise ValueError("a client does not know it")
+                raise ValueError("the message type is unknown to clients")
 
     def _on_open(self, connection: Connection, partition: int, epoch: int) -> None:
         if partition != self.partition:
@@ -416,7 +415,7 @@ class Link:
         elif not self.flow.opened(epoch):
             self.leave(connection, f"{connection.peer} has lost partition {partition} to epoch {self.flow.epoch}")
         else:
-            if self._route is None or epoch > self._route.epoch:  # the SessionActor itself knows best
+            if self._route is None or epoch > self._route.epoch:  # The SessionActor's own epoch is authoritative.
                 self._route = Route(epoch, connection.peer)
                 self._routes.note(partition, self._route)
             self._routes.dialer.answered()
@@ -437,20 +436,20 @@ class Link:
             self._readable.clear()
         self._watch()
 
-    # ------------------------------------------------------------------ silence
+    # ------------------------------------------------------------------ unresponsive connections
 
     @property
     def _is_expecting(self) -> bool:
-        """Whether the SessionActor has something to send: answers, messages for readers, or OPEN."""
+        """Whether the link expects a response, a delivery or an OPEN from the SessionActor."""
         return bool(self.flow.busy or self.readers or self._requests or self._polls or not self.flow.is_open)
 
     @property
     def _is_pinged(self) -> bool:
-        """Whether a ping is unanswered."""
+        """Whether a ping is still waiting for its reply."""
         return self._pinged_at > self._heard_at
 
     def _watch(self) -> None:
-        """An answer may be due: look at the connection soon. An idle one is looked at after `ping_idle_ms`."""
+        """Schedule a check of the connection: soon if a response is due, and otherwise after `ping_idle_ms`."""
         if self.connection is not None and not self._is_watched:
             self._set_timer(self._look_s)
 
@@ -472,7 +471,7 @@ class Link:
         self._is_watched = False
         if connection is None:
             return
-        if now - self._look_at > self._tick_s:  # this process was stopped or busy: restart the silence timer (rule 3)
+        if now - self._look_at > self._tick_s:  # This process was stopped or busy, so restart the timeout (rule 3).
             self._heard_at, self._pinged_at = now, 0.0
         if self._is_pinged:
             if now - self._pinged_at >= self._limits.pong_ms / 1000:
@@ -493,7 +492,7 @@ class Link:
         self.pump()
 
     def _is_in_doubt(self, now: float) -> bool:
-        """Whether the silence is reason to ask others where the partition is."""
+        """Whether the connection has been quiet long enough to check if the partition has moved."""
         if self.flow.in_flight_messages or self._requests:
             return now - self._heard_at >= self._look_s
         return self._is_pinged and (not self.flow.is_open or now - self._pinged_at >= self._look_s)
@@ -504,7 +503,7 @@ class Link:
         self._leaving = None
         silent = self._loop.time() - self._heard_at >= self._look_s
         if connection is self.connection and (silent or not self.flow.is_open):
-            self.leave(connection, f"{connection.peer} does not answer, and partition {self.partition} is elsewhere now")
+            self.leave(connection, f"{connection.peer} does not respond, and partition {self.partition} has moved")
 
     def _stop_leaving(self) -> None:
         if self._leaving is not None:
@@ -521,7 +520,7 @@ class Link:
 
 
 class Links:
-    """The links of one client. It tells `presence` whether the system is reached, and what is wrong."""
+    """All links of one client. It reports their connectivity and errors to `presence`."""
 
     def __init__(self, routes: Routes, outbox: Outbox, tasks: Tasks, presence: Presence) -> None:
         self.routes = routes
@@ -530,26 +529,26 @@ class Links:
         self._outbox, self._tasks, self._presence = outbox, tasks, presence
         self._links: dict[int, Link] = {}
         self._loop = asyncio.get_running_loop()
-        self._known = asyncio.Event()  # set when it is known how many partitions there are
+        self._known = asyncio.Event()  # Set once the number of partitions is known.
         self._trouble = "not connected yet"
-        self._end: TrilogueError | None = None  # the client was closed
+        self._end: TrilogueError | None = None  # Set when the client is closed.
         outbox.on_trouble = self.note
 
     def begin(self) -> None:
-        """Find out how many partitions there are, however long that takes."""
+        """Start looking up the number of partitions, retrying indefinitely."""
         if self.routes.partitions is None:
             self._tasks.spawn(self._learn(), "trilogue-learn")
         else:
             self._reached(self.routes.partitions)
 
     def pump(self) -> None:
-        """Submit what is waiting, in all partitions."""
+        """Submit the waiting messages of all partitions."""
         for partition, flow in self._outbox.flows.items():
             if flow.waiting and self._end is None:
                 self.link(partition).pump()
 
     def link(self, partition: int) -> Link:
-        """The partition's link: made when it is first needed."""
+        """Return the partition's link, creating it on first use."""
         link = self._links.get(partition)
         if link is None:
             flow = self._outbox.flow(partition)
@@ -557,7 +556,7 @@ class Links:
         return link
 
     async def partitions(self, deadline: float | None = None) -> int:
-        """How many partitions there are. Raises `Unavailable` at `deadline` if the system was never reached."""
+        """Return the number of partitions. Raises `Unavailable` at `deadline` if the system was never reached."""
         if not self._known.is_set():
             try:
                 async with asyncio.timeout_at(deadline or self.deadline()):
@@ -570,13 +569,13 @@ class Links:
         return self.routes.partitions
 
     def deadline(self) -> float:
-        """Until when a question that is asked now may be repeated, in the loop's time."""
+        """Return the loop time until which a request that starts now may be retried."""
         return self._loop.time() + self.limits.answer_s
 
     async def ask(
         self, where: str | int, read: Read[Result], say: Say, *items: Any, check: Callable[[Connection], None] | None = None
     ) -> Result:
-        """Ask the SessionActor of a session, or of a partition, until `read` can use the answer; return its result.
+        """Retry a request to the SessionActor of a session or partition until `read` accepts the response; return its result.
 
         `check` is called with the connection before each attempt, and may raise.
         """
@@ -597,7 +596,7 @@ class Links:
             raise Unavailable(f"{say.name} of {what} failed: {error}; try again later") from None
 
     def close(self, error: TrilogueError) -> None:
-        """End all connections. Call this when the tasks have ended. All that still wait for an answer get the error."""
+        """Close all connections and fail pending requests with `error`. Call this after the tasks have stopped."""
         self._end = error
         self._known.set()
         for link in self._links.values():
@@ -608,11 +607,11 @@ class Links:
 
     @property
     def trouble(self) -> str:
-        """Why messages do not go out, for people; empty when nothing is wrong."""
-        return self._all_trouble(list(self._links.values()))  # read in any thread
+        """A message for users on why messages cannot be sent, or "" if there is no error."""
+        return self._all_trouble(list(self._links.values()))  # Copy the list, since any thread may read this.
 
     def note(self) -> None:
-        """Something has changed: update the client's state. Links that still make their first attempt do not count."""
+        """Update the client's state, ignoring links that are still on their first connection attempt."""
         links = [link for link in self._links.values() if link.tried]
         reached = any(link.connection is not None for link in links) or (self.routes.partitions is not None and not links)
         self._presence.update(self._all_trouble(links), reached)

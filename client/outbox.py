@@ -1,44 +1,43 @@
-"""The messages that have no outcome yet: which are submitted next, which are in flight, and what the answers to them mean.
+"""The outbox: tracks pending messages, decides which to submit next, and interprets the responses.
 
-Pure: no clock, file, connection or event loop. Events are method calls (`now` is passed). `Flow.take` says what to submit.
-Each message comes with a `Waiter`, usually a future, which gets the outcome. Only this file and ``commits`` change a lane.
+Pure: events are method calls that receive `now`, and `Flow.take` returns what to submit. Each message has a `Waiter`, usually a
+future, for its outcome. A `Lane` is the queue of one sender in one session; only this module and ``commits`` modify it. Its
+messages are numbered 1, 2, 3, … (n), and pass through these stages:
 
-A *lane* has the messages of one sender in one session. They are numbered 1, 2, 3, … (n), and pass through it in this order:
+    enqueued              saved                    in flight             settled: stored, skipped or refused
+    bodies[saved:]  ──▶   bodies[sent:saved]  ──▶  bodies[:sent]   ──▶   removed from the front
 
-    handed over           saved                    in flight             outcome: stored, skipped or refused
-    bodies[saved:]  ──▶   bodies[sent:saved]  ──▶  bodies[:sent]   ──▶   off the front
-
-An `Outbox` has all lanes of a client, a `Flow` those of one partition. ``commits`` keeps the same in a file. Rules:
+An `Outbox` has all queues of a client, and a `Flow` those of one partition. ``commits`` adds a file. Rules:
 
 *Numbers*
 1. No number is used for two bodies. `submitted_n` is the highest number that a SessionActor may have seen. After a conflict,
-   the messages above `submitted_n` get new numbers under a new outbox id, as soon as all others have their outcome.
-2. Idle lanes are forgotten when there are too many. Their numbers are not continued: from then on, new lanes have a new
-   outbox id.
+   the messages above `submitted_n` are renumbered under a new outbox id, once all others are settled.
+2. Idle queues are evicted when there are too many. Their numbering is never continued: new queues get a new outbox id.
 
 *Submissions*
-3. A message is submitted after it was saved: in memory that is at once, in a file when its commit has returned.
-4. Nothing is submitted before the SessionActor said OPEN, or if its epoch is below the highest seen. After each OPEN, a lane
-   starts from its lowest number without an outcome.
-5. A lane without an answer is submitted again after 1, 3, 5, 5 … seconds; any outcome starts this count again. While earlier
-   submissions are still being answered, the seconds begin with the last such answer. Answers to later ones change nothing:
-   sessions in the SessionActor's memory overtake those that it has to look up.
-6. A submission has at most one run of each lane, and lanes take turns. So the order in a lane is the order of submissions.
-   A flow with a `Pacer` lets new messages accumulate while its last submission has no response (``pacing``).
+3. A message is submitted only after it is saved: immediately in memory, and after its commit returns with a file.
+4. Nothing is submitted before the SessionActor sends OPEN, or if its epoch is below the highest seen. After each OPEN, a queue
+   restarts from its lowest unsettled number.
+5. An unacked queue is resubmitted after 1, 3, 5, 5 … seconds, and any outcome resets this backoff. While earlier submissions
+   are still being acked, the delay counts from the last such ack. Acks of later submissions have no effect, because sessions in
+   the SessionActor's cache overtake sessions that it must look up.
+6. A submission has at most one run per queue, and queues are served round-robin, so each queue is submitted in order. A flow
+   with a `Pacer` lets new messages accumulate while its last submission has no response (``pacing``).
 
-*Answers*
-7. Each number has one outcome (G5), and outcomes are handed out in the order of n: one that comes early waits. Answers of an
-   older epoch are ignored, also those that wait.
-8. After a refusal for now, the lane waits for its next retry. A message that is refused for good is *given up*: it is not
-   submitted again. Instead the SessionActor is asked to skip its number, so that the next one can follow. If the message turns
-   out to be stored after all, that is the outcome. A refused session or sender stops the lane.
-9. If a SessionActor expects a number that has its outcome already, the system has lost messages: the lane stops.
+*Responses*
+7. Each number has one outcome (G5). Outcomes are reported in the order of n, so an early outcome is buffered. Responses from an
+   older epoch are ignored, including buffered ones.
+8. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: instead of
+   resubmitting it, the client asks the SessionActor to skip its number, so that later messages can follow. If the message turns
+   out to be stored, that is its outcome. A refused session or sender name stops the queue.
+9. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops.
 
 *Giving up*
-10. A message is also given up when its deadline passes, or by `cancel` if it was never submitted. If it was never submitted,
-    its waiter gets `GivenUp` at once: it is not stored. Otherwise the outcome is waited for; after `settle_ms` without an
-    answer the waiter gets `GivenUp` with `may_be_stored` (G8).
-11. With an outbox file, no waiter gets `GivenUp` before the file says so: the next process must not send the message (G10).
+10. A message is also given up at its deadline, or by `cancel` if it was never submitted. If it was never submitted, its waiter
+    gets `GivenUp` immediately. Otherwise the client waits `settle_ms` for the outcome, and then reports `GivenUp` with
+    `may_be_stored` (G8).
+11. With an outbox file, `GivenUp` is reported only after it is recorded, because the next process must not send the message
+    (G10).
 """
 
 from __future__ import annotations
@@ -79,34 +78,34 @@ MESSAGE_OVERHEAD_BYTES = 16
 RUN_OVERHEAD_BYTES = 48
 DEADLINES_PRUNED_FROM = 1024
 
-GIVEN_UP_BEFORE = GivenUp("a former process gave it up, and has told its sender", False)
-"""Stands in `refusals` for a number that the outbox's file says was given up."""
+GIVEN_UP_BEFORE = GivenUp("a previous process gave up this message, and has reported that", False)
+"""The entry in `refusals` for a number that the outbox file records as given up."""
 
 OnDurable = Callable[[TrilogueError | None], None]
-"""Is called with None when something is durable, or with the error that prevents it."""
+"""A callback that receives None once a change is durable, or the error that prevents this."""
 
 _new = tuple.__new__
 
 
 class Waiter(Protocol):
-    """Gets the outcome of a message: a future of asyncio or of a thread."""
+    """Receives the outcome of a message. It is an asyncio future or a `concurrent.futures.Future`."""
 
     def done(self) -> bool:
-        """Whether it was answered or cancelled."""
+        """Return whether the future has an outcome or was cancelled."""
 
     def set_result(self, result: Any, /) -> None:
-        """Hand it the Ack."""
+        """Resolve the future with the `Ack`."""
 
     def set_exception(self, exception: Any, /) -> None:
-        """Hand it the error."""
+        """Fail the future with the error."""
 
 
 class Outcome(NamedTuple):
-    """What became of `messages` consecutive numbers: stored from `first_seq` on (0: skipped), or refused with `error`."""
+    """The outcome of `messages` consecutive numbers: stored from `first_seq` (0 if skipped), or refused with `error`."""
 
     messages: int
     first_seq: int
-    duplicate: int  # as in ACKED
+    duplicate: int  # The duplicate flag of the ACKED message.
     copies: int
     epoch: int
     error: TrilogueError | None
@@ -114,14 +113,13 @@ class Outcome(NamedTuple):
 
 
 class Batch(Protocol):
-    """Messages that were committed to an outbox's file together. `unsettled` counts its lanes with messages in it that have no
-    outcome yet."""
+    """Messages that were committed to the file together. `unsettled` counts the queues with a pending message in it."""
 
     unsettled: int
 
 
 class Flush:
-    """A call of `flush`: it waits until all messages that the lanes had have their outcome, and fails if one was refused."""
+    """A `flush` call, which waits until all earlier messages are settled, and fails if any of them was refused."""
 
     def __init__(self, waiter: Waiter) -> None:
         self.error: TrilogueError | None = None
@@ -129,17 +127,17 @@ class Flush:
         self._waiter = waiter
 
     def passed(self) -> None:
-        """All messages of one more lane have their outcome."""
+        """Record that one more sender queue has settled all messages that this flush waits for."""
         self.lanes_left -= 1
         if self.lanes_left <= 0 and not self._waiter.done():
             self._waiter.set_result(None) if self.error is None else self._waiter.set_exception(self.error)
 
 
 class Lane:
-    """The messages of one sender in one session that have no outcome yet, and the number of the next one.
+    """The sender queue: the pending messages of one sender in one session, and the next message number.
 
-    `bodies`, `times` and `futures` have one entry for each message: an object for each would cost too much time. The *place* of
-    a message is its number plus `shift`: it stays the same when the lane is renumbered.
+    `bodies`, `times` and `futures` are parallel lists, because an object per message would be too slow. A message's `place` is
+    its number plus `shift`, and stays the same when the queue is renumbered.
     """
 
     __slots__ = (
@@ -151,42 +149,42 @@ class Lane:
     def __init__(self, session: str, sender: str, outbox_id: str, first_n: int = 1) -> None:
         self.session = session
         self.sender = sender
-        self.flow: Flow | None = None  # of the session's partition, as soon as that is known
+        self.flow: Flow | None = None  # The flow of the session's partition, once the partition is known.
         self.rename(outbox_id)
         self.overhead_bytes = RUN_OVERHEAD_BYTES + len(session.encode()) + len(self.sender_id.encode())
-        self.first_n = first_n  # the lowest number without an outcome: that of bodies[0]
+        self.first_n = first_n  # The lowest unsettled number, which is that of bodies[0].
         self.shift = 0
         self.submitted_n = first_n - 1
-        self.retried_n = 0  # up to this number, a message may be submitted more than once
+        self.retried_n = 0  # Messages up to this number may have been submitted more than once.
         self.bodies: list[bytes] = []
         self.times: list[int] = []
         self.futures: list[Waiter | None] = []
-        self.keys: dict[int, str] = {}  # idempotency keys, by place: most messages have none
+        self.keys: dict[int, str] = {}  # Idempotency keys by place; most messages have none.
         self.size_bytes = self.saved_bytes = self.sent_bytes = 0
         self.saved = self.sent = 0
-        # in which lists the lane is
-        self.dirty = False  # `Outbox.dirty`: there is something to save
-        self.queued = False  # `Flow.waiting`: there is something to submit
-        self.watched = False  # `Flow._watched`: something is in flight or held
-        # trouble
-        self.held = False  # refused for now: submitted again with the next retry only
-        self.back_to = 0  # the expected_n that it went back to last, until there is progress
+        # Membership in the work lists.
+        self.dirty = False  # In `Outbox.dirty`: has messages to save.
+        self.queued = False  # In `Flow.waiting`: has messages to submit.
+        self.watched = False  # In `Flow._watched`: has messages in flight or held.
+        # Retry and error state.
+        self.held = False  # True after a transient refusal, until the next retry.
+        self.back_to = 0  # The number that the queue last rewound to, or 0 after progress.
         self.tried_at = 0.0
         self.tries = 0
         self.conflicted = False
         self.stopped: TrilogueError | None = None
-        self.refusals: dict[int, TrilogueError] = {}  # numbers that were given up, and the error for their waiters
-        self.early: dict[int, Outcome] = {}  # outcomes that wait for an earlier one, by first n
-        self.flushes: list[tuple[int, Flush]] | None = None  # each with the place of the last message that it waits for
-        self.batches: deque[tuple[int, Batch]] | None = None  # in the outbox's file, each with this lane's last n in it
+        self.refusals: dict[int, TrilogueError] = {}  # Given-up numbers, with the errors for their waiters.
+        self.early: dict[int, Outcome] = {}  # Out-of-order outcomes, by their first n.
+        self.flushes: list[tuple[int, Flush]] | None = None  # Each with the place of the last message that it waits for.
+        self.batches: deque[tuple[int, Batch]] | None = None  # File batches, each with this queue's last n in it.
 
     def rename(self, outbox_id: str) -> None:
-        """Use this outbox id for all that is submitted from now on."""
+        """Use this outbox id for all further submissions."""
         self.outbox_id = outbox_id
         self.sender_id = sender_id_of(self.sender, outbox_id)
 
     def number_anew(self) -> None:
-        """Renumber the lane's messages from 1 on. None of them was ever submitted."""
+        """Renumber the queued messages from 1. None of them may have been submitted."""
         before = self.first_n - 1
         self.shift += before
         self.refusals = {n - before: error for n, error in self.refusals.items()}
@@ -194,13 +192,13 @@ class Lane:
 
     @property
     def next_n(self) -> int:
-        """The number of the next message that is handed over."""
+        """The number that the next enqueued message gets."""
         return self.first_n + len(self.bodies)
 
-    # ------------------------------------------------------------------ what it holds
+    # ------------------------------------------------------------------ contents
 
     def fit(self, at: int, upto: int, messages_max: int, bytes_max: int) -> tuple[int, int]:
-        """How many messages from index `at` on fit both bounds, and their bytes: at least one; the last may exceed them."""
+        """Return the count and bytes of the messages from index `at` that fit the limits. The last may exceed `bytes_max`."""
         messages = size = 0
         for body in self.bodies[at : min(upto, at + messages_max)]:
             messages += 1
@@ -210,13 +208,13 @@ class Lane:
         return messages, size
 
     def bytes_of(self, messages: int) -> int:
-        """The bytes of the first `messages`."""
+        """Return the size in bytes of the first `messages` messages."""
         if messages == len(self.bodies):
             return self.size_bytes
         return sum(map(len, self.bodies[:messages])) + MESSAGE_OVERHEAD_BYTES * messages
 
     def keys_of(self, start: int, end: int) -> list[str | None]:
-        """The keys of the messages from index `start` to `end`; empty if none of them has one."""
+        """Return the keys of the messages from index `start` to `end`, or [] if none of them has a key."""
         if not self.keys:
             return []
         place = self.first_n + self.shift
@@ -225,11 +223,11 @@ class Lane:
 
     @property
     def key_bytes(self) -> int:
-        """The bytes of all its keys; `size_bytes` does not include them."""
+        """The total size of the queue's keys, which `size_bytes` does not include."""
         return sum(len(key.encode()) for key in self.keys.values())
 
     def restore(self, times: Sequence[int], bodies: Sequence[bytes], keys: Sequence[str | None]) -> int:
-        """Add messages that a former process left in the file; return their bytes, without the keys."""
+        """Append messages that a previous process left in the file, and return their size without keys."""
         for place, key in enumerate(keys, self.next_n + self.shift):
             if key is not None:
                 self.keys[place] = key
@@ -240,10 +238,10 @@ class Lane:
         self.size_bytes += size
         return size
 
-    # ------------------------------------------------------------------ what leaves it
+    # ------------------------------------------------------------------ removing messages
 
     def recall(self, messages: int) -> tuple[int, int]:
-        """Count all but the first `messages` as not in flight any more; return how many these are, and their bytes."""
+        """Mark all but the first `messages` messages as no longer in flight, and return their count and bytes."""
         if messages >= self.sent:
             return 0, 0
         self.retried_n = self.submitted_n
@@ -253,7 +251,7 @@ class Lane:
         return recalled
 
     def pop(self, messages: int) -> tuple[list[Waiter | None], int]:
-        """Remove the first `messages`; return their waiters, and their bytes with the keys."""
+        """Remove the first `messages` messages, and return their waiters and their size including keys."""
         futures = self.futures
         key_bytes = self._pop_keys(0, messages) if self.keys else 0
         if messages == len(futures):
@@ -283,7 +281,7 @@ class Lane:
         return futures, size + key_bytes
 
     def drop_unsaved(self, error: TrilogueError) -> tuple[list[Waiter | None], int]:
-        """Remove the messages that are not saved; return their waiters, and their bytes with the keys."""
+        """Remove the unsaved messages, and return their waiters and their size including keys."""
         saved, futures = self.saved, self.futures[self.saved :]
         size = self.size_bytes - self.saved_bytes + (self._pop_keys(saved, len(self.bodies)) if self.keys else 0)
         del self.bodies[saved:], self.times[saved:], self.futures[saved:]
@@ -298,7 +296,7 @@ class Lane:
         return futures, size
 
     def _pop_keys(self, start: int, end: int) -> int:
-        """Forget the keys of the messages from index `start` to `end`; return their bytes."""
+        """Remove the keys of the messages from index `start` to `end`, and return their size."""
         place = self.first_n + self.shift
         keys = [self.keys.pop(place + k, "") for k in range(start, end)]
         return sum(len(key.encode()) for key in keys)
@@ -311,10 +309,10 @@ class Lane:
 
 
 class Heads:
-    """The highest seq of each session that this client has seen, in acks and in what it read. It accepts no answer below that.
+    """A cache of the highest seq that this client has seen in each session, used to reject stale responses.
 
-    At least the last `sessions_max / 2` sessions are remembered, in two generations. Hot paths write into `recent` themselves,
-    and then call `bound`.
+    Two generations keep at least the last `sessions_max / 2` sessions. Hot paths write to `recent` directly and then call
+    `bound`.
     """
 
     __slots__ = ("_older", "half", "recent")
@@ -325,11 +323,11 @@ class Heads:
         self.half = max(sessions_max // 2, 1)
 
     def of(self, session: str) -> int:
-        """The highest seq seen, 0 if none is remembered."""
+        """Return the highest seq seen in the session, or 0 if it is not cached."""
         return max(self.recent.get(session, 0), self._older.get(session, 0))
 
     def of_all(self, sessions: list[str]) -> list[int]:
-        """As `of`, for each session."""
+        """Return the highest seq seen in each session."""
         recent = map(self.recent.get, sessions, repeat(0))
         return [*map(max, recent, map(self._older.get, sessions, repeat(0)))] if self._older else [*recent]
 
@@ -347,9 +345,9 @@ class Heads:
 
 
 class Outbox:
-    """All lanes of a client, in memory. It calls `wake` once when there is something to save: then `save` must be called soon.
+    """The in-memory outbox, with all sender queues of a client. `sender` is the default sender name.
 
-    `sender` is the sender of messages that are handed over without one.
+    It calls `wake` once when there are messages to save, and the owner must then call `save` soon.
     """
 
     durable = False
@@ -360,27 +358,27 @@ class Outbox:
         self.limits = limits
         self.outbox_id = fresh_id()
         self.lanes: dict[tuple[str, str], Lane] = {}
-        self.flows: dict[int, Flow] = {}  # by partition
-        self.partitions: int | None = None  # as soon as the system was reached
+        self.flows: dict[int, Flow] = {}  # By partition.
+        self.partitions: int | None = None  # Known once the system has been reached.
         self.heads = Heads()
         self.dirty: list[Lane] = []
         self.messages = 0
         self.bytes = 0
-        self.refusal: TrilogueError | None = None  # why nothing can be handed over any more
-        self.trouble = ""  # why nothing can be saved at the moment
-        self.rights: Callable[[], Rights | None] = lambda: None  # of the client's token
-        self.on_trouble: Callable[[], object] = lambda: None  # called when that changes
-        self.new_pacer: Callable[[], Pacer] = Pacer  # for each flow; by default nothing is delayed
+        self.refusal: TrilogueError | None = None  # If set, new messages are refused with this error.
+        self.trouble = ""  # The reason why saving currently fails, or "".
+        self.rights: Callable[[], Rights | None] = lambda: None  # Returns the rights of the client's token.
+        self.on_trouble: Callable[[], object] = lambda: None  # Called when `trouble` changes.
+        self.new_pacer: Callable[[], Pacer] = Pacer  # Creates each flow's pacer. The default delays nothing.
         self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
-        self.drainers: list[Waiter] = []  # calls of `drain` that wait until it is half empty
-        self._named: dict[tuple[str, str | None], Lane] = {}  # by (session, sender) of a call; None: the client's own sender
+        self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
+        self._named: dict[tuple[str, str | None], Lane] = {}  # Cache by a call's (session, sender) arguments.
         self._sender = sender
         self._fresh_id, self._wake = fresh_id, wake
         self._is_woken = False
         self._size_bytes_max = limits.body_bytes_max + MESSAGE_OVERHEAD_BYTES
         self._messages_max, self._bytes_max = limits.outbox_messages_max, limits.outbox_bytes_max
 
-    # ------------------------------------------------------------------ handing over
+    # ------------------------------------------------------------------ enqueueing
 
     def hand_over(
         self,
@@ -392,14 +390,14 @@ class Outbox:
         key: str | None = None,
         awaited: bool = False,
     ) -> Lane:
-        """Put a message into its lane, and return the lane. The hot path of `post`.
+        """Enqueue a message and return its sender queue. This is the hot path of `post`.
 
-        `awaited`: the caller waits for the outcome before it sends the next message. `key` was checked before. Raises what
-        `Client.post` raises; then nothing was handed over.
+        `awaited` means that the caller waits for the outcome before its next message. `key` must already be validated. Raises
+        the same errors as `Client.post`, without enqueueing anything.
         """
         try:
             lane = self._named.get((session, sender))
-        except TypeError:  # a session that cannot be hashed is no str
+        except TypeError:  # An unhashable session name; `_lane_named` reports it.
             lane = None
         if lane is None:
             lane = self._lane_named(session, sender)
@@ -417,7 +415,7 @@ class Outbox:
         lane.size_bytes += size
         if key is not None:
             lane.keys[lane.next_n - 1 + lane.shift] = key
-        # A short cut for a single message: no turn of the loop, no `save` and no `take` (3.2 µs of the client's work, not 5.5).
+        # Fast path for a single message, which skips a loop iteration, `save` and `take` (3.2 µs instead of 5.5 µs).
         if awaited and (flow := lane.flow) is not None:
             if self.messages == 1 and not self.durable and flow.submit_now(lane):
                 return lane
@@ -431,7 +429,7 @@ class Outbox:
         return lane
 
     def check(self, session: str, body: bytes, sender: str | None) -> bytes:
-        """The body as bytes. Raises an error for wrong names and types. May be called in any thread."""
+        """Validate the names and the body's type, and return the body as bytes. Thread-safe."""
         try:
             known = (session, sender) in self._named
         except TypeError:
@@ -441,16 +439,16 @@ class Outbox:
         return body if type(body) is bytes else as_bytes(body)
 
     def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
-        """Raise `MessageTooLarge`, or `Overloaded` if the body and its key do not fit. `more_…` is on its way here already."""
+        """Raise `MessageTooLarge`, or `Overloaded` if the message does not fit. `more_…` counts posts not yet enqueued."""
         check_size(body_bytes, self.limits)
         messages = self.messages + more_messages
         size = self.bytes + more_bytes + more_messages * MESSAGE_OVERHEAD_BYTES
         if messages >= self._messages_max or size + body_bytes + key_bytes + MESSAGE_OVERHEAD_BYTES > self._bytes_max:
             text = f"the outbox is full: {messages} messages, {size} bytes"
-            raise Overloaded(f"{text}; await client.drain(), then hand it over again")
+            raise Overloaded(f"{text}; await client.drain(), then send the message again")
 
     def lane(self, session: str, sender: str) -> Lane:
-        """The lane of this sender in this session; a new one begins with number 1. Raises an error for wrong names."""
+        """Return the queue of this sender in this session, creating it if needed. Raises for invalid names."""
         lane = self.lanes.get((session, sender))
         if lane is None:
             check_session(session)
@@ -463,7 +461,7 @@ class Outbox:
         return lane
 
     def _lane_named(self, session: str, sender: str | None) -> Lane:
-        """Find the lane for a call that names it for the first time; later calls find it in `_named`."""
+        """Validate the names on their first use, and cache their queue in `_named`."""
         if self.refusal is not None:
             raise type(self.refusal)(*self.refusal.args)
         lane = self.lane(session, self._writer(session, sender))
@@ -473,24 +471,24 @@ class Outbox:
         return lane
 
     def _writer(self, session: str, sender: str | None) -> str:
-        """As `name`, if it may write to the session. The system checks that, too, but then the message is in the outbox."""
+        """Return the sender name if it may write to the session. This rejects a forbidden message before it is enqueued."""
         session, name, rights = check_writable(session), self.name(sender), self.rights()
         if rights is not None and (refusal := rights.write_refusal(session, name)):
             raise Forbidden(refusal)
         return name
 
     def name(self, sender: str | None) -> str:
-        """The sender that a call means: the client's own one for None. Raises `InvalidSender` or `UsageError`."""
+        """Return the validated sender name, or the default for None. Raises `InvalidSender` or `UsageError`."""
         if sender is not None:
             return check_sender(sender)
         if self._sender is None:
-            raise UsageError("nobody is named as the sender: give Client(sender=NAME), or sender=NAME in the call")
+            raise UsageError("the message has no sender: use Client(sender=NAME), or sender=NAME in the call")
         return self._sender
 
     # ------------------------------------------------------------------ saving and routing
 
     def save(self) -> None:
-        """Count all messages as saved, so that they may be submitted. An outbox in a file commits them first."""
+        """Mark all messages as saved, so that they can be submitted. `FileOutbox` commits them first."""
         self._is_woken = False
         dirty, self.dirty = self.dirty, []
         for lane in dirty:
@@ -504,43 +502,43 @@ class Outbox:
                     flow.waiting.append(lane)
 
     def saved(self, lane: Lane, messages: int, size_bytes: int) -> None:
-        """The next `messages` of `lane` are saved: they may be submitted."""
+        """Mark the next `messages` messages of the queue as saved, so that they can be submitted."""
         lane.saved += messages
         lane.saved_bytes += size_bytes
         if lane.flow is not None:
             lane.flow.ready(lane)
 
     def wake(self) -> None:
-        """Ask for a call of `save`: there is something to save or to submit."""
+        """Request a call of `save`, because there are messages to save or submit."""
         if not self._is_woken:
             self._is_woken = True
             self._wake()
 
     def mark(self, lane: Lane) -> None:
-        """`lane` holds messages that are not saved."""
+        """Record that the sender queue has unsaved messages."""
         if not lane.dirty:
             lane.dirty = True
             self.dirty.append(lane)
             self.wake()
 
     def route(self, partitions: int) -> None:
-        """The number of partitions is known now: give each lane to its partition's flow."""
+        """Assign each sender queue to its partition's flow, once the number of partitions is known."""
         if self.partitions is None:
             self.partitions = partitions
             for lane in self.lanes.values():
                 self.flow(partition_of(lane.session, partitions)).add(lane)
 
     def flow(self, partition: int) -> Flow:
-        """The partition's flow, made when it is first needed."""
+        """Return the partition's flow, creating it on first use."""
         flow = self.flows.get(partition)
         if flow is None:
             flow = self.flows[partition] = Flow(partition, self)
         return flow
 
-    # ------------------------------------------------------------------ the lanes' numbers
+    # ------------------------------------------------------------------ message numbering
 
     def forget_idle(self) -> None:
-        """Forget the lanes without messages; new lanes get a new outbox id."""
+        """Evict the empty sender queues, and use a new outbox id for new queues."""
         self.outbox_id = self._fresh_id()
         idle = [lane for lane in self.lanes.values() if not lane.bodies and lane.stopped is None]
         for lane in idle:
@@ -551,7 +549,7 @@ class Outbox:
         self._named.clear()
 
     def rename(self, lane: Lane) -> None:
-        """Renumber the lane's messages under a new outbox id. None of them was ever submitted."""
+        """Renumber the queue's messages under a new outbox id. None of them may have been submitted."""
         flow = lane.flow
         if flow is not None:
             flow.remove(lane)
@@ -569,27 +567,27 @@ class Outbox:
         if suspect:
             self.forget_idle()
 
-    # ------------------------------------------------------------------ what an outbox in a file does differently
+    # ------------------------------------------------------------------ hooks for `FileOutbox`
 
     def settled(self, lane: Lane) -> None:
-        """Some messages of this lane have their outcome: the file may not need their batches any more."""
+        """Handle newly settled messages of this queue, whose batches the file may no longer need."""
 
     def give_up(self, lane: Lane, n: int, tell: OnDurable) -> None:
-        """Number `n` was given up. Calls `tell` when that is durable, so that the next process does not send it either."""
+        """Record that number `n` was given up, and call `tell` once the next process would also skip it."""
         tell(None)
 
     def retire(self, lane: Lane) -> None:
-        """The lane's numbers under its present outbox id will never be used again."""
+        """Record that the queue's numbering under its current outbox id has ended."""
 
     def abandon(self, lane: Lane) -> None:
-        """The lane has stopped. Its messages fail; those in a file stay there."""
+        """Record that the queue has stopped. Its messages fail, but stay in the file if there is one."""
         self._named.clear()
 
     def left_behind(self, messages: int) -> TrilogueError:
-        """The error for all who still wait for an outcome when the client closes."""
+        """Return the error for messages that are still pending when the client closes."""
         return Unsent(messages)
 
-    # ------------------------------------------------------------------ room, and the end
+    # ------------------------------------------------------------------ backpressure and closing
 
     @property
     def has_room(self) -> bool:
@@ -598,11 +596,11 @@ class Outbox:
 
     @property
     def is_half_empty(self) -> bool:
-        """Whether calls of `drain` may return."""
+        """Whether the outbox is at most half full, so that `drain` calls can return."""
         return self.messages <= self._messages_max // 2 and self.bytes <= self._bytes_max // 2
 
     def tell_drainers(self) -> None:
-        """Let calls of `drain` return if the outbox is half empty."""
+        """Resolve the pending `drain` calls if the outbox is half empty."""
         if self.is_half_empty:
             drainers, self.drainers = self.drainers, []
             for drainer in drainers:
@@ -610,7 +608,7 @@ class Outbox:
                     drainer.set_result(None)
 
     def flush(self, waiter: Waiter) -> None:
-        """Answer `waiter` when all that was handed over so far has its outcome: with an error if a message was refused."""
+        """Resolve `waiter` when all messages enqueued so far are settled, with an error if any was refused."""
         flush = Flush(waiter)
         for lane in self.lanes.values():
             if lane.bodies:
@@ -621,17 +619,17 @@ class Outbox:
 
     @property
     def given_up(self) -> int:
-        """How many messages were given up, and wait until the system has skipped their numbers."""
+        """The number of given-up messages whose numbers the system has not skipped yet."""
         return sum(len(lane.refusals) for lane in self.lanes.values())
 
     def unheard(self, lane: Lane, n: int, error: TrilogueError) -> None:
-        """A message of a former process was refused, and no future can say so: log it."""
+        """Log the refusal of a previous process's message, which has no future to report it."""
         text = f"session {lane.session!r}, sender {lane.sender!r}, number {n}: {error}"
         self.conflicts.append(text)
-        logger.warning("a message of a former process was not stored: %s", text)
+        logger.warning("a message of a previous process was not stored: %s", text)
 
     def refuse_unsaved(self, lanes: Iterable[Lane], error: TrilogueError) -> int:
-        """Fail the messages of these lanes that are not saved, and free their numbers. Returns how many these are."""
+        """Fail the unsaved messages of these queues, free their numbers, and return their count."""
         refused = 0
         for lane in lanes:
             futures, size = lane.drop_unsaved(error)
@@ -646,7 +644,7 @@ class Outbox:
         return refused
 
     def shut(self, refusal: TrilogueError) -> None:
-        """Refuse new messages from now on. Those that are here still get their outcome."""
+        """Refuse all new messages. Messages that are already enqueued are still processed."""
         self.refusal = refusal
         self._named.clear()
         for drainer in self.drainers:
@@ -654,7 +652,7 @@ class Outbox:
                 drainer.set_exception(refusal)
 
     def fail_rest(self) -> list[Waiter]:
-        """The client ends: fail all waiters that have no outcome, and return them."""
+        """Fail all pending waiters because the client is closing, and return them."""
         error = self.left_behind(self.messages)
         told: list[Waiter] = []
         for lane in self.lanes.values():
@@ -670,64 +668,64 @@ class Outbox:
 
 
 def check_size(body_bytes: int, limits: Limits) -> None:
-    """Raise `MessageTooLarge` unless a body may be so large."""
+    """Raise `MessageTooLarge` if the body exceeds the size limit."""
     if body_bytes > limits.body_bytes_max:
-        text = f"a body of {body_bytes} bytes: {limits.body_bytes_max} at most"
+        text = f"the body has {body_bytes} bytes, but may have {limits.body_bytes_max} at most"
         raise MessageTooLarge(f"{text}; send it in parts or keep it elsewhere")
 
 
 def as_bytes(body: object) -> bytes:
-    """The body as bytes. Raises `TypeError`."""
+    """Convert a bytes-like body to bytes. Raises `TypeError` for any other type."""
     if isinstance(body, bytes | bytearray | memoryview):
         return bytes(body)
     if isinstance(body, str):
-        raise TypeError("a body is bytes, not str: call body.encode()")
-    raise TypeError(f"a body is bytes, not {type(body).__name__}: encode it first")
+        raise TypeError("a body must be bytes, not str: call body.encode()")
+    raise TypeError(f"a body must be bytes, not {type(body).__name__}: encode it first")
 
 
 class Flow:
-    """One partition's lanes: what is submitted next, how much is in flight, and what the SessionActor's answers mean."""
+    """The sender queues of one partition: builds submissions, tracks messages in flight, and handles the responses."""
 
     def __init__(self, partition: int, outbox: Outbox) -> None:
         self.partition = partition
-        self.lanes: dict[tuple[str, str], Lane] = {}  # by (session, sender_id)
+        self.lanes: dict[tuple[str, str], Lane] = {}  # By (session, sender_id).
         self.is_open = False
-        self.epoch = 0  # the highest that was seen
+        self.epoch = 0  # The highest epoch seen.
         self.waiting: deque[Lane] = deque()
         self.in_flight_messages = 0
         self.in_flight_bytes = 0
-        self.jitter = 0.0  # of its retries
-        self.submit_now: Callable[[Lane], bool] = lambda lane: False  # the link's: submits a message that is alone
+        self.jitter = 0.0  # A random factor for retry delays.
+        self.submit_now: Callable[[Lane], bool] = lambda lane: False  # Set by the link; submits a lone message directly.
         self._outbox, self._limits = outbox, outbox.limits
         self.pacer = outbox.new_pacer()
-        self._answers: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, answered at): both grow
+        self._answers: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
         self._watched: list[Lane] = []
 
     def add(self, lane: Lane) -> None:
-        """Take `lane` in. Answers find it by its session and its present sender_id."""
+        """Add a sender queue. Responses are matched to it by its session and current sender_id."""
         lane.flow = self
         self.lanes[(lane.session, lane.sender_id)] = lane
         self.ready(lane)
 
     def remove(self, lane: Lane) -> None:
-        """Ignore answers to the lane's present sender_id from now on."""
+        """Remove a sender queue, so that responses to its current sender_id are ignored."""
         self.lanes.pop((lane.session, lane.sender_id), None)
 
     def ready(self, lane: Lane, *, first: bool = False) -> None:
-        """Queue `lane` if it has something to submit. `first`: before all others, since it submits something again."""
+        """Schedule the queue if it has messages to submit. `first` puts it at the front, for a resubmission."""
         if not lane.queued and lane.saved > lane.sent:
             lane.queued = True
             self.waiting.appendleft(lane) if first else self.waiting.append(lane)
 
     @property
     def busy(self) -> bool:
-        """Whether something is in flight, or held back by a refusal: `retry` has to be called."""
+        """Whether any message is in flight or held after a refusal, so that `retry` must be called."""
         return bool(self._watched)
 
-    # ------------------------------------------------------------------ openings
+    # ------------------------------------------------------------------ connection state
 
     def opened(self, epoch: int) -> bool:
-        """The SessionActor takes submissions in `epoch`. False: that epoch is over, and the partition is elsewhere."""
+        """Handle an OPEN for `epoch`. Return False if the epoch is stale, which means that the partition has moved."""
         self.closed()
         if epoch < self.epoch:
             return False
@@ -739,7 +737,7 @@ class Flow:
         return True
 
     def closed(self) -> None:
-        """The connection is lost, or its SessionActor waits: submit all without an outcome again after the next OPEN."""
+        """Pause after a lost connection or a WAITING message. Unsettled messages are resubmitted after the next OPEN."""
         self.is_open = False
         self.pacer.release()
         watched, self._watched = self._watched, []
@@ -753,7 +751,7 @@ class Flow:
     # ------------------------------------------------------------------ submissions
 
     def take(self, now: float) -> tuple[list[list[Any]], list[list[Any]]] | None:
-        """The next submission: runs for SUBMIT, and numbers for GIVE_UP. None when nothing can be submitted now."""
+        """Return the next runs for SUBMIT and numbers for GIVE_UP, or None if nothing can be submitted now."""
         waiting = self.waiting
         limits = self._limits
         messages_left = limits.in_flight_messages_max - self.in_flight_messages
@@ -770,7 +768,7 @@ class Flow:
             first, upto = lane.sent, lane.saved
             if lane.conflicted or lane.refusals or lane.stopped is not None or lane.held:
                 upto = self._upto_in_trouble(lane, given_up, min(messages_left, run_messages_max), now)
-                if lane.sent != first:  # numbers were given up: the rest of the lane follows in the next submission
+                if lane.sent != first:  # Numbers were given up, so the rest of the queue goes in the next submission.
                     messages_left -= lane.sent - first
                     bytes_left -= (lane.sent - first) * lane.overhead_bytes
                     again.append(lane)
@@ -801,7 +799,7 @@ class Flow:
         return (runs, given_up) if runs or given_up else None
 
     def take_alone(self, lane: Lane, now: float) -> list[Any] | None:
-        """As `take`, for the only message that waits in the whole client: its run, to be packed at once. None: use `take`."""
+        """Return the run for the client's only message, which must be packed immediately, or None to fall back to `take`."""
         if not self.is_open or lane.conflicted or lane.refusals or lane.held or lane.keys or lane.stopped is not None:
             return None
         if not self.pacer.submits_alone(now):
@@ -835,7 +833,7 @@ class Flow:
             self._watched.append(lane)
 
     def _upto_in_trouble(self, lane: Lane, given_up: list[list[Any]], messages_max: int, now: float) -> int:
-        """Up to which index this lane may be submitted; asks for skips if the next numbers were given up."""
+        """Return the index up to which this queue may be submitted, and add its next given-up numbers to `given_up`."""
         if lane.stopped is not None or lane.held:
             return 0
         upto = lane.saved
@@ -853,13 +851,13 @@ class Flow:
         return min(upto, refused - lane.first_n)
 
     def _go_back(self, lane: Lane, n: int) -> None:
-        """Submit `n` and all above it again when the lane has its next turn."""
+        """Rewind the queue, so that `n` and all later numbers are submitted again."""
         messages, size = lane.recall(max(n - lane.first_n, 0))
         self.in_flight_messages -= messages
         self.in_flight_bytes -= size
 
     def retry(self, now: float) -> float | None:
-        """Queue the lanes again that have waited long enough; return when to call again (None: nothing is in flight)."""
+        """Reschedule the queues whose retry delay has passed. Return when to call again, or None if nothing is in flight."""
         if not self.is_open:
             return None
         next_due: float | None = None
@@ -887,16 +885,16 @@ class Flow:
         self._watched = still
         return next_due
 
-    # ------------------------------------------------------------------ answers
+    # ------------------------------------------------------------------ responses
 
     def acked(self, now: float, epoch: int, copies: int, runs: Sequence[list[Any]], machines: int = 1) -> None:
-        """These runs are on `copies` disks on `machines`. The hot path: a loop over runs, and one Ack for each message."""
+        """Settle runs that are stored on `copies` disks on `machines` machines. This is the hot path for acks."""
         if epoch < self.epoch:
             return
         lanes = self.lanes
         outbox = self._outbox
         heads = outbox.heads.recent
-        oldest = inf  # when the first of these runs was submitted
+        oldest = inf  # The earliest submission time of these runs.
         for session, sender_id, first_n, messages, first_seq, duplicate in runs:
             lane = lanes.get((session, sender_id))
             if lane is None:
@@ -905,7 +903,7 @@ class Flow:
             if not is_next or duplicate or lane.early or lane.refusals:
                 before = lane.first_n
                 self._take_outcome(lane, first_n, Outcome(messages, first_seq, duplicate, copies, epoch, None, machines))
-                if lane.first_n != before:  # only an outcome of the lane's first message begins its wait anew
+                if lane.first_n != before:  # Only settling the queue's first message restarts its retry delay.
                     oldest, lane.tried_at = min(oldest, lane.tried_at), now
                 continue
             sender = lane.sender
@@ -937,7 +935,7 @@ class Flow:
             outbox.tell_drainers()
 
     def refused(self, now: float, epoch: int, runs: Iterable[list[Any]]) -> bool:
-        """Nothing of these runs was stored. True: the partition has moved, look up where it is."""
+        """Handle runs that were refused. Return True if the partition has moved and must be looked up."""
         if epoch < self.epoch:
             return False
         moved = False
@@ -947,12 +945,12 @@ class Flow:
             if lane is None or lane.stopped is not None:
                 continue
             if first_n + messages <= lane.first_n or first_n > lane.submitted_n:
-                continue  # it has its outcome already, or was never submitted
+                continue  # The run is already settled, or was never submitted.
             if code == Code.OUT_OF_ORDER:
                 self._out_of_order(lane, first_n, expected_n)
             elif has_moved(code):
                 moved = True
-            elif not is_final(code) or code == Code.CORRUPT:  # a damaged store is repaired: the message waits for that
+            elif not is_final(code) or code == Code.CORRUPT:  # Corruption is transient, since the store gets repaired.
                 self._hold(lane, first_n, now)
             elif code == Code.CONFLICTING_RETRY:
                 lane.conflicted = True
@@ -961,13 +959,13 @@ class Flow:
                 numbers = range(max(first_n, lane.first_n), min(first_n + messages, lane.submitted_n + 1))
                 self.give_up(lane, [n for n in numbers if n not in lane.refusals], error_of(code, text))
             else:
-                self._stop(lane, error_of(code, text))  # its names: none of its messages can ever be stored
+                self._stop(lane, error_of(code, text))  # The names were refused, so no message of the queue can be stored.
         if self._outbox.drainers:
             self._outbox.tell_drainers()
         return moved
 
     def give_up(self, lane: Lane, numbers: Sequence[int], error: TrilogueError) -> None:
-        """Ask the SessionActor to skip these numbers, when their lane has its turn; `error` is for their waiters."""
+        """Schedule a request to skip these numbers. Their waiters will get `error`."""
         if numbers:
             lane.refusals.update(dict.fromkeys(numbers, error))
             if numbers[0] - lane.first_n < lane.sent:
@@ -976,7 +974,7 @@ class Flow:
             self.ready(lane, first=True)
 
     def _out_of_order(self, lane: Lane, first_n: int, expected_n: int) -> None:
-        """Submit again from `expected_n` on. Refusals of what was already under way say the same, and are ignored."""
+        """Resubmit from `expected_n`. Repeated refusals for runs that were already in flight are ignored."""
         if expected_n < lane.first_n:
             text = (
                 f"session {lane.session!r}: the system expects number {expected_n} of sender {lane.sender!r}, "
@@ -989,7 +987,7 @@ class Flow:
             self.ready(lane, first=True)
 
     def _hold(self, lane: Lane, n: int, now: float) -> None:
-        """`n` was refused for now: submit it, and what follows, with the next retry."""
+        """After a transient refusal, hold `n` and all later messages until the next retry."""
         self._go_back(lane, n)
         lane.held = True
         lane.tried_at = now
@@ -998,7 +996,7 @@ class Flow:
             self._watched.append(lane)
 
     def _stop(self, lane: Lane, error: TrilogueError) -> None:
-        """Fail all messages of the lane, and refuse new ones. Those in a file stay there."""
+        """Fail all messages of the queue and refuse new ones. Saved messages stay in the file."""
         self._go_back(lane, lane.first_n)
         lane.stopped = error
         self._outbox.abandon(lane)
@@ -1007,9 +1005,9 @@ class Flow:
     # ------------------------------------------------------------------ outcomes
 
     def _take_outcome(self, lane: Lane, first_n: int, outcome: Outcome) -> None:
-        """Handle an outcome that is not simply the next one: it may be known already, early, a skip, or a failure."""
+        """Handle an outcome off the fast path: a duplicate, an out-of-order outcome, a skip or a failure."""
         if outcome.messages <= 0 or first_n + outcome.messages - 1 > lane.submitted_n:
-            raise ProtocolError(f"an answer for numbers from {first_n} on that were never submitted")
+            raise ProtocolError(f"a response for numbers from {first_n} on that were never submitted")
         if first_n + outcome.messages <= lane.first_n:
             return
         lane.early[first_n] = outcome
@@ -1040,8 +1038,8 @@ class Flow:
         for future in self._pop(lane, messages):
             lane.refusals.pop(n, None)
             if future is not None and not future.done():
-                # True if its key was used before, or if its number was stored without having been submitted from here: then the
-                # outbox was copied or restored. A retry by the client itself is no duplicate.
+                # A message is a duplicate if its key was used before, or if its number was stored without being submitted from
+                # here (a copied or restored outbox). The client's own retries are not duplicates.
                 duplicate = outcome.duplicate == REPEATED_KEY or (bool(outcome.duplicate) and n > lane.retried_n)
                 place = (
                     lane.session,
@@ -1059,7 +1057,7 @@ class Flow:
         self._outbox.heads.note(lane.session, seq - 1)
 
     def _fail(self, lane: Lane, messages: int, error: TrilogueError) -> None:
-        """The next `messages` were not stored, and never will be."""
+        """Fail the next `messages` messages, which are not stored and never will be."""
         n = lane.first_n
         is_news = error is not GIVEN_UP_BEFORE
         for _, flush in lane.flushes or ():
@@ -1073,7 +1071,7 @@ class Flow:
             n += 1
 
     def _pop(self, lane: Lane, messages: int) -> list[Waiter | None]:
-        """Remove the next `messages`, which have their outcome, and update all counts; return their waiters."""
+        """Remove the next `messages` settled messages, update all counters, and return their waiters."""
         sent, sent_bytes = lane.sent, lane.sent_bytes
         futures, size = lane.pop(messages)
         self.in_flight_messages -= sent - lane.sent
@@ -1086,7 +1084,7 @@ class Flow:
         return futures
 
     def _end_conflict(self, lane: Lane) -> None:
-        """After a conflict, when all that was submitted has its outcome: go on under a new outbox id."""
+        """Switch to a new outbox id after a conflict, once all submitted messages are settled."""
         if lane.conflicted and lane.first_n > lane.submitted_n and lane.stopped is None:
             self._outbox.rename(lane)
 
@@ -1095,24 +1093,24 @@ class Flow:
 
 
 def check_deadline(deadline_s: float) -> None:
-    """Raise `InvalidRange` unless it is a positive, finite number of seconds."""
+    """Raise `InvalidRange` unless the deadline is a positive, finite number of seconds."""
     if not isinstance(deadline_s, int | float) or not isfinite(deadline_s) or deadline_s <= 0:
-        raise InvalidRange(f"deadline_s={deadline_s!r}: give seconds above 0, or None to wait for ever")
+        raise InvalidRange(f"deadline_s={deadline_s!r}: pass a positive number of seconds, or None to wait forever")
 
 
 class GivingUp:
-    """The giving up of one message: at its deadline, or by `cancel`."""
+    """Tracks one message that is given up at its deadline or by `cancel`."""
 
     __slots__ = ("is_durable", "lane", "place", "waiter", "was_submitted", "why")
 
     def __init__(self, lane: Lane, place: int, waiter: Waiter, why: str) -> None:
         self.lane, self.place, self.waiter, self.why = lane, place, waiter, why
-        self.is_durable = False  # the next process knows of it, too
-        self.was_submitted: bool | None = None  # before it was given up; None: it is not given up yet
+        self.is_durable = False  # True once the outbox file records that it was given up.
+        self.was_submitted: bool | None = None  # Whether it was submitted before being given up; None until then.
 
     @property
     def n(self) -> int:
-        """The message's present number."""
+        """The message's current number, which renumbering can change."""
         return self.place - self.lane.shift
 
     @property
@@ -1122,23 +1120,23 @@ class GivingUp:
         if not lane.first_n <= n < lane.next_n:
             return True
         if lane.futures[n - lane.first_n] is not self.waiter:
-            return True  # it was refused before it was saved, and another message has its number
+            return True  # It was refused before it was saved, and its number was reused.
         return any(first <= n < first + early.messages for first, early in lane.early.items())
 
     def tell(self, may_be_stored: bool) -> None:
-        """Fail the message's waiter, unless it has its outcome."""
+        """Fail the message's waiter with `GivenUp`, unless it is already done."""
         if not self.waiter.done():
             self.waiter.set_exception(self.error(may_be_stored))
 
     def error(self, may_be_stored: bool) -> GivenUp:
-        """The error for the message's waiter."""
+        """Return the `GivenUp` error for the message's waiter."""
         known = "it may have been stored, once: read the session" if may_be_stored else "it is not stored, and never will be"
         text = f"a message of {self.lane.sender!r} in session {self.lane.session!r} {self.why}, and was given up: {known}"
         return GivenUp(text, may_be_stored)
 
 
 class Deadlines:
-    """The messages of one client that have a deadline. A deadline ends with its process: the next one sends what is left."""
+    """Tracks the message deadlines of one client. They are not persisted, so the next process sends what remains."""
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
@@ -1148,7 +1146,7 @@ class Deadlines:
         self._prune_at = DEADLINES_PRUNED_FROM
 
     def watch(self, lane: Lane, waiter: Waiter, due: float, deadline_s: float) -> None:
-        """Give up the newest message of `lane` at `due`."""
+        """Give up the queue's newest message at time `due`."""
         given = GivingUp(lane, lane.next_n - 1 + lane.shift, waiter, f"had no answer within {deadline_s:g} s")
         heappush(self._due, (due, next(self._order), given))
         if len(self._due) > self._prune_at:
@@ -1157,9 +1155,9 @@ class Deadlines:
             self._prune_at = max(DEADLINES_PRUNED_FROM, 2 * len(self._due))
 
     def cancel(self, waiter: Waiter) -> bool:
-        """Give up the message of `waiter`. True if it was never submitted; False: it is too late.
+        """Give up the message of `waiter`. Return True if it was never submitted, and False if it is too late.
 
-        Looks through all messages: that takes some milliseconds for a full outbox.
+        This scans all messages, which takes a few milliseconds for a full outbox.
         """
         for lane in self._outbox.lanes.values():
             if lane.next_n - 1 <= lane.submitted_n:
@@ -1172,7 +1170,7 @@ class Deadlines:
         return False
 
     def expire(self, now: float) -> float | None:
-        """Give up what is due; return when to call again (None: nothing is due any more)."""
+        """Give up the expired messages. Return when to call again, or None if no deadline remains."""
         while self._due and self._due[0][0] <= now:
             due, _, given = heappop(self._due)
             if given.has_outcome or given.lane.stopped is not None:
@@ -1198,6 +1196,6 @@ class Deadlines:
         def saved(failure: TrilogueError | None) -> None:
             given.is_durable = True
             if failure is not None or not given.was_submitted:
-                given.tell(may_be_stored=failure is not None)  # its disk failed: the next process may send it
+                given.tell(may_be_stored=failure is not None)  # After a disk failure, the next process may still send it.
 
         self._outbox.give_up(lane, n, saved)

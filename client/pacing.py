@@ -37,7 +37,7 @@ class Pacer:
     ) -> None:
         self._send_linger_s, self._post_linger_s = send_linger_s, post_linger_s
         self._submit_at, self._poll = submit_at, poll
-        self._submitted_at = -inf  # of the submission that new messages wait for
+        self._submitted_at = -inf  # Time of the submission that new messages are waiting behind.
         self._has_several_callers = self._is_polled = self.has_grown = self.is_awaited = False
 
     def delays(self, now: float) -> bool:
@@ -50,7 +50,7 @@ class Pacer:
         return True
 
     def submitted(self, now: float) -> None:
-        """Everything that was waiting has been submitted."""
+        """Record that all waiting messages have been submitted."""
         if self._post_linger_s:
             self._submitted_at, self.is_awaited = now, False
 
@@ -63,7 +63,7 @@ class Pacer:
         return True
 
     def responded(self, runs: int, *, has_waiting: bool) -> None:
-        """The SessionActor has acked `runs` runs, and their callers were woken."""
+        """Record that the SessionActor has acked `runs` runs, and that their callers were woken."""
         self._has_several_callers = runs > 1
         if not has_waiting:
             self._submitted_at = -inf
@@ -72,7 +72,7 @@ class Pacer:
             self._poll(self)
 
     def is_ready(self) -> bool:
-        """An iteration of the event loop has passed since the response or the last call. Return whether to submit now."""
+        """Return whether to submit now. Call this once per event loop iteration after a response."""
         if self.has_grown:
             self.has_grown = False
             return False
@@ -80,5 +80,5 @@ class Pacer:
         return True
 
     def release(self) -> None:
-        """End the delay: the submission will not be acked."""
+        """End the delay, because the submission will not be acked."""
         self._submitted_at = -inf

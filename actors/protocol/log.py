@@ -1,23 +1,22 @@
-"""The writer of a partition's log: sends each frame to all members, commits in order, changes the members.
+"""The writer of a partition's log: sends each frame to all replicas, commits frames in order, and changes the ensemble.
 
-Pure. A `LogWriter` lives for one epoch, and begins where ``takeover`` ends. A store is named by its key (UUID and incarnation).
-Rules:
+Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stores are identified by key. Rules:
 
-1. A frame is committed when every member has confirmed (this epoch, its index, its CRC). Commits are in order. From the sending
-   of a compare-and-set until its outcome, all old and new members must have confirmed it (BookKeeper #1591).
-2. A frame's bytes never change, and a frame is never withdrawn: a member that comes back gets it again.
+1. A frame is committed when every replica has confirmed (this epoch, its index, its CRC). Commits happen in order. While a
+   compare-and-set is in flight, both the old and the new replicas must confirm (BookKeeper #1591).
+2. A frame's bytes never change and a frame is never withdrawn: a replica that reconnects is sent the same frame again.
 3. At most `frames_in_flight_max` frames are uncommitted.
-4. A store becomes a member in steps (``ensemble`` says which store). It joins, and gets every new frame. When it holds all that
-   an earlier epoch may have committed (`open_at`), commits wait for it, too. When it holds all that is committed, the new
-   members are declared by compare-and-set. So it has all frames from its join on, and a takeover can rely on it alone.
-5. A writer that hears of a newer one ends, and never resumes (one process, one epoch).
-6. Frames that were taken over are committed only together with a first, empty frame of this epoch (`open_at`), and nothing new
-   is accepted before. So the highest (epoch, index) shows what was committed, also where no store is certain. Otherwise a frame
-   that had been replaced by an older one could come back (`tests/model`).
-7. When nothing is waiting, one empty frame tells the stores what is committed (`committed_upto`), and so what they may serve.
+4. A store becomes a replica in steps (``ensemble`` chooses the store). It joins and receives every new frame. Once it holds all
+   that an earlier epoch may have committed (`open_at`), commits wait for it too. Once it holds all committed frames, a
+   compare-and-set declares the new ensemble. It thus has every frame since its join, and a takeover can rely on it alone.
+5. A writer that learns of a newer writer stops and never resumes (one process, one epoch).
+6. Inherited frames are committed only together with a first, empty frame of this epoch (`open_at`), and nothing new is accepted
+   until then. The highest (epoch, index) therefore shows what was committed, even if no store is certain. Otherwise a frame
+   that an older frame had superseded could reappear (`tests/model`).
+7. When the log is idle, one empty frame notifies the stores of the last commit (`committed_upto`), so that they can serve it.
 
-What happens to every frame has a method of its own, `propose` and `stored`, with plain arguments and answers: with events and
-effects, as `handle` has them, a frame takes 6.6 µs here instead of 3.0.
+The per-frame steps `propose` and `stored` are separate methods with plain arguments and results. Going through the events and
+effects of `handle` would cost 6.6 µs per frame instead of 3.0.
 """
 
 from __future__ import annotations
@@ -58,11 +57,11 @@ from trilogue.actors.protocol.vocabulary import Code, FenceAnswer
 
 _new = tuple.__new__
 UNKNOWN = -1
-"""The last frame of a member that was not fenced in this epoch yet."""
+"""The last confirmed frame of a replica that has not been fenced in this epoch yet."""
 
 
 class LogWriter:
-    """One epoch of one partition's log."""
+    """Writes one partition's log during one epoch."""
 
     def __init__(
         self,
@@ -78,38 +77,38 @@ class LogWriter:
         limits: Limits,
         silent: Iterable[tuple[str, int]] = (),
     ) -> None:
-        """`record` is in the register with `version`, and names this writer. `tail` follows the frame `committed`, which has
-        the CRC `committed_crc`. `silent`: the keys of connected members that have not answered the takeover, and since when.
-        """
+        """`record` is stored in the register at `version` and names this writer. `tail` follows the frame `committed`, whose
+        CRC is `committed_crc`. `silent` lists (key, since when in ms) for connected replicas that did not respond to the
+        takeover."""
         self.epoch = record.epoch
         self.record = record
         self.version = version
         self.committed = committed
         self.last_index = tail[-1].frame_index if tail else committed
         self.open_at = self.last_index
-        self.has_room = len(tail) < limits.frames_in_flight_max  # whether another frame may be proposed now
-        self.connected: tuple[str, ...] = ()  # the stores that get frames: fenced members, and stores that have joined
-        self.changing = False  # whether a change of members waits for answers of stores
+        self.has_room = len(tail) < limits.frames_in_flight_max  # True if another frame may be proposed now.
+        self.connected: tuple[str, ...] = ()  # the stores that receive frames: fenced replicas and joined stores
+        self.changing = False  # True while an ensemble change waits for responses from stores.
         self._log_id, self._partition, self._limits, self._wish = log_id, partition, limits, wish
         self._last_crc = tail[-1].crc if tail else committed_crc
         self._committed_crc = committed_crc
-        self._told_upto = UNKNOWN  # the `committed_upto` of the last frame; UNKNOWN: each epoch sends at least one
+        self._told_upto = UNKNOWN  # the last `committed_upto` sent; starting at UNKNOWN makes each epoch send a frame
         self._frames: deque[Frame] = deque(tail)
-        self._votes = {member.key: UNKNOWN for member in self.members}  # the last confirmed frame of each store a commit needs
-        self._joining: dict[str, int] = {}  # the same of stores that have joined, and for which no commit waits yet
+        self._votes = {member.key: UNKNOWN for member in self.members}  # the last confirmed frame of each store in the quorum
+        self._joining: dict[str, int] = {}  # the last confirmed frame of joined stores that commits do not wait for yet
         self._up: dict[str, Member] = {}  # connected stores
-        self._machines: dict[str, str] = {}  # where they are
+        self._machines: dict[str, str] = {}  # the machine of each connected store
         self._up_since_ms: dict[str, int] = {}
-        self._bases: dict[str, int] = {}  # from which frame on each fenced store has all
+        self._bases: dict[str, int] = {}  # the first frame of each fenced store's chain
         self._change: Change | None = None
         self._merge: PartitionRecord | None = None
-        self._filling = ""  # the member to which older frames are copied
+        self._filling = ""  # the replica that is being backfilled
         self._fills = self._joins = 0
-        self._bad: dict[str, str] = {}  # stores that cannot be members now, and why
+        self._bad: dict[str, str] = {}  # {store that currently cannot be a replica: reason}
         self._pace = Pace(limits.member_lag_ms, limits.member_grace_ms, silent)
         self._met: set[str] = set()  # stores that this writer has fenced, joined or lost
         self._now_ms = 0
-        self._progress: tuple[int, int] = (committed, 0)  # the last committed frame, and since when another one is waited for
+        self._progress: tuple[int, int] = (committed, 0)  # (last committed frame, since when the next commit is awaited)
         if tail:
             self.has_room = True
             self.propose(pack_records([]), 0)
@@ -117,55 +116,55 @@ class LogWriter:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The present members."""
+        """The current replicas."""
         return self.record.ranges[-1].members
 
     @property
     def copies(self) -> int:
-        """On how many stores each committed frame is, at least. Older frames count, too: a retry may be about one."""
+        """The minimum number of copies of any committed frame. Older ranges count too, because a retry may refer to them."""
         return min([len(one.members) for one in self.record.ranges])
 
     @property
     def machines(self) -> int:
-        """On how many machines the members are, as far as that is known."""
+        """The number of distinct machines that the replicas are on, as far as is known."""
         return len({self._machines.get(member.key, member.key) for member in self.members})
 
     @property
     def missing(self) -> list[str]:
-        """The names of members that are not connected, or not fenced yet."""
+        """The names of the replicas that are disconnected or not fenced yet."""
         return [member.name for member in self.members if member.key not in self.connected]
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether all frames are committed, and all members are connected and complete. Then `Tick` may come more rarely."""
+        """True if all frames are committed and all replicas are connected and complete, so that `Tick` may be less frequent."""
         is_settled = self._change is None and self._merge is None and not self._filling
         return self.last_index == self.committed and is_settled and not self.missing
 
     @property
     def holding_up(self) -> list[str]:
-        """The names of connected members that have held up a frame for `member_lag_ms`."""
+        """The names of the replicas that have blocked a commit for at least `member_lag_ms`."""
         if self._now_ms - self._progress[1] < self._limits.member_lag_ms:
             return []
         return [member.name for member in self.members if self._votes.get(member.key, UNKNOWN) <= self.committed]
 
     @property
     def whole(self) -> list[str]:
-        """The keys of fenced members that hold the whole log."""
+        """The keys of the fenced replicas that hold the whole log."""
         return [m.key for m in self.members if m.key in self.connected and self._bases.get(m.key) == 1]
 
     @property
     def troubles(self) -> dict[str, str]:
-        """What is wrong with connected stores, by key."""
+        """{store key: description} for connected stores that are slow or unusable."""
         return {**dict.fromkeys(self._pace.slow, "it is slower than the others"), **self._bad}
 
     @property
     def spares(self) -> list[str]:
-        """The names of the stores that could become members."""
+        """The names of the stores that could become replicas."""
         inside = {member.key for member in self.members}
         return [member.name for key, member in self._up.items() if key not in inside and key not in self._bad]
 
     def handle(self, event: object) -> list[Effect]:
-        """Decide on one event."""
+        """Process one event and return the resulting effects."""
         match event:
             case Stored():
                 upto = self.stored(*event)
@@ -187,7 +186,7 @@ class LogWriter:
                 return self._on_settled(event)
             case Filled(number, store, base):
                 if store != self._filling or number != self._fills:
-                    return []  # the answer to an older order: the store was lost since, and may hold less now
+                    return []  # This backfill is obsolete: the store has disconnected since, and may hold less now.
                 self._bases[store] = base
                 self._filling = ""
                 return self._consider()
@@ -198,12 +197,12 @@ class LogWriter:
             case Tick(now_ms):
                 return self._on_tick(now_ms)
             case _:
-                return []  # meant for an earlier stage
+                return []  # The event is meant for an earlier stage.
 
     # ------------------------------------------------------------------ frames
 
     def propose(self, payload: bytes, count: int) -> bytes:
-        """Make `payload`, with `count` records, the next frame. The caller sends it to all that are `connected`."""
+        """Return the next frame, built from `payload` with `count` records. The caller sends it to all `connected` stores."""
         if not self.has_room:
             violated("a frame was proposed beyond the window")
         index = self.last_index + 1
@@ -227,9 +226,9 @@ class LogWriter:
         return frame
 
     def stored(self, store: str, epoch: int, upto: int, crc: int) -> int:
-        """A store has confirmed all frames up to `upto`. Returns the last committed frame, or 0 if no more are committed now.
+        """Record that a store has confirmed all frames up to `upto`. Return the last committed frame, or 0 if it is unchanged.
 
-        While `changing`, call `go_on` afterwards.
+        While `changing` is true, call `go_on` afterwards.
         """
         votes = self._votes
         held = votes.get(store)
@@ -269,13 +268,13 @@ class LogWriter:
         if self.last_index != self.committed or self.committed == self._told_upto:
             return []
         effect = SendFrames(self.connected, [self.propose(pack_records([]), 0)])
-        self._told_upto = self.last_index  # the empty frame itself needs no further one
+        self._told_upto = self.last_index  # The empty frame does not need an announcement of its own.
         return [effect]
 
-    # ------------------------------------------------------------------ stores come and go
+    # ------------------------------------------------------------------ store connections
 
     def note_lost(self, stores: Iterable[str]) -> None:
-        """This process has lost a connection to each of these stores, so none of them is merely still starting."""
+        """Record that these stores were connected and then lost, so they get no grace period for starting up."""
         self._met.update(stores)
 
     def _on_up(self, member: Member, machine: str) -> list[Effect]:
@@ -302,7 +301,7 @@ class LogWriter:
             self._filling = ""
 
     def _on_fenced(self, store: str, answer: FenceAnswer) -> list[Effect]:
-        """A member has said what it holds: send it what it lacks."""
+        """Handle a replica's response to the fence by sending it the frames that it lacks."""
         if store not in self._votes or store not in self._up:
             return []
         held = {entry.frame_index: entry.crc for entry in answer.tail}
@@ -317,7 +316,7 @@ class LogWriter:
         return [*self._send_from(store, match), *self._commit_if_all(), *self._consider()]
 
     def _matching(self, match: int, held: dict[int, int]) -> int:
-        """The last frame that a store has in common with this log; up to `match` they are equal."""
+        """Return the last frame that a store has in common with this log, given that they agree up to `match`."""
         for frame in self._frames:
             if frame.frame_index > match:
                 if held.get(frame.frame_index) != frame.crc:
@@ -326,7 +325,7 @@ class LogWriter:
         return match
 
     def _send_from(self, store: str, match: int) -> list[Effect]:
-        """Send the store the frames after `match`, and each new one from now on."""
+        """Send the store the frames after `match`, and add it to the recipients of new frames."""
         self.connected = (*(key for key in self.connected if key != store), store)
         rest = [frame.data for frame in self._frames if frame.frame_index > match]
         return [SendFrames((store,), rest)] if rest else []
@@ -345,7 +344,7 @@ class LogWriter:
     # ------------------------------------------------------------------ changes of the ensemble
 
     def _consider(self) -> list[Effect]:
-        """Begin the next change of the members, if one is needed. There is one at a time."""
+        """Start the next ensemble change if one is needed. Only one change runs at a time."""
         if self._change is not None or self._merge is not None:
             return []
         failed = {member.key for member in self.members if self._is_gone(member)} | self._bad.keys()
@@ -369,7 +368,7 @@ class LogWriter:
         return asks or self.go_on()
 
     def _is_gone(self, member: Member) -> bool:
-        """A member that was connected to this writer is gone when its connection is. Any other one may still be starting."""
+        """Return whether a replica is lost. A replica that has never connected gets a grace period, as it may be starting."""
         if member.key in self._up:
             return False
         return member.key in self._met or is_replaced(member, self._up) or self._now_ms >= self._limits.member_grace_ms
@@ -386,7 +385,7 @@ class LogWriter:
         return [*self._send_from(store, match), *self.go_on()]
 
     def go_on(self) -> list[Effect]:
-        """Do the next step of a change, if the stores that joined have enough frames for it (rule 4)."""
+        """Advance the ensemble change if the joined stores have caught up far enough (rule 4)."""
         change = self._change
         if change is None or change.record is not None:
             return []
@@ -394,9 +393,9 @@ class LogWriter:
         if any(key not in votes for key in change.fresh):
             if any(joining.get(key, UNKNOWN) < self.open_at for key in change.fresh):
                 if self.last_index - change.first >= self._limits.join_frames_max:
-                    self._drop_change()  # the store cannot keep up: too many frames would have to be kept for it
+                    self._drop_change()  # The store cannot keep up, so too many frames would have to be kept for it.
                 return []
-            for key in change.fresh:  # commits wait for them from now on, or they would never catch up
+            for key in change.fresh:  # Commits wait for the new stores from now on, or they would never catch up.
                 votes[key] = joining.pop(key)
         if any(votes[key] < self.committed for key in change.fresh):
             return []
@@ -432,7 +431,7 @@ class LogWriter:
         return [*self._commit_if_all(), *self._consider()]
 
     def _fill_or_merge(self) -> list[Effect]:
-        """Copy older frames to members that lack them, one member at a time. When all have them, merge the last two ranges."""
+        """Backfill older frames to one replica at a time. When all replicas have them, merge the last two ranges."""
         ranges = self.record.ranges
         if len(ranges) < 2 or self._filling or self.committed < self.open_at:
             return []
@@ -443,7 +442,7 @@ class LogWriter:
             base = self._bases.get(key, ranges[-1].first)
             if base > older.first:
                 holders, exact = {m.store for m in older.members}, {m.key for m in older.members}
-                # A source that lost its end may lack some frames, or hold superseded ones: the filled store checks the CRCs.
+                # A source that lost its tail may lack frames or hold superseded ones, so the receiver checks the CRCs.
                 sources = tuple(
                     sorted((k for k, m in self._up.items() if m.store in holders and k != key), key=lambda k: k not in exact)
                 )

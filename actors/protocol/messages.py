@@ -1,26 +1,23 @@
-"""Messages and acks, as users see them, and the records in a frame's payload.
+"""The user-facing `Message` and `Ack` types, and the records in a frame's payload.
 
-A payload is a msgpack array of records; a record is an array whose first item is its kind. Message k of a run has the numbers
-n = first_n + k and seq = first_seq + k. Kinds:
+A payload is a msgpack array of records, and a record is an array whose first item is its kind. Message k of a run has the
+numbers n = first_n + k and seq = first_seq + k. The kinds are:
 
     RUN   [1, session, sender_id, first_n, first_seq, stored_at_us, [sent_at_us …], [body …]]
-    SKIP  [2, session, sender_id, n, stored_at_us]      a number that was given up: it takes its n and no seq
-    ALIAS [3, session, sender_id, n, seq, stored_at_us, digest]   a number whose message repeats the key of the one at `seq`: it
-                                                        takes its n and no seq of its own
-    KEYED [6, …, [key or None …]]                       a RUN, and the idempotency key of each of its messages
-    TRIM  [5, session, before, stored_at_us]            the session's messages below the seq `before` are gone from here on
-    FLOOR [4, upto, stored_at_us]                       all messages of the partition in frames up to `upto` are gone
-    LEAPS [8, [[from_us, to_us] …], stored_at_us]       no time passed between these log times (``log_clock``): the
-                                                        log's leaps from here on
-    GONE  [7, session, sender_id, first_n, first_seq, stored_at_us, count, [[k, key, digest] …]]   what a store keeps of a run
-                                                        that is gone, with the keys that still count: only in compacted frames
-                                                        (``compaction``)
-    REVISED [9, session, Properties, stored_at_us]      the session's properties from here on (``relays``)
-    EDIT  [10, session, seq, revision, stored_at_us, body or None]   that message has this body from here on; None: it is
-                                                        erased, for good
+    SKIP  [2, session, sender_id, n, stored_at_us]      an abandoned number, which consumes its n but no seq
+    ALIAS [3, session, sender_id, n, seq, stored_at_us, digest]   a number whose message repeats the key of the message at
+                                                        `seq`; it consumes its n but no new seq
+    KEYED [6, …, [key or None …]]                       a RUN, plus the idempotency key of each message
+    TRIM  [5, session, before, stored_at_us]            removes the session's messages below the seq `before`
+    FLOOR [4, upto, stored_at_us]                       a low watermark: removes all messages in frames up to `upto`
+    LEAPS [8, [[from_us, to_us] …], stored_at_us]       the log's current list of clock jumps (``log_clock``)
+    GONE  [7, session, sender_id, first_n, first_seq, stored_at_us, count, [[k, key, digest] …]]   what remains of a trimmed
+                                                        run, with its unexpired keys; only in compacted frames (``compaction``)
+    REVISED [9, session, Properties, stored_at_us]      the session's new properties (``relays``)
+    EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
 
-Readers get a KEYED as a RUN, without the keys, and an edited message as a run of its own, of the kind REPLACED or ERASED. In
-a compacted frame, a text stands for a body that was taken out: its digest in hex if its key still counts, otherwise "".
+Readers receive a KEYED as a RUN without the keys, and an edited message as a separate run of kind REPLACED or ERASED. In a
+compacted frame, a string replaces each removed body: its hex digest if its key is unexpired, and otherwise "".
 """
 
 from __future__ import annotations
@@ -47,13 +44,13 @@ EDIT = 10
 REPLACED = 11
 ERASED = 12
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased"}
-"""The kinds of runs that readers get, and `Message.edit` for each."""
+"""Maps each kind of run that readers receive to its value of `Message.edit`."""
 
 
 class Message(NamedTuple):
-    """One message of a session. The order is `seq`; the times are only for show.
+    """One message of a session. `seq` defines the order; the timestamps are informational only.
 
-    `edit` is "replaced" if `body` is not the first one, "erased" if it is gone (and empty), and otherwise "".
+    `edit` is `"replaced"` if the original body was replaced, `"erased"` if it was erased (`body` is empty), and otherwise `""`.
 
     The tuple has these nine fields in every release, so unpacking it is safe. Later additions are attributes outside the tuple.
     """
@@ -70,16 +67,16 @@ class Message(NamedTuple):
 
     @property
     def unique_key(self) -> str:
-        """`session_seq`: unique in the whole system, for ever."""
+        """The string `{session}_{seq}`, which is permanently unique across the system."""
         return f"{self.session}_{self.seq}"
 
 
 class Ack(NamedTuple):
-    """Says that a message is stored: its number in the session, and on how many disks and machines it is (G1).
+    """Confirms that a message is stored, with its `seq` in the session and the number of disks and machines that hold it (G1).
 
-    `duplicate` is true if the program had sent the message before: then it was not stored again, and `seq` is the first one's.
-    This is found by its idempotency key, or by its number if an outbox file was copied or restored. Retries that the client
-    makes by itself do not count.
+    `duplicate` is true if the program had already sent the message. It is then not stored again, and `seq` is the original's.
+    Duplicates are detected by idempotency key, or by number if an outbox file was copied or restored. The client's automatic
+    retries do not count as duplicates.
 
     The tuple has these nine fields in every release, so unpacking it is safe. Later additions are attributes outside the tuple.
     """
@@ -109,7 +106,7 @@ class Run(NamedTuple):
 
 
 class Skip(NamedTuple):
-    """A number without a message: it was given up, and the sender's next message follows it."""
+    """Records an abandoned number that has no message, so that the sender's next message can follow it."""
 
     kind: int
     session: str
@@ -119,7 +116,7 @@ class Skip(NamedTuple):
 
 
 class Alias(NamedTuple):
-    """A number whose message repeats an idempotency key: its answer is the seq of the message that had it first."""
+    """Records a number whose message repeats an idempotency key. It is acked with the `seq` of the original message."""
 
     kind: int
     session: str
@@ -127,11 +124,11 @@ class Alias(NamedTuple):
     n: int
     seq: int
     stored_at_us: int
-    digest: bytes  # of its body (``keys``)
+    digest: bytes  # of the message body (``keys``)
 
 
 class Trim(NamedTuple):
-    """From this record on, the messages of the session below the seq `before` are gone."""
+    """Removes the session's messages below the seq `before`."""
 
     kind: int
     session: str
@@ -140,7 +137,7 @@ class Trim(NamedTuple):
 
 
 class Floor(NamedTuple):
-    """From this record on, all messages in frames up to `upto` are gone, whatever their session."""
+    """A low watermark that removes the messages of all sessions in the frames up to `upto`."""
 
     kind: int
     upto: int
@@ -148,7 +145,7 @@ class Floor(NamedTuple):
 
 
 class Leaps(NamedTuple):
-    """From this record on, the log has these leaps, the earliest first (``log_clock``)."""
+    """Sets the log's list of clock jumps, earliest first (``log_clock``)."""
 
     kind: int
     leaps: Sequence[Sequence[int]]
@@ -156,7 +153,7 @@ class Leaps(NamedTuple):
 
 
 class Gone(NamedTuple):
-    """A run whose bodies a store has removed. Its numbers are kept, to answer retries (G5)."""
+    """A run whose bodies a store has removed. Its numbers are kept so that retries can be recognized (G5)."""
 
     kind: int
     session: str
@@ -165,24 +162,24 @@ class Gone(NamedTuple):
     first_seq: int
     stored_at_us: int
     messages: int
-    keyed: list[list[Any]]  # [k, key, digest of the body] for each message k whose key still counts
+    keyed: list[list[Any]]  # [k, key, body digest] for each message k whose key has not expired
 
 
 class Properties(NamedTuple):
-    """A session's properties."""
+    """The metadata of a session that mutations can change."""
 
     content_type: str = ""
     closed: bool = False
-    after: int = 0  # its last seq when it was last deleted
-    life: int = 0  # how often it was deleted
-    revision: int = 0  # each edit raises it, and so does each change of the other fields
+    after: int = 0  # the session's last seq at its latest deletion
+    life: int = 0  # the number of times that the session was deleted
+    revision: int = 0  # incremented by each edit and by each change of the other fields
 
 
 NO_PROPERTIES = Properties()
 
 
 class Revised(NamedTuple):
-    """From this record on, the session has these properties."""
+    """Sets the session's properties."""
 
     kind: int
     session: str
@@ -191,7 +188,7 @@ class Revised(NamedTuple):
 
 
 class Edit(NamedTuple):
-    """From this `revision` of its session on, the message `seq` has this body. None: it is erased."""
+    """Sets the body of the message `seq` as of this session `revision`. A body of None erases the message."""
 
     kind: int
     session: str
@@ -202,10 +199,10 @@ class Edit(NamedTuple):
 
 
 Numbered = Run | Skip | Alias | Gone
-"""Records that take numbers."""
+"""Records that consume sender numbers."""
 
 Unnumbered = Trim | Floor | Leaps | Revised | Edit
-"""Records that take none."""
+"""Records that consume no sender numbers."""
 
 Record = Numbered | Unnumbered
 
@@ -225,16 +222,16 @@ _KEY_TYPES = {str, type(None)}
 _new = tuple.__new__
 
 pack_records: Callable[[list[Any]], bytes] = msgpack.Packer(use_bin_type=True, autoreset=True).pack
-"""The payload of a frame. Records are tuples (or plain sequences) of the shapes above."""
+"""Encodes records as a frame payload. Each record is a tuple or other sequence in one of the shapes above."""
 
 
 def unpack_records(payload: bytes | memoryview) -> list[Record]:
-    """The records of a payload. Raises `ProtocolError` if the bytes are not what `pack_records` makes."""
+    """Decode the records of a payload. Raises `ProtocolError` if the bytes are not valid output of `pack_records`."""
     return [unpack_record(item) for item in unpack_items(payload)]
 
 
 def unpack_items(payload: bytes | memoryview) -> list[Any]:
-    """The records of a payload as arrays, not checked yet: for `unpack_record` and `keys_of`."""
+    """Decode a payload into unvalidated arrays, for use with `unpack_record` and `keys_of`."""
     try:
         raw = msgpack.unpackb(payload, use_list=True, raw=False, strict_map_key=True)
     except (ValueError, msgpack.exceptions.UnpackException) as error:
@@ -245,8 +242,8 @@ def unpack_items(payload: bytes | memoryview) -> list[Any]:
 
 
 def unpack_record(item: Any) -> Record:
-    """A record out of its array; raises `ProtocolError` for an unknown shape."""
-    # No `match`: in Python 3.11 each `int(…)` or `str(…)` of a pattern costs 0.6 µs, and an index reads millions.
+    """Convert an array to a record. Raises `ProtocolError` for an unknown shape."""
+    # This avoids `match`: in Python 3.11 each class pattern such as `int(…)` costs 0.6 µs, and an index reads millions.
     if type(item) is list and item:
         types = [*map(type, item)]
         if types == _RUN_TYPES and item[0] in EDITS:
@@ -280,24 +277,24 @@ def _is_leap(item: Any) -> bool:
 
 
 def keys_of(item: list[Any]) -> list[str | None]:
-    """The keys in a record's array, which `unpack_record` has checked; empty if it has none."""
+    """Return the keys in a record's array, or an empty list if it has none. `unpack_record` must have validated the array."""
     return item[8] if item[0] == KEYED else []
 
 
 def messages_of(run: Run) -> list[Message]:
-    """The run's messages, one by one, for readers."""
+    """Expand a run into individual messages for readers."""
     kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
     if len(sent_at_us) != len(bodies):
-        raise ValueError("a run has another number of times than of bodies")
-    # Without a loop in Python: a reader that is far behind takes hundreds of thousands a second.
+        raise ValueError("a run has different numbers of timestamps and bodies")
+    # This avoids a Python-level loop, because a reader that is catching up decodes hundreds of thousands per second.
     same = repeat(session), count(first_seq), repeat(sender_of(sender_id)), repeat(sender_id), count(first_n)
     return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
 
 
 def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
-    """The messages in a page's runs, which are unchecked arrays, and whether each run follows the one before.
+    """Return the messages in a page of unvalidated run arrays, and whether the runs are contiguous.
 
-    Raises `ValueError` or `TypeError` if they are not runs of this session.
+    Raises `ValueError` or `TypeError` if the arrays are not runs of this session.
     """
     messages: list[Message] = []
     next_seq, dense = 0, True
@@ -314,14 +311,14 @@ def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
         if size > 1:
             messages += messages_of(item)
             continue
-        if sender_id != known_id or sender is None:  # most runs of a chat have one message, and few senders
+        if sender_id != known_id or sender is None:  # In a chat, most runs have one message and there are few senders.
             known_id, sender = sender_id, sender_of(sender_id)
         messages.append(_new(Message, (session, seq, sender, sender_id, n, bodies[0], sent_at_us[0], stored_at_us, edit)))
     return messages, dense
 
 
 def part_of(run: Run, first_seq: int, count: int) -> Run:
-    """The `count` messages of `run` from `first_seq` on, which must all be in it."""
+    """Return the sub-run of `count` messages that starts at `first_seq`. All of them must be in `run`."""
     skip = first_seq - run.first_seq
     if skip == 0 and count == len(run.bodies):
         return run
@@ -334,7 +331,7 @@ def part_of(run: Run, first_seq: int, count: int) -> Run:
 
 
 def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
-    """The run as readers get it, if these messages of it, by seq, have other bodies now."""
+    """Apply the edits `bodies` ({seq: new body}) to a run, and return the resulting runs as readers receive them."""
     runs, at, end = list[Run](), run.first_seq, run.first_seq + len(run.bodies)
     for seq, body in sorted(bodies.items()):
         if at < seq:

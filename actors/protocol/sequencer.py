@@ -1,28 +1,27 @@
-"""Gives messages their seqs, finds retries, and makes the acks, for all sessions of one partition.
+"""Assigns seqs to messages, detects retries and produces acks, for all sessions of one partition.
 
-Pure. For each session it has the last seq, and each sender's last number, `last_n`; ``session_states`` decides which of them
-are in memory. Rules, in the order in which they are applied:
+Pure. It tracks each session's last seq and each sender's last number, `last_n`; ``session_states`` decides which of these stay
+in memory. Rules, in the order in which they are applied:
 
-0. If a session's or a sender's numbers are not in memory, a store is asked for them (`LookUp`). The submission waits for the
-   answer, and so does all that comes later for this session. If no store answers, it is refused for now: nothing was numbered.
-1. A run that starts at or below `last_n` is a retry. This is checked before all other reasons to refuse it. When everything
-   numbered before it is committed, it is compared with the stored messages: the answer is the original's seq for the same body,
-   `CONFLICTING_RETRY` for another one. The part of the run above `last_n` is new. If the same source submits a run again before
-   it is committed, one ack answers both, and no store is asked.
-2. For a sender that is new in the session, the names and the session's partition are checked first. A run that starts above
-   `last_n + 1` is refused, with the number that is expected. Nothing of it is stored.
-3. A run that starts at `last_n + 1` is checked against the limits *before* it gets seqs; these follow the session's last.
-4. A number that was given up becomes a *skip*: it takes its n and no seq. If a message repeats an idempotency key, its number
-   becomes an *alias* of the seq that has the key, or is refused for good, as ``keys`` says. If it is not known whether the key
-   was used, rule 0 applies.
-5. An ack leaves when the frame with the run is committed, never before (G1).
+0. If the state of a session or sender is not in memory, it is requested from a store (`LookUp`). The submission and all later
+   ones for that session wait for the result. If no store responds, they are refused temporarily, with nothing numbered.
+1. A run that starts at or below `last_n` is a retry; this check precedes all refusals. Once everything numbered before the
+   retry is committed, it is compared with the stored messages: the same body gets the original's seq, and a different body
+   `CONFLICTING_RETRY`. The part of the run above `last_n` is new. If the same source resubmits a run before it is committed,
+   one ack covers both and no store is queried.
+2. For a sender that is new to the session, the names and the session's partition are checked first. A run that starts above
+   `last_n + 1` is refused with the expected number, and nothing of it is stored.
+3. A run that starts at `last_n + 1` is checked against the limits *before* it gets the session's next seqs.
+4. An abandoned number becomes a *skip*, which consumes its n but no seq. A message that repeats an idempotency key becomes an
+   *alias* of the original's seq or is refused permanently (``keys``). If the key's state is not in memory, rule 0 applies.
+5. An ack is sent when the frame that contains the run is committed, never earlier (G1).
 6. Readers see a session up to its last committed seq (G7).
-7. Trims, floors and leaps are records without a number. `Done` says when one is committed.
-8. A closed session takes no new run. ``relays`` decides on relays, after rule 0.
+7. Trims, low watermarks and clock jumps are records without a sender number. `Done` reports their commit.
+8. A closed session accepts no new runs. Mutations are decided by ``relays``, after rule 0.
 9. A commit updates the cache of recent messages (``tails``) before any of its effects is returned.
 
-`submit` and `committed` are called for every frame, and have plain arguments: with the events of `handle`, a single message
-would take 4.4 µs here instead of 2.7.
+`submit` and `committed` run for every frame, so they take plain arguments. Going through the events of `handle` would cost 4.4
+µs for a single message instead of 2.7.
 """
 
 from __future__ import annotations
@@ -68,20 +67,20 @@ from trilogue.actors.protocol.vocabulary import REPEATED_KEY, Code
 
 RECORD_OVERHEAD_BYTES = 640
 MESSAGE_OVERHEAD_BYTES = 16
-"""How many bytes a record and each of its messages take in a frame, at most, beside the bodies: names, numbers, times."""
+"""Upper bounds on the frame space that a record and each of its messages need for names, numbers and timestamps."""
 
 RUN_ITEMS = 5
-"""A submitted run without keys has so many items; one with keys has more, and a number that is given up has fewer."""
+"""The length of a submitted run without keys. A run with keys has more items, and an abandoned number has fewer."""
 
-_RELAY = object()  # the source of a relay's records: they get no acks
+_RELAY = object()  # the source of a mutation's records, which get no acks
 _new = tuple.__new__
 
 
 class Sequencer:
-    """All sessions of one partition. Numbered records wait here until `cut_frame` takes them.
+    """Sequences all sessions of one partition. Numbered records are queued here until `cut_frame` takes them.
 
-    Earlier writers have written the frames up to `committed`. Their last record was stored at `last_stored_at_us`, and they
-    have these `leaps`. Each `now_us` is log time. While `has_old_stores()` is true, the small body limit applies.
+    `committed`, `last_stored_at_us` and `leaps` are the last frame, last record time and clock jumps of earlier writers. Every
+    `now_us` is log time. While `has_old_stores()` is true, the small body limit applies.
     """
 
     def __init__(
@@ -104,47 +103,47 @@ class Sequencer:
         self._has_old_stores = has_old_stores
         self._waiting: list[tuple[Any, ...]] = []
         self._waiting_from: list[Source] = []
-        self._waiting_sizes: list[int] = []  # how many bytes each takes in a frame, at most
+        self._waiting_sizes: list[int] = []  # an upper bound on each record's size in a frame, in bytes
         self.waiting_bytes = 0
         self._in_frames: deque[tuple[int, list[tuple[Any, ...]], list[Source]]] = deque()
         self._last_cut = self._committed = committed
-        self._cut_records = self._committed_records = 0  # how many records are in frames, and how many are committed
-        self._last_stored_at_us = last_stored_at_us  # never goes back within a log
+        self._cut_records = self._committed_records = 0  # counts of the records cut into frames, and of those committed
+        self._last_stored_at_us = last_stored_at_us  # never decreases within a log
         self._leaps = leaps
         self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
-        self._decided: list[tuple[int, Decided]] = []  # each leaves when so many records are committed
+        self._decided: list[tuple[int, Decided]] = []  # (committed record count at which to send it, response)
 
     @property
     def waiting(self) -> int:
-        """How many records wait for a frame."""
+        """The number of records waiting for a frame."""
         return len(self._waiting)
 
     @property
     def body_bytes_max(self) -> int:
-        """The body limit that applies now."""
+        """The current body size limit."""
         return self._small_body_bytes_max if self._has_old_stores() else self._limits.body_bytes_max
 
     @property
     def last_cut(self) -> int:
-        """The last frame that may have records."""
+        """The index of the last frame that may contain records."""
         return self._last_cut
 
     @property
     def parked_bytes(self) -> int:
-        """The bytes that wait for sessions that are being looked up."""
+        """The total size of the submissions that are waiting for session lookups."""
         return self._states.parked_bytes
 
     @property
     def hot_sessions(self) -> int:
-        """How many sessions are in memory."""
+        """The number of cached sessions."""
         return len(self._states.hot)
 
     def count(self) -> InMemory:
-        """Count all that is in memory, one by one, for tests. Raises `InvariantBroken` if the running counts are wrong."""
+        """Recount the cached sessions, senders and keys, for tests. Raises `InvariantBroken` if the running counts differ."""
         return self._states.count()
 
     def handle(self, event: Event) -> list[Effect]:
-        """Decide on one event."""
+        """Process one event and return the resulting effects."""
         match event:
             case Submitted(source, runs, now_us):
                 return self.submit_any(source, runs, now_us)
@@ -163,7 +162,7 @@ class Sequencer:
                 return []
 
     def hot_heads(self, sessions: list[str]) -> list[int] | None:
-        """The last committed seq of each session; None unless all are in memory."""
+        """Return each session's last committed seq, or None if any of the sessions is not cached."""
         hot = self._states.hot
         try:
             deque(map(hot.move_to_end, sessions), 0)
@@ -172,19 +171,19 @@ class Sequencer:
         return [hot[session].committed_seq for session in sessions]
 
     def head_of(self, session: str) -> int:
-        """The last committed seq of a session that is in memory; 0 for any other one."""
+        """Return the last committed seq of a cached session, or 0 if the session is not cached."""
         state = self._states.hot.get(session)
         return state.committed_seq if state is not None else 0
 
     def owns(self, session: str) -> bool:
-        """Whether the session belongs to this partition."""
+        """Return whether the session belongs to this partition."""
         states = self._states
         return session in states.hot or session in states.awaited or partition_of(session, self._partitions) == self._partition
 
     # ------------------------------------------------------------------ numbering
 
     def submit(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
-        """Number these runs. The hot path: a loop over runs, not over messages."""
+        """Assign seqs to runs without keys. This is the hot path, so it loops over runs, not over messages."""
         refusals: list[Refusal] = []
         effects: list[Effect] = []
         hot, awaited = self._states.hot, self._states.awaited
@@ -245,7 +244,7 @@ class Sequencer:
         return effects
 
     def submit_any(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
-        """As `submit`, also for runs with keys."""
+        """Like `submit`, but also accept runs with keys."""
         effects: list[Effect] = []
         for keyed, row in groupby(runs, lambda run: len(run) > RUN_ITEMS):
             if not keyed:
@@ -284,7 +283,7 @@ class Sequencer:
                 continue
             original = known_keys[keys[at]]
             if digest_of(bodies[at]) != original.digest:
-                text = f"key {keys[at]!r} was used in session {session!r} for another message: give a new key"
+                text = f"key {keys[at]!r} was used in session {session!r} for another message: use a new key"
                 refusals.append(Refusal(session, sender_id, expected, 1, Code.CONFLICTING_KEY, text, expected))
                 at += 1
                 break
@@ -295,7 +294,7 @@ class Sequencer:
         return [*effects, Refused(source, refusals)] if refusals else effects
 
     def relay(self, source: Source, relay: Relay, now_us: int) -> list[Effect]:
-        """Decide on a relay, whose names were checked."""
+        """Apply or refuse a mutation whose names have already been validated."""
         states, session, sender_id = self._states, relay.session, relay.sender_id
         state, size = states.hot.get(session), len(relay.body or b"") + 3 * RECORD_OVERHEAD_BYTES
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
@@ -311,7 +310,7 @@ class Sequencer:
             state.last_seq, state.last_n[sender_id], state.properties = answer.head, relay.n, answer.properties
             self._waiting += records
             self._waiting_from += [_RELAY] * len(records)
-            self._waiting_sizes += [0] * (len(records) - 1) + [size]  # no frame ends after a record without a size
+            self._waiting_sizes += [0] * (len(records) - 1) + [size]  # Zero sizes keep the records in one frame.
             self.waiting_bytes += size
             state.last_record = self._cut_records + len(self._waiting)
         states.hot.move_to_end(session)
@@ -321,7 +320,7 @@ class Sequencer:
         return []
 
     def _put_keys(self, state: SessionState, keys: list[str | None]) -> int:
-        """Add keys to the run that was numbered last; return how many messages it has."""
+        """Attach keys to the most recently numbered run, and return its message count."""
         record = self._waiting[-1]
         _, session, _, _, first_seq, stored_at_us, _, bodies = record
         keys = keys[: len(bodies)]
@@ -337,7 +336,7 @@ class Sequencer:
         return len(bodies)
 
     def _number(self, source: Source, state: SessionState, record: tuple[Any, ...]) -> None:
-        """Log a record that takes one number, and no seq."""
+        """Queue a record that consumes one sender number but no seq."""
         _, session, sender_id, n, *_ = record
         state.last_n[sender_id] = n
         self._waiting.append(record)
@@ -359,9 +358,10 @@ class Sequencer:
     def _unknown(
         self, source: Source, item: list[Any], count: int, refusals: list[Refusal], keys: Sequence[str | None] = ()
     ) -> SessionState | None:
-        """Handle a run, or a number that is given up, whose session, sender or keys are not in memory, or are being looked up.
+        """Handle a run or abandoned number whose session, sender or keys are not cached or are being looked up.
 
-        Refuses wrong names. Returns the state if it can be used: the sender is new. Otherwise the item waits for a look-up."""
+        Return the state if it is usable now, because the sender is new. Otherwise refuse invalid names, or park the item.
+        """
         session, sender_id = item[0], item[1]
         if (refusal := stranger(session, sender_id, item[2], count, self.owns, self._partitions)) is not None:
             refusals.append(refusal)
@@ -402,10 +402,10 @@ class Sequencer:
             effects.append(Refused(source, refusals))
         return [*effects, *states.ask()]
 
-    # ------------------------------------------------------------------ sessions that are not in memory
+    # ------------------------------------------------------------------ uncached sessions
 
     def _on_looked_up(self, event: LookedUp) -> list[Effect]:
-        """Handle what has waited for these sessions as if it came now, in its order."""
+        """Process the submissions that waited for these sessions, in their original order."""
         states = self._states
         effects: list[Effect] = []
         if event.told is None:
@@ -429,7 +429,7 @@ class Sequencer:
         return [*effects, *states.ask()]
 
     def _let_go(self) -> None:
-        """Forget states that are beyond the bounds."""
+        """Evict senders, keys and sessions that exceed the cache limits."""
         states = self._states
         if crowded := states.crowded:
             uncommitted = [self._waiting, *(records for _, records, _ in self._in_frames)]
@@ -444,11 +444,12 @@ class Sequencer:
     # ------------------------------------------------------------------ frames
 
     def is_frame_due(self, frames_in_flight: int) -> bool:
-        """Whether to cut a frame now. A frame has a high fixed cost, so only a full one is sent while another is in flight."""
+        """Return whether to cut a frame now. Frames have a high fixed cost, so while one is in flight, only full ones
+        follow."""
         return self.waiting_bytes >= self._limits.frame_bytes_target if frames_in_flight else self.waiting_bytes > 0
 
     def cut_frame(self, index: int) -> list[tuple[Any, ...]]:
-        """Take what waits, in order, up to about `frame_bytes_target`: the records of the frame `index`."""
+        """Dequeue the records for the frame `index`, in order, up to about `frame_bytes_target`."""
         records, sources = self._waiting, self._waiting_from
         if not records or index <= self._last_cut:
             violated("a frame is cut out of order, or from nothing")
@@ -470,7 +471,7 @@ class Sequencer:
         return records
 
     def committed(self, upto: int) -> list[Effect]:
-        """All frames up to `upto` are committed: their acks leave, and their runs may be read."""
+        """Handle the commit of all frames up to `upto`: return their acks and make their runs readable."""
         effects: list[Effect] = []
         readable: list[Run] = []
         sessions, in_frames = self._states.hot, self._in_frames
@@ -488,11 +489,11 @@ class Sequencer:
                     count = len(bodies)
                     sessions[session].committed_seq = first_seq + count - 1
                     ack = (session, sender_id, first_n, count, first_seq, False)
-                    readable.append(record)  # type: ignore[arg-type]  # a plain tuple of a Run's shape: 0.3 µs less
+                    readable.append(record)  # type: ignore[arg-type]  # a plain tuple shaped like a Run saves 0.3 µs
                     if source is _RELAY:
                         continue
                 elif source is _RELAY:
-                    if record[0] == REVISED:  # each edit and each deletion has one in its frame
+                    if record[0] == REVISED:  # Every edit and deletion has a REVISED record in its frame.
                         self._tails.drop(record[1])
                         effects.append(Changed(record[1]))
                     continue
@@ -529,7 +530,7 @@ class Sequencer:
         return effects
 
     def _noted(self, record: tuple[Any, ...]) -> None:
-        """A record without a number is committed: the messages that it removes leave the cache."""
+        """Drop the cached messages that a committed trim or low watermark removes."""
         if record[0] == TRIM:
             self._tails.drop(record[1])
         elif record[0] == FLOOR:
@@ -538,7 +539,7 @@ class Sequencer:
     # ------------------------------------------------------------------ retries
 
     def _answer_retries(self, records: Sequence[tuple[Any, ...]], sources: Sequence[Source]) -> None:
-        """Drop retries that the acks of these records answer: by the same source, with the same bodies."""
+        """Drop the pending retries that these records' acks already cover: those with the same source and bodies."""
         retries = self._retries
         for record, source in zip(records, sources, strict=True):
             if record[0] not in (RUN, KEYED):
@@ -556,9 +557,9 @@ class Sequencer:
                 self._put_retry(retry._replace(first_n=first_n + count, bodies=rest), due)
 
     def _retry(self, retry: Retry) -> list[Effect]:
-        """Answer the retry when everything numbered so far is committed. The same retry twice gets one answer."""
-        if has_epochs(retry.sender_id):  # the log may not have this number
-            text = "this outbox id is reserved for relays: use a random one"
+        """Resolve the retry once everything numbered so far is committed. Identical retries share one response."""
+        if has_epochs(retry.sender_id):  # Numbers with epochs have gaps, so the log may not contain this one.
+            text = "this outbox id is reserved for gateways: use a random one"
             refusal = Refusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
             return [Refused(retry.source, [refusal])]
         if not self._waiting and not self._in_frames:
@@ -567,14 +568,14 @@ class Sequencer:
         return []
 
     def _put_retry(self, retry: Retry, due: int) -> None:
-        """Answer the retry when `due` records are committed."""
+        """Schedule the retry for when `due` records are committed."""
         key = (retry.source, retry.session, retry.sender_id, retry.first_n)
         due_before, before = self._retries.get(key, (0, retry))
         self._retries[key] = max(due, due_before), max(before, retry, key=lambda one: len(one.bodies))
 
 
 def _in_rows(parked: list[tuple[Source, Any]]) -> Iterator[tuple[Source, type, list[Any]]]:
-    """Group what has waited, in its order: runs of one source in a row, numbers that it gives up, or its relays."""
+    """Group consecutive parked items by source and by kind (run, abandoned number or mutation), preserving their order."""
 
     def kind_of(item: Any) -> type:
         return Relay if isinstance(item, Relay) else Submitted if len(item) >= RUN_ITEMS else GivenUp

@@ -1,16 +1,16 @@
-"""A bounded cache of sessions' last numbers, refilled from a store.
+"""A bounded cache of the sessions' sequencing state, loaded on demand from a store.
 
-A session is *hot* while its state is here, otherwise *cold*. Rules:
+A session is *hot* while its state is cached, and *cold* otherwise. Rules:
 
-1. If a session or a sender is not here, it may exist all the same: only a store can say that it is new. Only if a state is
-   `whole`, it has all the session's senders, and any other one is new.
-2. A state is forgotten only when all records of its session are committed, and nobody waits for it: the longest unused first.
-   If a session has too many senders, the longest known are forgotten, and the state is not whole any more.
-3. A store must have the log up to `covers_upto` to answer: all frames of the sessions and senders that were forgotten.
-4. All that comes for a session that is being looked up waits behind what came before.
-5. If the session is here, only the answers about missing senders and keys are used: the state itself is newer.
-6. The same is true of idempotency keys, with `keys_whole`. A key that does not count any more can be forgotten without a trace.
-7. At most `states_names_max` names are asked for at any time. Later ones wait, and are asked for together.
+1. An uncached session or sender may still exist; only a store can confirm that it is new. The exception is a `whole` state,
+   which has all of the session's senders, so any other sender is new.
+2. A state is evicted only when all its records are committed and nothing waits for it, least recently used first. If a session
+   has too many senders, the oldest are evicted and the state is no longer whole.
+3. To serve a lookup, a store must have the log up to `covers_upto`, which covers all evicted sessions and senders.
+4. Submissions for a session that is being looked up wait behind the earlier ones.
+5. If the session is cached, only the results for missing senders and keys are used, because the cached state is newer.
+6. The same rules apply to idempotency keys, with `keys_whole`. Evicting an expired key has no further effect.
+7. At most `states_names_max` names are being looked up at any time. Later names wait and are requested together.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from trilogue.actors.protocol.messages import NO_PROPERTIES
 from trilogue.actors.protocol.submissions import Loaded, LookUp, Question, Source, Told
 
 PINNED_AT_ONCE = 64
-"""After so many states that cannot be forgotten now, the search stops until the next time."""
+"""The number of pinned (not evictable) states after which an eviction pass stops."""
 
 
 class SessionState:
-    """One session's numbers: seqs up to `last_seq` were given out, those up to `committed_seq` may be read."""
+    """One session's sequencing state. Seqs up to `last_seq` are assigned, and seqs up to `committed_seq` are readable."""
 
     __slots__ = ("committed_seq", "held", "keys", "keys_whole", "last_n", "last_record", "last_seq", "properties", "whole")
 
@@ -40,14 +40,14 @@ class SessionState:
         self.last_n = last_n
         self.whole = whole
         self.properties = NO_PROPERTIES
-        self.keys: dict[str, KnownKey] | None = None  # None as long as there is none: most sessions have no keys
+        self.keys: dict[str, KnownKey] | None = None  # allocated on first use, because most sessions have no keys
         self.keys_whole = keys_whole
-        self.last_record = 0  # its newest record, as a number in the order in which this process has logged records
-        self.held = 0  # how many waiters need it, and still wait for other sessions
+        self.last_record = 0  # the ordinal of the session's newest record among all records that this process has logged
+        self.held = 0  # the number of waiters that pin this state while they wait for other sessions
 
 
 class InMemory(NamedTuple):
-    """How many are in memory. A sender or key counts once for each session that it is in."""
+    """The counts of cached entries. A sender or key counts once for each session that it appears in."""
 
     sessions: int
     senders: int
@@ -55,7 +55,7 @@ class InMemory(NamedTuple):
 
 
 class _Waiter:
-    """Waits until all of these sessions are hot at the same time."""
+    """A request that waits until all of its sessions are hot at the same time."""
 
     __slots__ = ("held", "missing", "over", "sessions", "waiter")
 
@@ -67,14 +67,14 @@ class _Waiter:
 
 
 class _Awaited:
-    """A session that is being looked up, or will be."""
+    """A session whose lookup is queued or in flight."""
 
     __slots__ = ("keys", "parked", "senders", "size_bytes", "waiters")
 
     def __init__(self) -> None:
-        self.senders: dict[str, None] = {}  # senders to ask for
-        self.keys: dict[str, None] = {}  # keys to ask for
-        self.parked: list[tuple[Source, Any]] = []  # submissions that wait for the answer
+        self.senders: dict[str, None] = {}  # the senders to look up
+        self.keys: dict[str, None] = {}  # the keys to look up
+        self.parked: list[tuple[Source, Any]] = []  # submissions that wait for the lookup
         self.waiters: list[_Waiter] = []
         self.size_bytes = 0
 
@@ -83,25 +83,25 @@ class SessionStates:
     """The states of one partition's sessions."""
 
     def __init__(self, limits: Limits, covers_upto: int = 0) -> None:
-        self.hot: OrderedDict[str, SessionState] = OrderedDict()  # the longest unused first
+        self.hot: OrderedDict[str, SessionState] = OrderedDict()  # least recently used first
         self.awaited: dict[str, _Awaited] = {}
-        self.to_ask: deque[str] = deque()  # awaited sessions that no store was asked for yet
-        self.crowded: set[str] = set()  # sessions with more senders than may stay
-        self.full_of_keys: set[str] = set()  # sessions with more keys than may stay
+        self.to_ask: deque[str] = deque()  # awaited sessions whose lookup has not been sent yet
+        self.crowded: set[str] = set()  # sessions that exceed the sender limit
+        self.full_of_keys: set[str] = set()  # sessions that exceed the key limit
         self.covers_upto = covers_upto
         self.parked_bytes = 0
         self._limits = limits
-        self._senders = 0  # in all states together
-        self._keys = 0  # in all states together
-        self._asked: dict[str, int] = {}  # session -> how many names its question has
+        self._senders = 0  # the total across all states
+        self._keys = 0  # the total across all states
+        self._asked: dict[str, int] = {}  # {session: the number of names in its outstanding query}
         self._asked_names = 0
 
-    # ------------------------------------------------------------------ asking for cold sessions
+    # ------------------------------------------------------------------ looking up cold sessions
 
     def park(
         self, session: str, sender_id: str, source: Source, item: Any, size_bytes: int, keys: Iterable[str | None] = ()
     ) -> None:
-        """Let `item` wait until the session is looked up, with this sender and these keys."""
+        """Hold `item` until the session has been looked up, together with this sender and these keys."""
         awaited = self._await(session)
         state = self.hot.get(session)
         if sender_id and (state is None or sender_id not in state.last_n):
@@ -114,7 +114,7 @@ class SessionStates:
         self.parked_bytes += size_bytes
 
     def want(self, waiter: Any, sessions: list[str]) -> list[Loaded]:
-        """Give `waiter` the last readable seq of each session: at once if all are hot, else later (`loaded`)."""
+        """Request each session's last readable seq for `waiter`. The result is immediate if all are hot; else see `loaded`."""
         missing = [session for session in dict.fromkeys(sessions) if session not in self.hot]
         one = _Waiter(waiter, sessions)
         if not missing:
@@ -135,15 +135,15 @@ class SessionStates:
         return awaited
 
     def ask(self) -> list[LookUp]:
-        """The next questions for a store, as many as the bound allows."""
+        """Return the next lookup to send to a store, with as many queries as the limit allows."""
         room = self._limits.states_names_max - self._asked_names
-        if room < min(len(self.to_ask), self._asked_names):  # many wait: a few long requests are faster than many short ones
+        if room < min(len(self.to_ask), self._asked_names):  # With a backlog, a few large requests beat many small ones.
             return []
         asked: list[Question] = []
         while self.to_ask and room > 1:
             session = self.to_ask.popleft()
             awaited = self.awaited[session]
-            senders, keys = [*awaited.senders][: room - 1], [*awaited.keys]  # the others are asked for later
+            senders, keys = [*awaited.senders][: room - 1], [*awaited.keys]  # The rest are looked up later.
             if keys:
                 keys = keys[: max(room - 1 - len(senders), room // 2)]
                 senders = senders[: room - 1 - len(keys)]
@@ -153,10 +153,10 @@ class SessionStates:
         self._asked_names = self._limits.states_names_max - room
         return [LookUp(self.covers_upto, asked)] if asked else []
 
-    # ------------------------------------------------------------------ a store's answers
+    # ------------------------------------------------------------------ lookup results
 
     def told(self, asked: list[Question], told: list[Told]) -> tuple[list[tuple[Source, Any]], list[_Waiter]]:
-        """Take in a store's answers. Returns the submissions that have waited, in order, and the waiters that are ready."""
+        """Apply a store's lookup results. Return the parked submissions in order, and the waiters that are now ready."""
         parked: list[tuple[Source, Any]] = []
         ready: list[_Waiter] = []
         for (session, senders, keys), answer in zip(asked, told, strict=True):
@@ -169,7 +169,7 @@ class SessionStates:
                 self._senders += len(last_n)
                 for key, known in told_keys.items():
                     self.note_key(session, state, key, known)
-            elif keys_whole and not state.keys_whole:  # newer keys are all here: none was forgotten meanwhile
+            elif keys_whole and not state.keys_whole:  # All newer keys are cached, since none is evicted during a lookup.
                 state.keys_whole = True
                 for key, known in told_keys.items():
                     if key not in (state.keys or ()):
@@ -194,7 +194,7 @@ class SessionStates:
         return parked, ready
 
     def not_told(self, asked: list[Question]) -> tuple[list[tuple[Source, Any]], list[Loaded]]:
-        """No store answers. Returns the submissions that have waited, and the answers for waiters, which fail."""
+        """Handle a failed lookup. Return the parked submissions, and failure results for the waiters."""
         parked: list[tuple[Source, Any]] = []
         failed: list[Loaded] = []
         for session, _, _ in asked:
@@ -207,7 +207,7 @@ class SessionStates:
         return parked, failed
 
     def loaded(self, ready: Iterable[_Waiter]) -> list[Loaded]:
-        """The answers for waiters whose sessions are all hot."""
+        """Return the results for waiters whose sessions are all hot."""
         return [self._loaded(one) for one in ready]
 
     def _answered(self, session: str) -> _Awaited:
@@ -233,24 +233,23 @@ class SessionStates:
 
     @staticmethod
     def lacks(state: SessionState, keys: Iterable[str | None]) -> bool:
-        """Whether a store has to be asked for one of these keys."""
+        """Return whether any of these keys must be looked up in a store."""
         known = state.keys or ()
         return not state.keys_whole and any(key is not None and key not in known for key in keys)
 
     def note_key(self, session: str, state: SessionState, key: str, known: KnownKey) -> None:
-        """Remember which message of the session has this key (`NO_MESSAGE`: none)."""
+        """Cache which message of the session used this key, or `NO_MESSAGE` if no message did."""
         if state.keys is None:
             state.keys = {}
         if state.keys.pop(key, None) is None:
             self._keys += 1
-        state.keys[key] = known  # at the end: the longest known are forgotten first
+        state.keys[key] = known  # Insert at the end, because the oldest keys are evicted first.
         if len(state.keys) > self._limits.session_keys_hot_max:
             self.full_of_keys.add(session)
 
     def drop_keys(self, committed_records: int, committed_upto: int, over_us: int) -> None:
-        """Forget the longest known half of the keys in each session with too many, but none whose record is not committed.
-
-        Skips sessions that are being looked up: the answer will be joined with the keys that are here."""
+        """Evict the oldest half of the keys of each session over the limit, except keys of uncommitted records. Skip sessions
+        that are being looked up, because the result will be merged with their cached keys."""
         most = self._limits.session_keys_hot_max
         for session in sorted(self.full_of_keys):
             state = self.hot.get(session)
@@ -270,20 +269,19 @@ class SessionStates:
             if len(known) <= most:
                 self.full_of_keys.discard(session)
 
-    # ------------------------------------------------------------------ forgetting
+    # ------------------------------------------------------------------ eviction
 
     def add_sender(self, session: str, sender_id: str) -> None:
-        """Add a new sender to a session of which all senders are known."""
+        """Add a new sender to a session whose senders are all cached."""
         state = self.hot[session]
-        require(state.whole and sender_id not in state.last_n, "a sender is new once, where all senders are known")
+        require(state.whole and sender_id not in state.last_n, "a new sender is added once, and only to a whole state")
         state.last_n[sender_id] = 0
         self._senders += 1
         if len(state.last_n) > self._limits.session_senders_hot_max:
             self.crowded.add(session)
 
     def drop_senders(self, busy: set[tuple[str, str]], committed_upto: int) -> None:
-        """Forget the longest known half of the senders in each session with too many, but none that is `busy`: these have
-        records that are not committed."""
+        """Evict the oldest half of the senders of each session over the limit, except `busy` ones with uncommitted records."""
         most = self._limits.session_senders_hot_max
         for session in sorted(self.crowded):
             state = self.hot.get(session)
@@ -301,16 +299,16 @@ class SessionStates:
                 self.crowded.discard(session)
 
     def count(self) -> InMemory:
-        """Count all, one by one. Raises `InvariantBroken` if the running counts are wrong."""
+        """Recount all cached entries. Raises `InvariantBroken` if the running counts differ."""
         states = self.hot.values()
         found = InMemory(len(states), sum(len(one.last_n) for one in states), sum(len(one.keys or ()) for one in states))
-        require((self._senders, self._keys) == found[1:], "senders and keys in memory are counted right")
-        require(self._asked_names == sum(self._asked.values()), "names that are asked for are counted right")
+        require((self._senders, self._keys) == found[1:], "the counts of cached senders and keys are correct")
+        require(self._asked_names == sum(self._asked.values()), "the count of names being looked up is correct")
         return found
 
     @property
     def too_many(self) -> bool:
-        """Whether some states must be forgotten."""
+        """True if the cache exceeds a limit, so that states must be evicted."""
         limits = self._limits
         return (
             len(self.hot) > limits.sessions_hot_max
@@ -319,7 +317,8 @@ class SessionStates:
         )
 
     def evict(self, committed_records: int, committed_upto: int) -> None:
-        """Forget states until all counts are a sixteenth below their bounds: so this is rare, and so is a new `covers_upto`."""
+        """Evict states until all counts are 1/16 below their limits, so that evictions and changes of `covers_upto` are
+        rare."""
         limits, hot = self._limits, self.hot
         sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
         senders = limits.senders_hot_max - limits.senders_hot_max // 16
@@ -333,5 +332,5 @@ class SessionStates:
                 continue
             self._senders -= len(state.last_n)
             self._keys -= len(state.keys or ())
-            if state.last_record:  # otherwise nothing was added since a store has told it
+            if state.last_record:  # Otherwise the state has not changed since it was loaded from a store.
                 self.covers_upto = committed_upto

@@ -1,16 +1,16 @@
-"""A cache of the newest committed messages of sessions that are being read, encoded as they go over the wire.
+"""A cache of the newest committed messages of sessions that are being read, in their wire encoding.
 
-Pure. A session's *tail* is its messages after some seq, up to its last committed one, without a gap. Rules:
+Pure. A session's *tail* is a contiguous suffix of its committed messages. Rules:
 
 1. A session gets a tail when it is read (`admit`). The tail starts empty and collects later commits (`extend`). The page that a
-   store returns for that read is put in front of them (`fill`).
-2. The commit of an edit, a trim or a deletion drops the session's tail, and that of a floor drops all tails. A page that was
-   requested for a dropped tail is ignored: the store may have read it before the change.
-3. A tail keeps about as many messages as its deepest read asked for, within `session_bytes_max`.
-4. Beyond `bytes_max` or `sessions_max`, the tail that was read least recently is dropped.
-5. A writer that was replaced without noticing misses its successor's trims and edits. A commit proves that it was not replaced
-   when the run was numbered. So tails are used only for `LEASE_US` of log time after that, and a new writer accepts no trim,
-   edit or deletion until `LEASE_WAIT_S` after it has opened the partition.
+   store returns for that read is prepended (`fill`).
+2. Committing an edit, a trim or a deletion drops the session's tail, and committing a low watermark drops all tails. A page
+   requested for a dropped tail is ignored, because the store may have read it before the change.
+3. A tail keeps about as many messages as its deepest read requested, within `session_bytes_max`.
+4. Above `bytes_max` or `sessions_max`, the least recently read tail is evicted.
+5. A writer that was replaced without noticing misses its successor's trims and edits. A commit proves that the writer had not
+   been replaced when the run was numbered. Tails are therefore used only for `LEASE_US` of log time after that, and a new
+   writer accepts no trim, edit or deletion until `LEASE_WAIT_S` after it has opened the partition.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ TAILS_BYTES_MAX: Final = 16 * 1024 * 1024
 TAILS_SESSIONS_MAX: Final = 16_384
 TAIL_BYTES_MAX: Final = 1024 * 1024
 TAIL_MESSAGES_MAX: Final = 1_000
-"""A read that starts further from the session's end is not cached."""
+"""A read that starts more than this many messages before the session's end is not cached."""
 
 TAIL_MESSAGES_MIN: Final = 16
-"""A tail collects at least so many messages, for readers that poll for what is new."""
+"""The minimum depth of a tail, which serves readers that poll for new messages."""
 
 LEASE_US: Final = 250_000
 LEASE_WAIT_S: Final = 2 * LEASE_US / 1_000_000
@@ -40,13 +40,13 @@ LEASE_WAIT_S: Final = 2 * LEASE_US / 1_000_000
 
 TAIL_OVERHEAD_BYTES: Final = 1024
 RUN_OVERHEAD_BYTES: Final = 96
-"""The memory that a tail with its session's name takes, and each run beside its encoding."""
+"""The memory overhead of a tail, including its session name, and of each run in addition to its encoding."""
 
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
 class Hit(NamedTuple):
-    """A page from the cache: its encoded runs, how many messages they have, and the session's last committed seq."""
+    """A page from the cache: its encoded runs, their total message count, and the session's last committed seq."""
 
     runs: list[bytes]
     messages: int
@@ -54,14 +54,14 @@ class Hit(NamedTuple):
 
 
 class Tail:
-    """One session's cached runs. Run k has the messages after `bounds[k]`, up to `bounds[k + 1]`."""
+    """One session's cached runs. Run k holds the seqs in (`bounds[k]`, `bounds[k + 1]`]."""
 
     __slots__ = ("bounds", "depth", "runs", "size_bytes")
 
     def __init__(self, head: int, depth: int) -> None:
         self.bounds = [head]
         self.runs: list[bytes] = []
-        self.depth = depth  # how many messages it keeps
+        self.depth = depth  # the number of messages to keep
         self.size_bytes = 0
 
 
@@ -77,17 +77,17 @@ class Tails:
     ) -> None:
         self._bytes_max, self._session_bytes_max, self._sessions_max = bytes_max, session_bytes_max, sessions_max
         self._messages_min = messages_min
-        self._tails: OrderedDict[str, Tail] = OrderedDict()  # the one that was read least recently first
-        self._confirmed_us = 0  # when the last committed run was numbered
+        self._tails: OrderedDict[str, Tail] = OrderedDict()  # least recently read first
+        self._confirmed_us = 0  # the log time at which the last committed run was numbered
         self.size_bytes = 0
 
     def __len__(self) -> int:
         return len(self._tails)
 
     def read(self, session: str, after: int | None, limit: int, size_bytes: int, now_us: int) -> Hit | None:
-        """At most `limit` messages after `after`, or the newest if that is None. None unless the first of them is cached.
+        """Return up to `limit` messages after seq `after` (the newest if `after` is None), or None if the first is not cached.
 
-        As a store's page does, it ends with the run that reaches `size_bytes`.
+        Like a page from a store, the result ends with the run that reaches `size_bytes`.
         """
         tail = self._tails.get(session)
         if tail is None or now_us - self._confirmed_us > LEASE_US:
@@ -95,7 +95,7 @@ class Tails:
         bounds = tail.bounds
         head = bounds[-1]
         if after is None:
-            if tail.depth < limit <= TAIL_MESSAGES_MAX:  # the session may still be shorter than what its reader wants
+            if tail.depth < limit <= TAIL_MESSAGES_MAX:  # The session may still be shorter than the reader's limit.
                 tail.depth = limit
             after = head - limit if head > limit else 0
         if after < bounds[0]:
@@ -117,10 +117,8 @@ class Tails:
         return Hit(runs, upto - after, head)
 
     def admit(self, session: str, head: int, depth: int) -> Tail | None:
-        """Keep the newest `depth` messages of a session whose last committed seq is `head` at this moment.
-
-        Returns the tail, for `fill`; None if `depth` is too large.
-        """
+        """Start caching the newest `depth` messages of a session whose last committed seq is currently `head`. Return the tail
+        to pass to `fill`, or None if `depth` is too large."""
         if depth > TAIL_MESSAGES_MAX:
             return None
         tail = self._tails.get(session)
@@ -133,7 +131,7 @@ class Tails:
         return tail
 
     def fill(self, session: str, tail: Tail, page: Sequence[Sequence[Any]]) -> None:
-        """Put a store's page in front of the tail. The page must have been requested after `admit` returned the tail."""
+        """Prepend a store's page to the tail. The page must have been requested after `admit` returned the tail."""
         if self._tails.get(session) is not tail:
             return
         after, size_bytes = tail.bounds[0], 0
@@ -152,7 +150,7 @@ class Tails:
         self._evict()
 
     def extend(self, runs: Sequence[Run]) -> None:
-        """Append these runs, which were just committed, to the tails of their sessions. They may be plain tuples."""
+        """Append newly committed runs, which may be plain tuples, to the tails of their sessions."""
         tails, self._confirmed_us = self._tails, runs[-1][5]
         if not tails:
             return
@@ -176,17 +174,17 @@ class Tails:
         self._evict()
 
     def drop(self, session: str) -> None:
-        """Forget the session's tail: some of its messages have changed, or are gone."""
+        """Drop the session's tail, because some of its messages were changed or removed."""
         if (tail := self._tails.pop(session, None)) is not None:
             self.size_bytes -= tail.size_bytes + TAIL_OVERHEAD_BYTES
 
     def clear(self) -> None:
-        """Forget all tails."""
+        """Drop all tails."""
         self._tails.clear()
         self.size_bytes = 0
 
     def _grow(self, tail: Tail, size_bytes: int) -> None:
-        """Count bytes that were added to a tail, and remove its oldest runs as rule 3 says."""
+        """Account for bytes added to a tail, and remove its oldest runs according to rule 3."""
         runs, bounds = tail.runs, tail.bounds
         needed_after = bounds[-1] - tail.depth
         while runs and (bounds[1] <= needed_after or tail.size_bytes + size_bytes > self._session_bytes_max):
@@ -201,7 +199,7 @@ class Tails:
 
 
 def _count_within(runs: list[bytes], size_bytes: int) -> int:
-    """How many of these runs it takes to reach `size_bytes`; all of them if they are smaller."""
+    """Return the number of leading runs needed to reach `size_bytes`, or `len(runs)` if their total is smaller."""
     for count, run in enumerate(runs, 1):
         size_bytes -= len(run)
         if size_bytes <= 0:
@@ -210,7 +208,7 @@ def _count_within(runs: list[bytes], size_bytes: int) -> int:
 
 
 def _cut(packed: bytes, after: int, upto: int) -> bytes:
-    """The part of an encoded run that lies after `after`, up to `upto`."""
+    """Return the part of an encoded run with the seqs in (`after`, `upto`]."""
     run = Run(*msgpack.unpackb(packed))
     first_seq = max(run.first_seq, after + 1)
     part: bytes = _pack(part_of(run, first_seq, min(run.first_seq + len(run.bodies), upto + 1) - first_seq))

@@ -137,7 +137,7 @@ STEPS = st.lists(
 
 @settings(max_examples=400)
 @given(STEPS)
-def test_g2_any_sequence_of_appends_fences_joins_damage_and_backfills_matches_the_model(steps: list[Any]) -> None:
+def test_g2_any_history_of_appends_fences_joins_damage_and_fills_holds_what_the_plain_model_holds(steps: list[Any]) -> None:
     held, plain = StoreContents(7, DEFAULT_LIMITS), Plain()
     held.replay(FenceRecord(3, 1, "w", ""))
     state = held.state.partition(3)

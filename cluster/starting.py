@@ -1,9 +1,9 @@
-"""Starts a system on the Ray that this process is connected to, ends one, and cleans up after one that died.
+"""Starts and stops a system on the Ray that this process is connected to, and cleans up after a system that died.
 
-1. Before an actor is created, the settings, the data directory, the addresses and the Redis servers are checked.
-2. A system is alive if one of its actors answers. Actors that Ray is restarting, and processes that are ending, get some time.
-3. A start that fails ends the actors that it has created. Only if `up` started them, and `trilogue rescue` is needed, they go
-   on running for it. Only processes that were started for the system are ended, and data is never removed.
+1. The settings, the data directory, the addresses and the Redis servers are checked before any actor is created.
+2. A system is alive if one of its actors responds. Restarting actors and exiting processes get a grace period.
+3. A failed start stops the actors that it created, unless `up` started them and `trilogue rescue` needs them running. Only
+   processes that were started for the system are stopped, and data is never removed.
 """
 
 from __future__ import annotations
@@ -59,19 +59,16 @@ from trilogue.cluster.terminal import Progress, one_line, run, to_paste
 
 
 class NeedsRescue(LaunchError):
-    """The stores run, but too many of those that keep the register have lost their data: no partition can open."""
+    """The stores are running, but no partition can open because too many voters of the metadata quorum lost their data."""
 
 
-# ---------------------------------------------------------------------- before a start
+# ---------------------------------------------------------------------- checks before startup
 
 
 @contextlib.contextmanager
 def start_lock(data: Path) -> Iterator[None]:
-    """Lets one start at a time use a data directory: a second one waits, and then finds the system that runs.
-
-    Raises `DirectoryInUse` if that takes too long, `DirectoryUnusable` for a directory that takes no files, and `LaunchError`
-    on an unsupported platform.
-    """
+    """Serialize starts on one data directory: a second start waits, and then finds the running system. Raises `DirectoryInUse`
+    on timeout, `DirectoryUnusable` if the directory is not writable, and `LaunchError` on an unsupported platform."""
     check_platform()
     lock = _lock_when_free(data, True, DEFAULT_LIMITS.start_lock_wait_ms)
     try:
@@ -81,7 +78,7 @@ def start_lock(data: Path) -> Iterator[None]:
 
 
 def _lock_when_free(directory: Path, allow_tmpfs: bool, wait_ms: int) -> DirectoryLock:
-    """Lock the directory; wait up to `wait_ms` for another process to free it, then raise `DirectoryInUse`."""
+    """Lock the directory, waiting up to `wait_ms` for another process to release it. Raises `DirectoryInUse`."""
 
     def lock() -> DirectoryLock | None:
         with contextlib.suppress(DirectoryInUse):
@@ -92,14 +89,14 @@ def _lock_when_free(directory: Path, allow_tmpfs: bool, wait_ms: int) -> Directo
 
 
 def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | None:
-    """The run file of the system that runs on this data; None when none does. Cleans up after one that died."""
+    """Return the run file of the system running on `data`, or None if there is none. Cleans up after a dead system."""
     known = find_run_file(data)
     if known is None:
         return None
     if (record := read_record(data)) is not None and record.unmigrated:
         from trilogue.cluster.migration import check_stopped
 
-        check_stopped(record, data)  # An earlier release does not respond to this one, and must not be taken for dead.
+        check_stopped(record, data)  # An earlier release does not respond to this one, so it would look dead.
     is_alive = _comes_back(known, progress) if known.ray.session_id else _stays(known, progress)
     if is_alive:
         return find_run_file(data) or known
@@ -109,8 +106,8 @@ def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | Non
 
 
 def _comes_back(known: RunFile, progress: Progress) -> bool:
-    """Whether a system on a Ray head that `up` started answers now, or after some time. If its run file has no actors, the `up`
-    that was starting it was killed."""
+    """Return whether a system on a head started by `up` responds within `come_back_ms`. A run file without actors means that
+    `up` was killed during startup."""
 
     def look() -> str:
         if not known.actors or not _head_is_alive(known.ray):
@@ -125,8 +122,8 @@ def _comes_back(known: RunFile, progress: Progress) -> bool:
 
 
 def _stays(known: RunFile, progress: Progress) -> bool:
-    """Whether a system on any other Ray answers, and will go on: a private Ray ends soon after its program, so if that was
-    killed, this waits for the end."""
+    """Return whether a system on any other Ray responds and will keep running. A private Ray exits soon after its program, so
+    if that program was killed, wait for the system to stop."""
     program = known.ray.pids.get(PROGRAM, 0)
     is_dying = program > 0 and known.ray.boot == boot_mark() and not alive(program)
 
@@ -134,28 +131,28 @@ def _stays(known: RunFile, progress: Progress) -> bool:
         if not answers(known):
             return True
         if is_dying:
-            progress("waiting for the end of a program that was killed")
+            progress("waiting for the Ray of a killed program to exit")
         return False
 
     return not wait_for(is_over, DEFAULT_LIMITS.ray_restart_ms if is_dying else 0)
 
 
 def _head_is_alive(ray_run: RayRun) -> bool:
-    """Whether the head has its raylet and its GCS. Without one of them its actors end within a minute."""
+    """Return whether the head's raylet and GCS are running. Without either, its actors exit within a minute."""
     return {"raylet", "gcs_server"} <= {name_of(process) for process in members(ray_run)}
 
 
 def answers(known: RunFile) -> bool:
-    """Whether one of the system's actors answers now."""
+    """Return whether any of the system's actors responds."""
     try:
         return bool(run(first_that_answers(known.addresses, Known.of(known).trust)))
     except TrilogueError as error:
-        # It must not be taken for dead, and cleaned up, because a certificate has expired.
+        # An expired certificate must not make a live system look dead and get cleaned up.
         return bool(known.tls) and isinstance(error, NotAuthorized) and known.tls in str(error)
 
 
 def clean(known: RunFile) -> None:
-    """Remove what is left of a dead system: its processes, its Ray's temporary directory, its run files."""
+    """Remove the remains of a dead system: its processes, Ray's temporary directory and the run files."""
     if known.ray.session_id:
         end_head(known.ray, Path(known.data))
     elif known.ray.pids.get(PROGRAM):
@@ -164,7 +161,7 @@ def clean(known: RunFile) -> None:
 
 
 def sized_for_cluster(settings: Settings) -> Settings:
-    """Return the settings with the default partitions for the Ray that this process has joined, if the data is new."""
+    """For new data, return the settings with the default partition count for the joined Ray cluster."""
     if settings.partitions is not None or settings.spread is False or read_record(settings.data) is not None:
         return settings
     nodes = [node for node in living_nodes() if node.has.issuperset(settings.on or ())]
@@ -173,10 +170,10 @@ def sized_for_cluster(settings: Settings) -> Settings:
 
 
 def check_free(settings: Settings) -> None:
-    """Raise if a running system uses the data, or if an address, a directory or a Redis server cannot be used.
+    """Raise if a running system uses the data, or if an address, a directory or a Redis server is unusable.
 
-    Cleans up after a system that died, and migrates the data of an earlier release. It can check this machine alone: on
-    others each store checks its own directory when it starts.
+    Also cleans up after a dead system, and migrates data of an earlier release. Only this machine is checked: stores on other
+    machines check their own directories when they start.
     """
     if (known := find_alive(settings.data)) is not None:
         raise DirectoryInUse(
@@ -203,10 +200,8 @@ def check_free(settings: Settings) -> None:
 
 
 def _check_servers(settings: Settings, record: ClusterRecord) -> None:
-    """Raise `ServerUnusable` if a new store's Redis server does not answer, or does not keep data as a store must.
-
-    A store that has data is not checked: it waits for its server by itself, and the system starts without it.
-    """
+    """Raise `ServerUnusable` if a new store's Redis server does not respond or is not configured for durability. A store with
+    data is not checked: it waits for its server, and the system starts without it."""
     places, new = record.places, dict[str, str]()
     for name, server in ((name, record.server_of(name)) for name in store_names(record)):
         here = places is None or places.machines == 1
@@ -222,7 +217,7 @@ def _check_servers(settings: Settings, record: ClusterRecord) -> None:
 
 
 def _check_disk(settings: Settings) -> None:
-    """Raise `DirectoryUnusable` if the data directory cannot hold stores: it is on tmpfs, for example."""
+    """Raise `DirectoryUnusable` if the data directory cannot hold stores, for example because it is on tmpfs."""
     probe = settings.data / "probe"
     try:
         try_lock(probe, allow_tmpfs=settings.allow_tmpfs).release()
@@ -232,14 +227,12 @@ def _check_disk(settings: Settings) -> None:
         shutil.rmtree(probe, ignore_errors=True)
 
 
-# ---------------------------------------------------------------------- a start
+# ---------------------------------------------------------------------- startup
 
 
 def note_start(settings: Settings, ray_run: RayRun, started_by: str, users: Path | None = None) -> RunFile:
-    """Write a run file without actors before the start, so that `down` finds what runs if this process is killed.
-
-    `users` is the path of the user's own run file: with it a `down` without --data finds it, too.
-    """
+    """Write a run file without actors before startup, so that `down` can clean up if this process is killed. `users` is the
+    path of the user's own run file, which `down` reads when run without --data."""
     record, _ = open_data(settings)
     known = RunFile(record.cluster, str(settings.data), str(settings.data / "token"), started_by, ray_run, tls=record.tls)
     for path in filter(None, (data_run_file(settings.data), users)):
@@ -256,11 +249,11 @@ def start_system(
     users: Path | None = None,
     progress: Progress = lambda _: None,
 ) -> tuple[Desired, RunFile]:
-    """Create every actor on the Ray that this process is connected to, and wait until all partitions are open.
+    """Create all actors on the connected Ray, and wait until all partitions are open.
 
-    Raises `SettingsDiffer` if another system was started on this Ray meanwhile (which goes on running), the `DataError` of a
-    store that cannot serve, or `LaunchError` when something is not up within `timeout_s`. Before it raises, it ends the actors;
-    but not on a Ray head that `up` has started: `up` ends that Ray as a whole, and then removes the run files.
+    Raises `SettingsDiffer` if another system was started on this Ray concurrently (that system keeps running), the `DataError`
+    of a store that cannot serve, or `LaunchError` if startup exceeds `timeout_s`. On failure the actors are stopped, except on
+    a head started by `up`: there `up` stops the whole Ray and then removes the run files.
     """
     import ray
 
@@ -277,16 +270,16 @@ def start_system(
         stores, sessions = len(store_names(desired.record)), len(session_names(desired.record))
         progress(f"creating {counted(stores, 'store')} and {counted(sessions, 'SessionActor')}")
         deployment = Deployment(desired, here)
-        wait_for(lambda: not deployment.lacking(), DEFAULT_LIMITS.ray_restart_ms)  # another system may just have ended
+        wait_for(lambda: not deployment.lacking(), DEFAULT_LIMITS.ray_restart_ms)  # Another system may have only just stopped.
         if lacks := deployment.lacking():
             raise LaunchError(lacks)
-        # The Supervisor first: `down` needs it to find the system, and it knows the names of all others.
+        # Create the Supervisor first: `down` finds the system through it, and it knows the names of all other actors.
         create = deployment.create
         supervisor = create(SUPERVISOR)
         names = actor_names(desired.record)
         handles = {name: supervisor if name == SUPERVISOR else create(name) for name in names}
         if away := [name for name, handle in handles.items() if handle is None]:
-            progress(f"going on without {', '.join(away)}: their machines are not in this Ray cluster, or drained")
+            progress(f"continuing without {', '.join(away)}: their machines are not in this Ray cluster, or drained")
         places = _wait_for_places({name: handle for name, handle in handles.items() if handle is not None}, deadline, progress)
         known = replace(
             known,
@@ -295,8 +288,8 @@ def start_system(
             processes={name: place.pid for name, place in places.items()},
         )
         running: Desired = ray.get(supervisor.desired.remote())
-        if running.data != desired.data:  # two starts at the same time share the actors' names
-            raise SettingsDiffer(f"somebody has just started the system of {running.data} on this Ray: use another Ray")
+        if running.data != desired.data:  # Concurrent starts use the same actor names.
+            raise SettingsDiffer(f"another process has just started the system of {running.data} on this Ray: use another Ray")
         on_servers = {name: handles[name] for name in store_names(desired.record) if desired.record.server_of(name)}
         unopened = _report_unopened(on_servers)
         _wait_for_partitions(desired, supervisor, deadline, progress, unopened)
@@ -318,7 +311,7 @@ def start_system(
 
 
 def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) -> Desired:
-    """Decide where the system's actors run on this Ray, and write the ClusterRecord on each machine that has stores."""
+    """Place the system's actors on this Ray, and write the ClusterRecord to each machine that has stores."""
     import ray
 
     nodes = living_nodes()
@@ -342,7 +335,7 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
 
 
 def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progress) -> dict[str, Any]:
-    """Wait until every actor listens; {name: its `Place`}. Raises the error of the first actor that cannot serve."""
+    """Wait until every actor is listening, and return {name: `Place`}. Raises the error of the first actor that fails."""
     import ray
 
     calls = {handle.place.remote(): name for name, handle in handles.items()}
@@ -350,7 +343,7 @@ def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progres
     while calls:
         done, _ = ray.wait(list(calls), timeout=max(0.0, deadline - time.monotonic()))
         if not done:
-            raise LaunchError(f"not started in time: {', '.join(sorted(calls.values()))}; try again, or look into the logs")
+            raise LaunchError(f"not started in time: {', '.join(sorted(calls.values()))}; try again, or check the logs")
         for call in done:
             name = calls.pop(call)
             try:
@@ -360,7 +353,7 @@ def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progres
                     raise error.cause from None
                 raise
             except ray.exceptions.ActorUnavailableError:
-                # Ray is restarting it: ask again.
+                # Ray is restarting the actor, so retry.
                 time.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)
                 calls[handles[name].place.remote()] = name
         progress(f"{len(places)} of {len(handles)} actors are up")
@@ -368,10 +361,8 @@ def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progres
 
 
 def _report_unopened(stores: dict[str, Any]) -> list[str]:
-    """Print and return one line for each of these stores that waits for its Redis server, with the remedy.
-
-    The start continues: a spare may replace the store, and the store opens as soon as its server is fixed.
-    """
+    """Print and return one line, with the remedy, for each store that is waiting for its Redis server. Startup continues: a
+    spare may replace the store, and the store opens as soon as its server is fixed."""
     lines = []
     for name, handle in stores.items():
         if handle is not None and (found := answers_of(handle, "status")) and found[0]["journal"] is None:
@@ -381,11 +372,9 @@ def _report_unopened(stores: dict[str, Any]) -> list[str]:
 
 
 def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, progress: Progress, unopened: list[str]) -> None:
-    """Wait until every partition accepts messages.
-
-    Raises `LaunchError`, which says what one of them waits for, and repeats the first line of `unopened`.
-    """
-    waiting = {0: "the Supervisor does not answer; the logs say why"}
+    """Wait until every partition accepts messages. On timeout, raise a `LaunchError` with the state of one waiting partition
+    and the first line of `unopened`."""
+    waiting = {0: "the Supervisor does not respond; see the logs"}
 
     def look() -> bool:
         nonlocal waiting
@@ -409,14 +398,14 @@ def _needs_rescue(data: str, register: dict[str, Any]) -> NeedsRescue:
     what = ", ".join(f"{name} ({why})" for name, why in gone.items())
     lost = (word for name in gone for word in ("--lost", name))
     return NeedsRescue(
-        f"no partition can open: too few of the stores that keep the register ({', '.join(register['stores'])}) have their "
-        f"memory: {what}; `{to_paste('down', '--data', data)}` and put their directories back, or, if they are gone for good, "
+        f"no partition can open: too few stores of the metadata quorum ({', '.join(register['stores'])}) still have their "
+        f"data: {what}; `{to_paste('down', '--data', data)}` and put their directories back, or, if they are permanently lost, "
         f"`{to_paste('rescue', '--data', data, *lost)}`"
     )
 
 
 def answers_of(actor: Any, *methods: str) -> list[Any] | None:
-    """Call these methods of an actor through Ray, and return the results; None while Ray is restarting it."""
+    """Call the actor's `methods` through Ray and return their results, or None while Ray is restarting the actor."""
     import ray
 
     try:
@@ -427,20 +416,18 @@ def answers_of(actor: Any, *methods: str) -> list[Any] | None:
         return None
 
 
-# ---------------------------------------------------------------------- an end
+# ---------------------------------------------------------------------- shutdown
 
 
 def end_workers(known: RunFile) -> None:
-    """Let the workers of all handlers end after their commits, as far as they do."""
+    """Stop all handler workers after their pending commits, on a best-effort basis."""
     with contextlib.suppress(TrilogueError):
         run(stop_workers(Known.of(known)))
 
 
 def end_actors(desired: Desired) -> None:
-    """End every actor of the system, and wait until they are gone.
-
-    They are killed: every acked message is on disk, and a start after this is the same as one after a crash.
-    """
+    """Kill every actor of the system and wait for them to exit. Killing is safe: every acked message is on disk, and the next
+    start recovers as after a crash."""
     import ray
 
     from trilogue.cluster.worker_actors import actors_of
@@ -457,7 +444,7 @@ def end_actors(desired: Desired) -> None:
             actors[name] = ray.get_actor(name, namespace=desired.record.namespace)
     for name in {SUPERVISOR, STANDBY} & actors.keys():
         with contextlib.suppress(ray.exceptions.RayError):
-            answers_of(actors[name], "rest")  # or it would create the others again
+            answers_of(actors[name], "rest")  # Otherwise it would recreate the killed actors.
     for actor in actors.values():
         with contextlib.suppress(ray.exceptions.RayError):
             ray.kill(actor, no_restart=True)

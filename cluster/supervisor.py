@@ -1,22 +1,22 @@
-"""The Supervisor: creates the actors that are missing, and gives each partition to a SessionActor that is there.
+"""The Supervisor: creates missing actors, and assigns each partition to a live SessionActor.
 
-It has a connection to every actor. ``assignment`` decides which SessionActor serves which partition, and ``register_keeper``
-which stores keep the register; this file asks the actors, and carries the decisions out. No message depends on it: kill it at
-any time.
+It keeps a connection to every actor. ``assignment`` decides which SessionActor serves which partition, and ``register_keeper``
+which stores vote in the register; this module polls the actors and executes those decisions. No message depends on the
+Supervisor, so it can be killed at any time.
 
-1. It ends an actor only to empty a machine, to spread actors evenly, or when fewer are wanted: SessionActors one after the
-   other, and a store when no partition and no charter needs it. Until then a lost store is created again. Actors are created
-   by name, so two Supervisors create none twice.
-2. When it loses the connection to a SessionActor, it orders a spare one to take over in the same turn of the event loop. That
-   is safe: the spare first asks the stores whether they still hear the old writer.
-3. An order without an answer counts as refused.
-4. No answer of an actor, however strange, ends the Supervisor.
-5. Where stores are on several machines there are two Supervisors, on two of them. Both watch every actor, and one leads: the
-   first, once it has been connected to every actor; until then the one that led. If both lead for a moment, nothing is lost.
-6. A running system is changed here (`CHANGE`, `DRAIN`): each machine that has stores writes the new ClusterRecord down. Ray
-   restarts a Supervisor with the first record: before it creates anything, it asks the machines for the newest one.
-7. The token file changes with the record (`ROTATE`). Tokens travel only through Ray. A machine that was away gets the new ones
-   as soon as one of its actors is seen again.
+1. It stops an actor only to evacuate a machine, to rebalance, or to scale down: SessionActors one at a time, and a store once
+   neither a partition nor the voter set needs it. Until then a lost store is recreated. Actors are created by name, so two
+   Supervisors never create duplicates.
+2. When the connection to a SessionActor is lost, a spare is ordered to take over in the same event loop iteration. This is
+   safe, because the spare first checks whether the stores still hear from the old writer.
+3. An order that gets no response counts as refused.
+4. No response from an actor, however malformed, crashes the Supervisor.
+5. If the stores are on several machines, two Supervisors run on different machines. Both watch every actor, and one leads: the
+   first once it has connected to every actor, and until then the previous leader. A brief overlap is harmless.
+6. A running system is reconfigured here (`CHANGE`, `DRAIN`), and each machine with stores persists the new ClusterRecord. Ray
+   restarts a Supervisor with its original record, so it fetches the newest one from the machines before creating anything.
+7. The token file changes together with the record (`ROTATE`). Tokens travel only through Ray. A machine that was down gets the
+   new tokens as soon as one of its actors is seen again.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ Answer = TypeVar("Answer")
 
 
 class _Watched:
-    """One actor: its connection, and its last address. `state` and `losses` are shown to people."""
+    """A watched actor's connection and last address. `state` and `losses` appear in status reports."""
 
     __slots__ = ("address", "connection", "losses", "state")
 
@@ -84,33 +84,33 @@ class _Watched:
 
 
 class Deployment(Protocol):
-    """What the Supervisor lets Ray do. A method may block unless it says otherwise."""
+    """The Ray operations that the Supervisor needs. Methods may block unless documented otherwise."""
 
     def create(self, name: str, others: Sequence[str], *, is_needed: bool) -> Any:
-        """Create an actor unless it exists; None: no machine can take it now. `others`: where those of its kind are. A store
-        that `is_needed` is created on a drained machine, too."""
+        """Create an actor unless it exists, or return None if no machine can host it now. `others` are the machines of the
+        actors of the same kind. A store that `is_needed` is created even on a drained machine."""
 
     def end(self, name: str) -> None:
-        """End an actor. It may be created again."""
+        """Kill an actor. It may be created again later."""
 
     def change(self, record: ClusterRecord, token: str = "") -> Desired:
-        """Give new stores their places, and write the record down on each machine that has stores; a new token file, too."""
+        """Place new stores, and write the record (and `token`, if given) to each machine that has stores."""
 
     def newest(self) -> Desired:
-        """The newest record and tokens that the machines have. Machines with older tokens get these."""
+        """Fetch the newest record and tokens from the machines, and update machines that have older tokens."""
 
     def adopt(self, record: ClusterRecord) -> Desired:
-        """Use this record, which is written down already, if it is newer. Does not block."""
+        """Adopt an already persisted record if it is newer than the current one. Does not block."""
 
     def moved(self, record: ClusterRecord) -> ClusterRecord:
-        """The record with the machine where each store was found last: its address may have changed. Does not block."""
+        """Return `record` updated with the machine where each store was last found. Does not block."""
 
     def machines(self) -> dict[str, bool]:
-        """Each machine that is there, and whether it is to be emptied, though nobody has drained it."""
+        """Map each live machine to whether it must be evacuated although no operator has drained it."""
 
 
 class Supervisor:
-    """Made inside a running event loop."""
+    """Keeps the running actors in line with the desired state. Create it inside a running event loop."""
 
     def __init__(
         self,
@@ -129,7 +129,7 @@ class Supervisor:
         self._watched = {name: _Watched() for name in (*self._stores, *self._sessions, *self._others)}
         self._assignment = Assignment(self._sessions, self._stores, record.partitions, limits, self._now_ms())
         self._register = RegisterKeeper(self._stores, map(record_key, range(record.partitions)), limits, self._connection_to)
-        # When the other Supervisor last said that it leads. At the start it gets time to say so.
+        # When the other Supervisor last reported that it leads. At startup it gets a grace period to report.
         self._heard_other_s = self._loop.time() + limits.supervisor_grace_ms / 1000 if self._others else -math.inf
         self._knows_all = self._rests = False
         self._told_leaving: frozenset[str] = frozenset()
@@ -138,17 +138,17 @@ class Supervisor:
         self._told_places: dict[str, str] = {}
         info = {"role": SUPERVISOR, "name": name, "cluster": record.cluster, "pid": os.getpid()}
         self._trust = Trust(desired.token, f"{desired.data}/token", record.tls, record.mutual)
-        self._doubts_tokens = False  # whether a machine may have old ones
+        self._doubts_tokens = False  # whether some machine may have outdated tokens
         self._server = Server(self._trust, info, guarded(self._on_message), _ignore, _ignore, limits)
-        self._actors: dict[str, str] = {}  # their addresses, for the run files
+        self._actors: dict[str, str] = {}  # actor name -> address, for the run files
         self._processes: dict[str, int] = {}
         self._facts: dict[str, Any] | None = None
         self._problem = ""
         self._changing = asyncio.Lock()
         self._is_current = asyncio.Event()
-        self._leaving: frozenset[str] = frozenset()  # machines that Ray will end, or that are not to be used any more
-        self._usable: set[str] = set()  # all other machines, as far as Ray knows
-        self._all_open_s = self._loop.time()  # when every partition was open last, as far as it was looked at
+        self._leaving: frozenset[str] = frozenset()  # machines that Ray is draining or that no longer match `--on`
+        self._usable: set[str] = set()  # all other live machines, according to Ray
+        self._all_open_s = self._loop.time()  # when all partitions were last observed open
         self._growth = Growth(limits)
         self._gateways = GatewayList(limits)
         self._listening: asyncio.Future[None] = self._loop.create_future()
@@ -175,10 +175,11 @@ class Supervisor:
             await asyncio.sleep(until_beat_s(limits.supervisor_ping_ms / 2000))
             self._look_who_leads()
             self._handle(Tick(self._now_ms()))
-            if self._register.charter != self._told_charter:  # a takeover with the old one may wait 2 s for a lost machine
+            # A takeover with a stale voter set may wait 2 s for a lost machine.
+            if self._register.charter != self._told_charter:
                 self._tell_all()
 
-    # ------------------------------------------------------------------ who leads
+    # ------------------------------------------------------------------ leadership
 
     @property
     def _leads(self) -> bool:
@@ -192,14 +193,14 @@ class Supervisor:
             self._knows_all = all(self._connection_to(name) is not None for name in awaited)
         begins = self._leads and not self._assignment.leads
         self._assignment.leads = self._register.leads = self._leads
-        if begins:  # what it saw when it last led is out of date
+        if begins:  # Observations from its previous term as leader are stale.
             logger.info("leads")
             self._doubts_tokens |= self._trust.tokens() != Trust(self._desired.token).tokens()
             self._all_open_s, self._growth = self._loop.time(), Growth(self._limits)
             self._tell_all()
 
     async def _follow(self, other: Connection) -> None:
-        """Ask the other Supervisor whether it leads, and send it the ClusterRecord if it has an older one."""
+        """Poll whether the other Supervisor leads, and send it the ClusterRecord if its own is older."""
         while not other.closed:
             try:
                 answer = await other.request(Say.PING, timeout_ms=self._limits.supervisor_silent_ms)
@@ -214,7 +215,7 @@ class Supervisor:
             await asyncio.sleep(until_beat_s(self._limits.supervisor_ping_ms / 1000))
 
     async def _pass_on(self, say: Say, items: list[Any]) -> Any:
-        """Ask the other Supervisor, which leads, and return its answer. Raises `Unavailable`, also for a refusal."""
+        """Forward a request to the leading Supervisor and return the response. Raises `Unavailable`, also if refused."""
         other = next(map(self._connection_to, self._others), None)
         if other is None:
             raise Unavailable("no Supervisor leads at this moment: try again")
@@ -224,20 +225,20 @@ class Supervisor:
             raise Unavailable(refusal.text) from None
 
     async def rest(self) -> None:
-        """Stop creating, ordering and ending actors: the system is being ended."""
+        """Stop creating and killing actors and assigning partitions, because the system is shutting down."""
         self._rests = True
         self._look_who_leads()
 
     # ------------------------------------------------------------------ changing the system
 
     async def _keep_current(self) -> None:
-        """Get the newest ClusterRecord; then look at the machines again and again, and end the actors that are misplaced."""
+        """Load the newest ClusterRecord, then periodically check the machines and stop misplaced actors."""
         while True:
             if (self._doubts_tokens or not self._is_current.is_set()) and await self._catch_up():
                 self._is_current.set()
             await asyncio.sleep(until_beat_s(self._limits.machines_look_ms / 1000))
             if self._leads and self._is_current.is_set():
-                if self._desired.host not in LOOPBACK:  # nobody could be reached from another machine
+                if self._desired.host not in LOOPBACK:  # On loopback, other machines are unreachable anyway.
                     await self._look_at_machines()
                 if (self._leaving_stores, self._retired_stores) != (self._told_leaving, self._told_retired):
                     self._tell_all()
@@ -248,7 +249,7 @@ class Supervisor:
                     await asyncio.to_thread(self._deployment.end, name)
 
     async def _of_ray(self, ask: Callable[..., Answer], *arguments: Any) -> Answer:
-        """What `ask` returns. Raises `Unavailable` for any error of Ray's, as while its head is away."""
+        """Call `ask` in a thread. Raises `Unavailable` for any Ray error, such as when the head is down."""
         try:
             return await asyncio.to_thread(ask, *arguments)
         except TrilogueError:
@@ -257,7 +258,7 @@ class Supervisor:
             raise Unavailable(f"Ray does not answer: {one_line(error)}") from None
 
     async def _look_at_machines(self) -> None:
-        """Empty the machines that are not to be used any more, and create stores on those that need some (``growth``)."""
+        """Evacuate machines that must no longer be used, and add stores where they are needed (``growth``)."""
         try:
             machines = await self._of_ray(self._deployment.machines)
             leaving = frozenset(name for name, leaves in machines.items() if leaves)
@@ -268,10 +269,10 @@ class Supervisor:
             await self._change(lambda record: self._growth.look(self._deployment.moved(record), usable, self._now_ms()))
         except TrilogueError as error:
             self._usable = set()
-            logger.info("the machines cannot be looked at, or changed: %s", error)
+            logger.info("cannot check or update the machines: %s", error)
 
     async def _catch_up(self) -> bool:
-        """Use the newest ClusterRecord that the machines have; False: Ray does not answer."""
+        """Adopt the newest ClusterRecord on the machines. Return False if Ray does not respond."""
         async with self._changing:
             doubted, self._doubts_tokens = self._doubts_tokens, False
             try:
@@ -283,20 +284,20 @@ class Supervisor:
             return not self._problem
 
     async def _change(self, change: Callable[[ClusterRecord], ClusterRecord], token: str = "") -> dict[str, list[Any]]:
-        """Change the ClusterRecord: write it down, tell the other Supervisor, then use it. Returns {field: [before, now]}.
-        Raises `UsageError`, `DataError`, or `Unavailable`."""
+        """Apply `change` to the ClusterRecord: persist it, notify the other Supervisor, then adopt it. Return {field: [old,
+        new]}. Raises `UsageError`, `DataError` or `Unavailable`."""
         await self._is_current.wait()
         async with self._changing:
             before, record = self._desired.record._asdict(), change(self._desired.record)
             if changes := {name: [before[name], value] for name, value in record._asdict().items() if value != before[name]}:
                 desired = await self._of_ray(self._deployment.change, record, token)
                 logger.info("has changed %s", ", ".join(f"{name} to {now}" for name, (_, now) in changes.items()))
-                await self._tell_other(desired.record)  # it may have to lead at any moment
+                await self._tell_other(desired.record)  # It may become the leader at any moment.
                 self._go_over_to(desired)
             return changes
 
     async def _rotate(self, is_new: bool) -> None:
-        """Make a second token, or retire the older one, and see that all actors have it so. Raises as `_change`."""
+        """Add a second token or retire the older one, and verify that all actors agree. Raises the errors of `_change`."""
         if not await self._catch_up():
             raise Unavailable(self._problem)
         count, (newest, *older) = self._desired.record.token_changes + 1, Trust(self._desired.token).tokens()
@@ -306,7 +307,7 @@ class Supervisor:
         if is_new or older:
             text = f"{secrets.token_hex(32)}\n{newest}" if is_new else newest
             await self._change(lambda record: record._replace(token_changes=max(count, record.token_changes)), text)
-        for name in links.keys() - self._others:  # the other Supervisor fetches them itself
+        for name in links.keys() - self._others:  # The other Supervisor fetches the tokens itself.
             with contextlib.suppress(Unavailable, RequestRefused):
                 if (await links[name].request(Say.STATUS)).get("tokens") == 1 + is_new:
                     continue
@@ -330,7 +331,7 @@ class Supervisor:
         self._tell_all()
 
     def _tell_all(self) -> None:
-        """Tell the register's keeper, the assignment and every SessionActor how the system is to be now."""
+        """Send the current desired state to the register keeper, the assignment and every SessionActor."""
         self._told_leaving, self._told_retired = self._leaving_stores, self._retired_stores
         self._told_charter = self._register.charter
         self._register.change(self._stores, self._told_leaving)
@@ -340,7 +341,7 @@ class Supervisor:
 
     @property
     def _drained(self) -> frozenset[str]:
-        """The machines that are to be empty."""
+        """The machines that must be evacuated."""
         return self._leaving | frozenset(self._desired.record.drained)
 
     @property
@@ -357,22 +358,22 @@ class Supervisor:
 
     @property
     def _retired_stores(self) -> frozenset[str]:
-        """The stores that do not run, on machines that are drained or gone. Only the Supervisor looks for them, and seldom."""
+        """Stopped stores on drained or lost machines. Only the Supervisor tries to reach them, and rarely."""
         machines, hosts = self._drained.union(self._desired.record.gone), self._desired.places.hosts
         return frozenset(name for name in self._stores if hosts.get(name) in machines and self._connection_to(name) is None)
 
     @property
     def _leaving_stores(self) -> frozenset[str]:
-        """The stores that other stores are to replace now: those on drained machines, once no SessionActor is there. Before,
-        one of them may be the store that is kept ready for a partition's next writer."""
+        """The stores to replace now: those on drained machines, once no SessionActor runs on such a machine. Until then, one of
+        them may be the store kept ready for a partition's next writer."""
         return self._drained_stores if not self._leaving_sessions else frozenset()
 
     def _tell_assignment(self) -> None:
-        """Tell it which SessionActors there are to be, and which of them are to leave their machine."""
+        """Pass the desired SessionActors, and those that must leave their machine, to the assignment."""
         self._handle(Wanted(self._sessions, self._leaving_sessions, self._now_ms()))
 
     def _tell_plan(self, name: str) -> None:
-        """Send a SessionActor what may have changed: Ray restarts it, too, with the settings of its start."""
+        """Send a SessionActor the current settings, because Ray restarts it with its original ones."""
         record, leaving = self._desired.record, sorted(self._told_leaving)
         if self._leads and (link := self._connection_to(name)) is not None:
             stores = [store for store in self._stores if store not in self._told_retired]
@@ -384,7 +385,7 @@ class Supervisor:
         return split_address(self._server.address)[0]
 
     def _misplaced(self) -> list[str]:
-        """The Supervisor that is to be ended, and created elsewhere. If it is this one, it first empties its machine."""
+        """Return the Supervisor to move to another machine, if any. This one moves only after evacuating its machine."""
         other = next(map(self._connection_to, self._others), None)
         if other is None:
             return []
@@ -394,8 +395,8 @@ class Supervisor:
         return [name for name in misplaced_supervisor(at, homes, self._drained) if name != self._name or is_last]
 
     def _crowding(self) -> list[str]:
-        """The next SessionActor to move to a machine that has come back or joined. Otherwise they would gather on one machine,
-        and too few would be left after its loss. None moves while an actor is missing."""
+        """Return the next SessionActor to move to a machine that has returned or joined. Otherwise they would pile up on one
+        machine, and too few would survive its loss. Nothing moves while an actor is missing."""
         homes = {name: host for name, host in self._desired.places.hosts.items() if host in self._usable}
         at = {name: link.machine for name in self._sessions if (link := self._connection_to(name)) is not None}
         is_served = all(one.state == "open" for one in self._assignment.serving())
@@ -404,13 +405,13 @@ class Supervisor:
         return one_too_many(at, {*homes.values()}, self._assignment.spares())
 
     async def _emptied(self) -> list[str]:
-        """The stores on drained machines that run, and that no partition and no charter needs any more."""
+        """Return the running stores on drained machines that neither a partition nor the voter set still needs."""
         idle = {name for name in self._told_leaving if self._connection_to(name) is not None}
         needed = await self._needed() if idle and self._register.has_looked else None
         return sorted(idle - needed) if needed is not None else []
 
     async def _needed(self) -> set[str] | None:
-        """The stores that have votes, or a part of a partition's log. None: a partition is not open, and may need any store."""
+        """Return the stores that vote or hold part of a log, or None if a partition is not open and may need any store."""
         needed = {*self._register.charter.acceptors}
         for number, one in enumerate(self._assignment.serving()):
             owner = self._connection_to(one.owner)
@@ -427,14 +428,14 @@ class Supervisor:
         return needed
 
     async def _is_needed(self, store: str) -> bool:
-        """Whether the store is to run though its machine is drained."""
+        """Return whether the store must keep running although its machine is drained."""
         needed = await self._needed()
         if needed is None:
             return self._loop.time() - self._all_open_s >= self._limits.register_gone_ms / 1000
         return store in needed
 
     async def _drain(self, machine: str, empty: bool) -> dict[str, list[Any]]:
-        """Let the machine be emptied, or be used again. Raises `UsageError`."""
+        """Drain the machine or, if `empty` is false, put it back into use. Raises `UsageError`."""
 
         def drain(record: ClusterRecord) -> ClusterRecord:
             at = {name: link.machine for name in self._stores if (link := self._connection_to(name)) is not None}
@@ -442,15 +443,15 @@ class Supervisor:
 
         return await self._change(drain)
 
-    # ------------------------------------------------------------------ what Ray calls
+    # ------------------------------------------------------------------ methods called through Ray
 
     async def ready(self) -> str:
-        """The Supervisor's address, as soon as it listens."""
+        """Return the Supervisor's address once it is listening."""
         await asyncio.shield(self._listening)
         return self._server.address
 
     async def where(self) -> dict[str, Any]:
-        """Where the system is, for a program that found this Supervisor: {"addresses", "token", "tls", "cluster", "actors"}."""
+        """Return the discovery record for clients: {"addresses", "token", "tls", "cluster", "actors"}."""
         await self.ready()
         actors = self._places
         record = self._desired.record
@@ -459,17 +460,17 @@ class Supervisor:
 
     @property
     def _places(self) -> dict[str, str]:
-        """The last known address of each actor that is to run."""
+        """The last known address of each actor that should be running."""
         retired = self._retired_stores
         others = {name: one.address for name, one in self._watched.items() if one.address and name not in retired}
         return others | {self._name: self._server.address}
 
     async def desired(self) -> Desired:
-        """The system as it is to be now."""
+        """Return the system's current desired state."""
         return self._desired
 
     async def status(self) -> dict[str, Any]:
-        """Which actors it watches, and which SessionActor serves which partition: for people, and for a start that waits."""
+        """Report the watched actors and the partitions' owners, for `trilogue status` and for startup to poll."""
         record, serving, now_ms = self._desired.record, self._assignment.serving(), self._now_ms()
         return {
             "role": SUPERVISOR,
@@ -513,10 +514,8 @@ class Supervisor:
     # ------------------------------------------------------------------ watching
 
     async def _watch(self, name: str) -> None:
-        """Stay connected to the actor; when it cannot be found, make sure that it exists.
-
-        A restarted actor has its former address, as a rule, and is there before Ray answers for it.
-        """
+        """Stay connected to the actor, and create it if it cannot be found. A restarted actor usually keeps its address and is
+        reachable there before Ray can resolve it, so that address is tried first."""
         one, limits = self._watched[name], self._limits
         asked_ray_s = created_s = -math.inf
         while name in (*self._stores, *self._sessions, *self._others):
@@ -577,7 +576,7 @@ class Supervisor:
         return connection
 
     async def _ensure(self, name: str, one: _Watched) -> None:
-        """Create the actor unless it exists. If that fails, its `state` says why, and `_watch` tries again."""
+        """Create the actor unless it exists. On failure, `state` records the reason and `_watch` retries."""
         await self._is_current.wait()
         if not self._leads:
             return
@@ -593,31 +592,31 @@ class Supervisor:
         except Exception as error:
             one.state = f"cannot be created: {one_line(error)}"
 
-    # ------------------------------------------------------------------ asking, and giving orders
+    # ------------------------------------------------------------------ polling and orders
 
     async def _ping(self, name: str, connection: Connection) -> None:
-        """Ask a SessionActor how it is, again and again."""
+        """Poll a SessionActor's state until its connection closes."""
         while not connection.closed:
             try:
-                answer = await connection.request(Say.PING)  # a late answer is a sign of life, too
+                answer = await connection.request(Say.PING)  # No short timeout: a late response is still a heartbeat.
             except (Unavailable, RequestRefused):
                 answer = None
             if connection.closed:
-                return  # its answer is older than its loss
+                return  # The response predates the disconnect, so it is stale.
             match answer:
                 case ["session", str(), int(partition), int(epoch), str(state)]:
                     self._handle(Answered(name, partition, epoch, state, self._now_ms()))
             await asyncio.sleep(until_beat_s(self._limits.supervisor_ping_ms / 1000))
 
     async def _ask_new_store(self, name: str, connection: Connection) -> None:
-        """Ask until it answers: a store that is opening its log refuses."""
+        """Query a newly connected store until it responds. A store refuses requests while it is opening its log."""
         while not connection.closed:
             if await self._ask_store(name, connection):
                 return
             await asyncio.sleep(self._limits.supervisor_ping_ms / 1000)
 
     async def _ask_store(self, name: str, connection: Connection) -> bool:
-        """Ask a store which epoch each partition has there, and tell it all addresses; whether it has answered."""
+        """Send a store all actor addresses and fetch its partition epochs. Return whether it responded."""
         try:
             answer = await connection.request(Say.WHERE, self._places, timeout_ms=self._limits.supervisor_silent_ms)
             epochs = {int(partition): int(epoch) for partition, (epoch, _) in answer["writers"].items()}
@@ -632,7 +631,7 @@ class Supervisor:
                 await self._ask_store(name, connection)
 
     def _handle(self, event: Event) -> None:
-        """Give the event to the assignment, and carry out what it decides."""
+        """Pass the event to the assignment, and execute the resulting effects."""
         for effect in self._assignment.handle(event):
             if isinstance(effect, Order):
                 spawn(self._order(effect), f"order to {effect.name}")
@@ -647,7 +646,7 @@ class Supervisor:
             connection = self._connection_to(name)
             if connection is None:
                 raise Unavailable("it is not connected")
-            # The assignment notices a silence long before this time is over.
+            # The assignment detects an unresponsive spare long before this timeout.
             await connection.request(Say.TAKE, partition, epoch, timeout_ms=self._limits.supervisor_take_ms)
         except (Unavailable, RequestRefused) as error:
             self._handle(Refused(name, partition, str(error), self._now_ms()))
@@ -655,7 +654,7 @@ class Supervisor:
             logger.info("%s takes partition %d over", name, partition)
             self._handle(Begun(name, partition, self._now_ms()))
 
-    # ------------------------------------------------------------------ answering
+    # ------------------------------------------------------------------ incoming requests
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         match message:
@@ -690,7 +689,7 @@ class Supervisor:
                 raise ProtocolError("a message of unknown shape to the Supervisor")
 
     async def _where_writers_are(self) -> Any:
-        """Where each partition's writer is: the stores know it by their fences. The other actors' addresses are added here."""
+        """Return the routing table: each partition's writer according to the stores' fences, plus all actor addresses."""
         stores = [link for name in self._stores if (link := self._connection_to(name)) is not None]
         record, actors = self._desired.record, self._places
         known = {"cluster": record.cluster, "partitions": record.partitions, "actors": actors, "addresses": [*actors.values()]}
@@ -699,8 +698,8 @@ class Supervisor:
     # ------------------------------------------------------------------ the run files
 
     async def _keep_facts(self) -> None:
-        """Read in the run file where the system runs, for commands on other machines; and look whether Ray's head answers. A
-        minute after its loss Ray ends all actors."""
+        """Periodically read the run file, for commands on other machines, and check that Ray's head responds. Ray kills all
+        actors a minute after the head is lost."""
         while True:
             with contextlib.suppress(TrilogueError):
                 known = await asyncio.to_thread(find_run_file, Path(self._desired.data))
@@ -710,10 +709,8 @@ class Supervisor:
             await asyncio.sleep(until_beat_s(self._limits.machines_look_ms / 1000))
 
     def _note(self, name: str, address: str, pid: Any) -> None:
-        """Write an actor's new address and process id into the run files.
-
-        A run file without actors belongs to a start that is under way, which completes it itself.
-        """
+        """Write an actor's new address and process id to the run files. A run file without actors is skipped, because the start
+        in progress will complete it."""
         if not isinstance(pid, int):
             return
         self._actors[name], self._processes[name] = address, pid
@@ -731,17 +728,17 @@ class Supervisor:
                     if moved != known:
                         moved.write(path)
             except NewerFormat:
-                continue  # a later version wrote it, for another system
+                continue  # A later version wrote this file, for another system.
             except TrilogueError as error:
                 self._problem = str(error)
 
 
 def _ignore(*_: Any) -> None:
-    """Ignore new connections, and what an actor sends unasked (OPEN, WAITING)."""
+    """Ignore new connections and unsolicited messages (OPEN, WAITING)."""
 
 
 async def _listens(address: str, limits: Limits) -> bool:
-    """Whether something accepts connections there."""
+    """Return whether `address` accepts TCP connections."""
     host, port = split_address(address)
     try:
         async with asyncio.timeout(limits.ray_connect_ms / 1000):

@@ -1,16 +1,16 @@
-"""The indexes of all partitions of one store, and the file that they share (``catalogue``).
+"""Manages the indexes of all partitions of one store and the on-disk index that they share (``catalogue``).
 
-One thread uses them; any thread may call `status`.
+Only `status` is thread-safe. Rules:
 
-1. The parts in memory take about `index_recent_bytes_max` in all, and as much again while they are written. When they would
-   take more, the largest one is written to the file, and no more frames are taken in until there is room.
-2. The catalogue is used for a partition if its last frame is the one that the journal has there: frames form a chain, so all
-   before it are the same, too.
-3. A damaged catalogue is removed, and made again from the journal. If the disk is full, the file stays as it is, new entries
-   stay in memory, and writing is tried again. If no file can be made at all, the catalogue is in memory.
-4. Work is done in slices: each call ends soon after its deadline.
-5. The compactor's counts are used for a partition if they go up to a frame that the journal has, and at least as far as the
-   catalogue. The indexes report later trims again.
+1. The in-memory indexes use about `index_recent_bytes_max` in total, and as much again during a flush. At that limit, the
+   largest is flushed, and indexing pauses until memory is available.
+2. A partition's on-disk index is used if its last frame matches the journal's frame at that index. Frames form a chain, so all
+   earlier frames then match too.
+3. A damaged on-disk index is deleted and rebuilt from the journal. If the disk is full, the file is left unchanged, new entries
+   stay in memory, and the flush is retried. If no file can be created, the SQLite database is kept in memory.
+4. Work is done in slices: each call returns soon after its deadline.
+5. A partition's compactor counts are used if they end at a frame that the journal holds and reach at least as far as the
+   on-disk index. The indexes report later trims again.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from trilogue.actors.protocol.limits import Limits
 logger = logging.getLogger(__name__)
 
 CrcAt = Callable[[int, int], int | None]
-"""(partition, index) -> the CRC of that frame in the journal; None if it is not there."""
+"""(partition, index) -> the CRC of that frame in the journal, or None if the frame is missing."""
 
 TRY_AGAIN_S = 10.0
 WRITE_LITTLE_S = 60.0
-"""So often a store at rest writes new entries to the file, however few they are."""
+"""The interval at which an idle store flushes new entries, however few they are."""
 
 
 class IndexKeeper:
@@ -52,7 +52,7 @@ class IndexKeeper:
         self._clock = clock or monotonic
         self.indexes: dict[int, PartitionIndex] = {}
         self.rebuilds = 0
-        self.trouble = ""  # why the catalogue cannot be written
+        self.trouble = ""  # The reason why the on-disk index cannot be written.
         self.begin_with(self._opened())
 
     def _opened(self) -> Catalogue:
@@ -60,11 +60,11 @@ class IndexKeeper:
             return Catalogue.open(self._path, self._mark)
         except (sqlite3.Error, OSError) as error:
             self.trouble = f"no {FILE}: {error}"
-            logger.warning("the index is kept in memory alone until the store starts again: %s", error)
+            logger.warning("the index is kept only in memory until the store restarts: %s", error)
             return Catalogue.open(None, self._mark)
 
     def begin_with(self, catalogue: Catalogue) -> None:
-        """Use this catalogue, and forget all that is in memory."""
+        """Switch to this on-disk index and discard all in-memory state."""
         self.catalogue = catalogue
         self._segments = Segments(catalogue, self._limits)
         self._writing: PartitionIndex | None = None
@@ -75,31 +75,31 @@ class IndexKeeper:
         self.indexes.clear()
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the on-disk index."""
         self.catalogue.close()
 
     def of(self, partition: int) -> PartitionIndex:
-        """The partition's index. The first call compares the catalogue with the journal (rule 2)."""
+        """Return the partition's index. The first call validates the on-disk index against the journal (rule 2)."""
         index = self.indexes.get(partition)
         if index is None:
             newest = self.catalogue.newest(partition)
             if newest is not None and self._crc_at(partition, newest.upto) != newest.frame_crc:
-                logger.warning("the index of partition %d is of other frames: it is made anew", partition)
+                logger.warning("the index of partition %d does not match the journal: it is rebuilt", partition)
                 self._segments.forget(partition)
                 self._tidying = None
             index = self.indexes[partition] = PartitionIndex(partition, self.catalogue)
         return index
 
     def known(self, partition: int) -> PartitionIndex | None:
-        """The partition's index, also while the journal has holes; None if it cannot be relied on."""
+        """Return the partition's index even if the journal has holes, or None if the index cannot be trusted."""
         newest = self.catalogue.newest(partition)
         if partition not in self.indexes and (newest is None or self._crc_at(partition, newest.upto) != newest.frame_crc):
             return None
         return self.of(partition)
 
     def discard(self, reason: object) -> None:
-        """Throw all indexes away, and make them again from the journal (rule 3)."""
-        logger.error("the index is made anew from the journal: %s", reason)
+        """Discard all indexes, so that they are rebuilt from the journal (rule 3)."""
+        logger.error("the index is rebuilt from the journal: %s", reason)
         self.rebuilds += 1
         self.catalogue.close()
         if self._path is not None:
@@ -107,10 +107,10 @@ class IndexKeeper:
                 remove(self._path)
         self.begin_with(self._opened())
 
-    # ------------------------------------------------------------------ taking in, and making room
+    # ------------------------------------------------------------------ indexing and flushing
 
     def advance(self, partition: int, upto: int, read_frame: ReadFrame, deadline: float) -> bool:
-        """Take committed frames in, up to `upto`, until the deadline. Returns whether all are in."""
+        """Index committed frames up to `upto` until the deadline. Return True if `upto` was reached."""
         index = self.of(partition)
         while index.upto < upto:
             if self._clock() >= deadline:
@@ -122,7 +122,7 @@ class IndexKeeper:
         return True
 
     def _take_until_full(self, index: PartitionIndex, upto: int, read_frame: ReadFrame, deadline: float) -> None:
-        """Take in at least one frame, and further ones while there is time and memory."""
+        """Index at least one frame, and more while time and memory allow."""
         recent, clock = index.recent, self._clock
         full_bytes = self._limits.index_recent_bytes_max - self._recent_bytes() + recent.size_bytes
         while True:
@@ -131,8 +131,7 @@ class IndexKeeper:
                 return
 
     def tidy(self, deadline: float, *, rest: bool) -> bool:
-        """Write and merge what is due, until the deadline. Returns whether there is more. `rest`: the store has nothing else to
-        do, so write nearly all to the file."""
+        """Flush and merge until the deadline; return True if work remains. `rest` (idle store) flushes nearly everything."""
         while self._clock() < deadline:
             if self._flush is not None or self._is_full() or (rest and self._is_worth_writing()):
                 if not self._write_a_little(deadline):
@@ -145,11 +144,11 @@ class IndexKeeper:
         return sum(index.recent.size_bytes for index in list(self.indexes.values()))
 
     def _is_full(self) -> bool:
-        """Whether entries must be written to the file before more are taken in. No while the disk is full."""
+        """Return True if a flush must precede further indexing. Always False while the disk is full."""
         return self._recent_bytes() >= self._limits.index_recent_bytes_max and self._may_write()
 
     def _is_worth_writing(self) -> bool:
-        """Whether a store at rest should write now. In time also a few entries: if a frame is lost, they know its numbers."""
+        """Return True if an idle store should flush now. Small flushes matter: they preserve a lost frame's numbering."""
         size = self._recent_bytes()
         is_due = size > 0 and self._clock() >= self._wrote_at + WRITE_LITTLE_S
         return (is_due or size >= self._limits.index_resting_bytes_max) and self._may_write()
@@ -158,7 +157,7 @@ class IndexKeeper:
         return self._flush is not None or self._clock() >= self._tried_at + TRY_AGAIN_S
 
     def _write_a_little(self, deadline: float) -> bool:
-        """Go on writing, or begin with the largest partition. Returns false if the disk is full."""
+        """Continue the current flush, or start flushing the largest partition. Return False if the disk is full."""
         try:
             if self._flush is None:
                 index = self._writing or max(self.indexes.values(), key=lambda one: one.recent.size_bytes)
@@ -178,7 +177,7 @@ class IndexKeeper:
         return True
 
     def _merge_a_little(self) -> bool:
-        """Go on merging, or removing old rows. Returns false if there is nothing to do."""
+        """Do one step of merging or deleting old rows. Return False if there is nothing to do."""
         try:
             if self._tidying is None:
                 self._tidying = self._segments.sweep() or self._segments.merge() or self._segments.shrink()
@@ -194,21 +193,21 @@ class IndexKeeper:
 
     def _not_written(self, error: sqlite3.OperationalError) -> None:
         if not self.trouble:
-            logger.warning("the index cannot be written: %s; it is tried again", error)
+            logger.warning("the index cannot be written: %s; will retry", error)
         self.trouble, self._flush, self._tried_at = str(error), None, self._clock()
 
     # ------------------------------------------------------------------ the compactor's counts
 
     def note_counted(self, counted: Mapping[int, tuple[int, int]], gone_bytes: Mapping[int, int]) -> None:
-        """Write the compactor's counts down: `counted` says for each partition up to which frame trims were counted, and up to
-        which floor; `gone_bytes` how much is gone in each segment of the journal. Does nothing if the disk is full."""
+        """Save the compactor's counts, unless the disk is full. `counted` maps each partition to the (frame index, low
+        watermark) up to which trims were counted. `gone_bytes` maps each journal segment to its reclaimable bytes."""
         rows = [(partition, upto, self._crc_at(partition, upto) or 0, floor) for partition, (upto, floor) in counted.items()]
         says: bytes = msgpack.packb([rows, list(gone_bytes.items())])
         with contextlib.suppress(sqlite3.OperationalError):
             self._segments.note_counted(says)
 
     def counted(self) -> tuple[dict[int, tuple[int, int]], dict[int, int]]:
-        """The counts from `note_counted`, as far as they can be used (rule 5)."""
+        """Return the counts saved by `note_counted` that are still valid (rule 5)."""
         try:
             says = self.catalogue.counted()
         except (CatalogueDamaged, sqlite3.Error) as damage:
@@ -222,10 +221,10 @@ class IndexKeeper:
                 counted[partition] = upto, floor
         return counted, dict(gone_bytes)
 
-    # ------------------------------------------------------------------ for people
+    # ------------------------------------------------------------------ status
 
     def status(self) -> dict[str, Any]:
-        """Its state. Any thread may ask."""
+        """Return the state of the indexes for status output. Thread-safe."""
         return {
             "indexed_upto": {partition: index.upto for partition, index in sorted(self.indexes.copy().items())},
             "memory_bytes": sum(index.size_bytes for index in self.indexes.copy().values()),

@@ -1,17 +1,17 @@
-"""One partition's index: the catalogue (on disk), `leaving` (being written to it), and `recent` (newer frames), as one.
+"""One partition's index, which combines the on-disk index, `leaving` (being flushed) and `recent` (the newest frames).
 
-One thread uses it. Rules:
+Not thread-safe. Rules:
 
-1. Only committed frames are taken in, in their order: they are never replaced.
-2. The catalogue ends at its newest segment's `upto`, `leaving` begins there, and `recent` behind that. Each frame is in exactly
-   one of them.
-3. If a session's messages have a gap, the catalogue is damaged, or an invariant is broken. No gap is passed over.
-4. An entry only says where a record should be. So each record that was read is compared with what was asked for. `records`
-   returns them packed, and compares only the session; the client compares the numbers.
-5. Trimmed messages are not returned any more, but their numbers are still used. Instead of a page, the reader learns where the
-   session begins now (`runs`, `records`).
-6. No iterator is kept from one call to the next: the catalogue changes in between.
-7. Messages are returned with the edit that is *in force*: an erasure, or else the newest one.
+1. Only committed frames are indexed, in order, because they are never replaced.
+2. The on-disk index ends at its newest segment's `upto`, followed by `leaving` and then `recent`. Each frame is in exactly one
+   of them.
+3. A gap in a session's messages is never skipped: it means that the on-disk index is damaged or an invariant is violated.
+4. An entry only says where a record should be, so each record read is checked against the request. `records` returns packed
+   records and checks only the session; the client checks the numbers.
+5. Trimmed messages are no longer returned, but their numbers stay in use. Instead of a page, the reader gets the session's
+   first available seq (`runs`, `records`).
+6. No iterator is kept between calls, because the on-disk index may change.
+7. Messages are returned with their *effective* edit applied: an erasure if there is one, otherwise the newest edit.
 """
 
 from __future__ import annotations
@@ -50,29 +50,29 @@ from trilogue.actors.protocol.submissions import Question
 from trilogue.actors.protocol.vocabulary import Piece
 
 STATE_ITEM_BYTES = 24
-"""How many bytes an item in an answer to STATES takes beside its name, at most."""
+"""The maximum size of an item in a STATES response, excluding its name."""
 
 PIECES_AT_LEAST = 64
-"""After so many pieces, an answer to RECORDS may end although it has no run yet."""
+"""After this many ranges, a RECORDS response may end even if it contains no run yet."""
 
 EDITS_AT_ONCE = 256
 SEQ_END = 1 << 62
 KEY_ITEM_BYTES = 64
 KEYS_WHOLE = 64
-"""If a session has no more keys than this, the answer has all of them: then the writer knows that any other key is new."""
+"""A response lists all idempotency keys of a session with at most this many, so the writer knows that any other key is new."""
 
 ReadFrame = Callable[[int], bytes]
-"""Reads the frame of this index, and checks it."""
+"""Reads and verifies the frame with the given index."""
 
 ReadRecord = Callable[[str, Place], bytes]
 """Reads the bytes of one record of a session."""
 
 GoesOn = Callable[[int], bool]
-"""Whether an answer of this size may grow."""
+"""Returns True if a response of the given size may grow further."""
 
 
 class PartitionIndex:
-    """Where the messages of one partition's sessions are."""
+    """Locates the messages of one partition's sessions."""
 
     def __init__(self, partition: int, catalogue: Catalogue) -> None:
         self.partition = partition
@@ -81,38 +81,38 @@ class PartitionIndex:
         self.recent = (
             Recent(newest.upto, newest.last_stored_at_us, newest.floor, newest.leaps) if newest is not None else Recent(0, 0)
         )
-        self.leaving: Recent | None = None  # it is being written to the catalogue
+        self.leaving: Recent | None = None  # The entries that are being flushed to disk.
 
     @property
     def upto(self) -> int:
-        """The last frame that it has taken in."""
+        """The index of the last indexed frame."""
         return self.recent.upto
 
     @property
     def size_bytes(self) -> int:
-        """About how much memory it takes."""
+        """The approximate memory usage in bytes."""
         return self.recent.size_bytes + (self.leaving.size_bytes if self.leaving is not None else 0)
 
     def catch_up(self, upto: int, read_frame: ReadFrame) -> None:
-        """Take in the frames up to `upto`, which is committed."""
+        """Index the frames up to `upto`, which must be committed."""
         recent = self.recent
         while recent.upto < upto:
             recent.take(read_frame(recent.upto + 1), self._last_seq, self._trimmed)
 
     def leave(self) -> Recent:
-        """Begin to write `recent` to the catalogue: it becomes `leaving`, and a new `recent` begins."""
+        """Start a flush: move `recent` to `leaving`, start a new `recent`, and return `leaving`."""
         assert self.leaving is None
         self.leaving = self.recent
         self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.floor, self.leaving.leaps)
-        self.recent.news, self.leaving.news = self.leaving.news, []  # these are not written to the catalogue
+        self.recent.news, self.leaving.news = self.leaving.news, []  # Pending trim notifications are not flushed.
         return self.leaving
 
     def left(self) -> None:
-        """`leaving` is in the catalogue now."""
+        """Drop `leaving` after its flush has completed."""
         self.leaving = None
 
     def _in_memory(self, session: str) -> list[RecentSession]:
-        """The session's entries that are not in the catalogue yet, oldest first."""
+        """Return the session's entries that are not on disk yet, oldest first."""
         found = [self.leaving.sessions.get(session)] if self.leaving is not None else []
         return [entry for entry in (*found, self.recent.sessions.get(session)) if entry is not None]
 
@@ -124,7 +124,7 @@ class PartitionIndex:
     # ------------------------------------------------------------------ states
 
     def states(self, asked: Iterable[Question], senders_max: int, bytes_max: int) -> list[Any]:
-        """The answer to STATES: the states of these sessions, in order, up to about `bytes_max`, but at least one."""
+        """Build the STATES response: the sessions' states in request order, at least one and up to about `bytes_max` bytes."""
         found: list[list[Any]] = []
         size = 0
         for session, senders, keys in asked:
@@ -158,9 +158,9 @@ class PartitionIndex:
     def _keys(
         self, segments: list[int], memory: list[RecentSession], session: str, asked: list[str]
     ) -> tuple[dict[str, list[Any]], bool]:
-        """The session's keys, and whether these are all. If it has many, only those that are asked for.
+        """Return the session's idempotency keys and True, or only the requested keys and False if it has many.
 
-        Returns {} when no keys are asked for: most sessions have none, and a search costs a query for each segment.
+        Return {} if no keys are requested: most sessions have none, and a search costs one query per segment.
         """
         if not asked:
             return {}, False
@@ -183,7 +183,7 @@ class PartitionIndex:
     # ------------------------------------------------------------------ all sessions
 
     def sessions(self, above: str, count: int, goes_on: GoesOn) -> list[Any]:
-        """The answer to SESSIONS: at most `count` sessions with names above `above`, and the `above` of the next request."""
+        """Build the SESSIONS response: up to `count` sessions with names after `above`, and the next request's `above`."""
         names = set(self._catalogue.names(self.partition, above, count + 1))
         for memory in (self.leaving, self.recent):
             if memory is not None:
@@ -200,9 +200,9 @@ class PartitionIndex:
     # ------------------------------------------------------------------ runs
 
     def runs(self, session: str, after: int, limit: int, bytes_max: int, read: ReadRecord) -> list[Run] | int:
-        """The session's messages after `after`, in seq order without a hole: `limit` at most, and about `bytes_max` bytes.
+        """Return consecutive messages of the session after seq `after`: at most `limit`, and about `bytes_max` bytes.
 
-        If the first of them is gone, returns the lowest seq that is not.
+        If the first requested message is trimmed, return the first available seq instead.
         """
         found: list[Run] = []
         size, next_seq = 0, after + 1
@@ -215,10 +215,10 @@ class PartitionIndex:
             if place.frame_index <= self.recent.floor:
                 return self.first_available(session)
             run = unpack_record(msgpack.unpackb(read(session, place), raw=False))
-            if isinstance(run, Gone):  # it was lost, or trimmed after the frame up to which the asker reads
+            if isinstance(run, Gone):  # The run was lost, or trimmed after the requested frame.
                 return found or run.first_seq + run.messages
             if not isinstance(run, Run) or (run.session, run.first_seq) != (session, place.first_seq):
-                raise CatalogueDamaged(f"another record lies where seq {place.first_seq} of session {session!r} should be")
+                raise CatalogueDamaged(f"another record is where seq {place.first_seq} of session {session!r} should be")
             count = min(limit, run.first_seq + len(run.bodies) - next_seq)
             if next_seq <= last_edited and (edits := self._in_force(session, next_seq, count)):
                 runs, count, more = self._edited(part_of(run, next_seq, count), edits, bytes_max - size - place.size, read)
@@ -232,8 +232,8 @@ class PartitionIndex:
         return found
 
     def records(self, asked: Iterable[Piece], goes_on: GoesOn, read: ReadRecord) -> list[Any]:
-        """The answer to RECORDS: packed runs as they lie in the log, without a hole in each piece, at least one if there is
-        any. If the next one is gone, also where its session begins now."""
+        """Build the RECORDS response: packed runs as stored, consecutive within each range, and at least one if any exists. If
+        the next run is trimmed, include its session's first available seq."""
         found: list[bytes] = []
         size = 0
         for number, (session, after, last, inside) in enumerate(asked):
@@ -252,10 +252,10 @@ class PartitionIndex:
                 if max(place.first_seq, after + 1) < trimmed or place.frame_index <= floor:
                     return [b"".join(found), [session, self.first_available(session)]]
                 record = read(session, place)
-                if record.startswith(gone):  # as in `runs`
+                if record.startswith(gone):  # See the `Gone` case in `runs`.
                     return [b"".join(found), [session, place.first_seq + place.messages]]
                 if not record.startswith(heads):
-                    raise CatalogueDamaged(f"another record lies where seq {place.first_seq} of session {session!r} should be")
+                    raise CatalogueDamaged(f"another record is where seq {place.first_seq} of session {session!r} should be")
                 if place.first_seq <= last_edited and (edits := self._in_force(session, place.first_seq, place.messages)):
                     first, end = max(place.first_seq, after + 1), place.first_seq + place.messages
                     run = part_of(Run(RUN, *msgpack.unpackb(record)[1:8]), first, end - first)
@@ -268,7 +268,7 @@ class PartitionIndex:
         return [b"".join(found), None]
 
     def _places_from(self, session: str, seq: int) -> Iterator[Place]:
-        """The places of the session's runs, from the one with `seq` on. Raises `CatalogueDamaged` for a hole."""
+        """Yield the locations of the session's runs, from the one containing `seq`. Raises `CatalogueDamaged` on a gap."""
         for part in self._parts_from(session, seq):
             if part.last_seq < seq:
                 continue
@@ -303,14 +303,14 @@ class PartitionIndex:
         return entry.seq if entry is not None else 0
 
     def _in_force(self, session: str, first: int, count: int) -> dict[int, EditEntry]:
-        """The edit that is in force for each of these messages that has any. Its earlier ones cost no time."""
+        """Return the effective edit of each edited message in the range. Superseded edits add no cost."""
         found, before = dict[int, EditEntry](), first + count
         while before > first and (entry := self._edit_below(session, (before, 0, 0))) and entry.seq >= first:
             found[before := entry.seq] = entry
         return found
 
     def replacements(self, session: str, first: int, before: int) -> Iterator[Place]:
-        """The places of all bodies that edits have given to these messages. The index may change between two of them."""
+        """Yield the locations of all replacement bodies of these messages. The index may change between items."""
         bound: tuple[int, ...] = before, 0, 0
         while (entry := self._edit_below(session, bound)) and entry.seq >= first:
             bound = entry[:3]
@@ -318,16 +318,16 @@ class PartitionIndex:
                 yield entry.place
 
     def _edit(self, session: str, entry: EditEntry, read: ReadRecord) -> Edit:
-        """Read an edit. If its body was taken out, it counts as an erasure."""
+        """Read an edit. An edit whose body was removed counts as an erasure."""
         edit = unpack_record(msgpack.unpackb(read(session, entry.place)))
         if not isinstance(edit, Edit) or (edit.session, edit.seq) != (session, entry.seq):
-            raise CatalogueDamaged(f"another record lies where an edit of seq {entry.seq} of session {session!r} should be")
+            raise CatalogueDamaged(f"another record is where an edit of seq {entry.seq} of session {session!r} should be")
         return edit if type(edit.body) is bytes else edit._replace(body=None)
 
     def _edited(self, run: Run, edits: dict[int, EditEntry], room: int, read: ReadRecord) -> tuple[list[Run], int, int]:
-        """The run with its edits, as far as these fit into `room` bytes, and at least its first message.
+        """Apply edits to the run while they fit into `room` bytes, always including the first message.
 
-        Also returns how many messages that are, and the bytes of the edits: more than `room` if it has ended early.
+        Return the resulting runs, their message count, and the edits' size, which exceeds `room` if the run was cut short.
         """
         bodies, size, count = dict[int, bytes | None](), 0, len(run.bodies)
         for seq in filter(edits.__contains__, range(run.first_seq, run.first_seq + count)):
@@ -341,7 +341,7 @@ class PartitionIndex:
         return edited(part_of(run, run.first_seq, count), bodies), count, size
 
     def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
-        """The next edits after this (session, revision), in that order. Those in frames up to `above` may be left out."""
+        """Return the next edits after `after`, ordered by (session, revision). Edits in frames up to `above` may be omitted."""
         found = self._catalogue.edits_behind(self.partition, above, after, last, EDITS_AT_ONCE)
         for memory in filter(None, (self.leaving, self.recent)):
             names = [last] if after[0] == last else memory.edits
@@ -349,7 +349,7 @@ class PartitionIndex:
         return nsmallest(EDITS_AT_ONCE, found, key=lambda one: (one[0], one[1].revision))
 
     def edits(self, after: tuple[str, int], above: int | None, goes_on: GoesOn, read: ReadRecord) -> list[Any]:
-        """The answer to EDITS. Of trimmed messages it has only the erasures."""
+        """Build the EDITS response. For trimmed messages, only erasures are included."""
         entries = self.edits_behind(after, 0, after[0]) if above is None else self.edits_behind(after, above)
         found, size = list[Edit](), 0
         for session, entry in entries:
@@ -363,14 +363,14 @@ class PartitionIndex:
         return [found, after if len(entries) == EDITS_AT_ONCE else None]
 
     def erased(self, item: list[Any]) -> list[int]:
-        """The seqs whose bodies must not stay in this run or edit: the erased ones, and for an edit also a trimmed one."""
+        """Return the seqs whose bodies must be removed from this record: erased seqs and, for an edit, a trimmed seq."""
         first, count = (item[2], 1) if item[0] == EDIT else (item[4], len(item[7]))
         if item[0] == EDIT and first < self.first_available(item[1]):
             return [first]
         return [seq for seq, entry in self._in_force(item[1], first, count).items() if entry.erases]
 
     def places_to_erase(self, session: str, seq: int) -> Iterable[Place]:
-        """The places of all bodies that this message has had, if it is erased."""
+        """Return the locations of all bodies that an erased message has ever had, or nothing if it is not erased."""
         if not any(one.erases for one in self._in_force(session, seq, 1).values()):
             return ()
         return chain([*islice(self._places_from(session, seq), 1)], self.replacements(session, seq, seq + 1))
@@ -378,9 +378,9 @@ class PartitionIndex:
     # ------------------------------------------------------------------ lost frames
 
     def outline(self, frame_index: int) -> list[list[Any]] | None:
-        """The numbers in a frame that no store has any more, as `Gone` and `Skip` records; None if the index does not have it.
+        """Reconstruct a lost frame's numbering as `Gone` and `Skip` records, or return None if the frame is not indexed.
 
-        Slow: it reads all entries that were written together with this frame's.
+        Slow: reads all entries of the frame's index segment.
         """
         if frame_index > self.upto:
             return None
@@ -396,16 +396,16 @@ class PartitionIndex:
     # ------------------------------------------------------------------ trimmed messages
 
     def _trimmed(self, session: str) -> int:
-        """The seq below which trims have removed the session's messages."""
+        """Return the seq below which the session's messages are trimmed."""
         memory = (recent.trims.get(session, 0) for recent in (self.leaving, self.recent) if recent is not None)
         return max(self._catalogue.trimmed(self.partition, session), *memory)
 
     def first_available(self, session: str) -> int:
-        """The lowest seq of the session that is not gone; if all are, that of its next message."""
+        """Return the session's lowest untrimmed seq, or its next seq if all messages are trimmed."""
         trimmed, floor = max(1, self._trimmed(session)), self.recent.floor
         if not floor:
             return trimmed
-        at = (floor + 1 << POSITION_BITS) - 1  # the last place that the floor removes
+        at = (floor + 1 << POSITION_BITS) - 1  # The last log location covered by the low watermark.
         segments = [one.id for one in self._catalogue.segments if one.partition == self.partition and one.upto > floor]
         for part in chain(
             self._catalogue.parts_behind(segments, session, at), (entry.part for entry in self._in_memory(session))
@@ -417,8 +417,8 @@ class PartitionIndex:
         return max(trimmed, self._last_seq(session) + 1)
 
     def gone(self) -> Callable[[int, list[Any]], bool]:
-        """Make a function (frame index, record as an array) -> whether all messages of the record are gone. It may not know
-        trims that are taken in later."""
+        """Return a predicate on (frame index, record array) that is true if the record is fully trimmed. The predicate may miss
+        trims that are indexed later."""
         floor = self.recent.floor
         trims: dict[str, int] = {}
 
@@ -433,18 +433,17 @@ class PartitionIndex:
         return is_gone
 
     def take_news(self) -> list[News]:
-        """The trims that were taken in since the last call."""
+        """Return and clear the trims and edits indexed since the last call."""
         news, self.recent.news = self.recent.news, []
         return news
 
     def trimmed_sessions(self, after: str, count: int) -> list[tuple[str, int]]:
-        """At most `count` trimmed sessions in the catalogue with names above `after`, in order. Each comes with the seq below
-        which its messages are gone."""
+        """Return (session, trim seq) for up to `count` trimmed sessions after `after` in the on-disk index, sorted by name."""
         return self._catalogue.trimmed_sessions(self.partition, after, count)
 
     def gone_records(self, session: str, first: int, before: int, count: int) -> tuple[list[tuple[int, int]], int]:
-        """The session's records from seq `first` on that lie below `before`, `count` at most: (frame, size before compaction)
-        each. Also returns the `first` of the next call; 0: these are all."""
+        """Return (frame index, uncompacted size) for up to `count` records from seq `first` that end below `before`, and the
+        `first` for the next call, or 0 if none remain."""
         found: list[tuple[int, int]] = []
         places = list(islice(self._places_from(session, first), count))
         for place in places:
@@ -460,7 +459,7 @@ class PartitionIndex:
     def recall(
         self, session: str, sender_id: str, first_n: int, last_n: int, read: ReadRecord, bytes_max: float = inf
     ) -> list[Numbered]:
-        """The records that hold the sender's numbers from `first_n` to `last_n`, until their bodies have `bytes_max`."""
+        """Return the records with the sender's numbers from `first_n` to `last_n`, until their bodies reach `bytes_max`."""
         segments = self._catalogue.segments_with(self.partition, session)
         places = chain(
             self._catalogue.numbers(segments, session, sender_id, first_n, last_n),
@@ -470,7 +469,7 @@ class PartitionIndex:
         for place in places:
             record = unpack_record(msgpack.unpackb(read(session, place), raw=False))
             if isinstance(record, Unnumbered):
-                raise CatalogueDamaged(f"a trim lies where a number of session {session!r} should be")
+                raise CatalogueDamaged(f"an unnumbered record is where a message of session {session!r} should be")
             if (record.session, record.sender_id) == (session, sender_id):
                 part = _numbers_of(record, first_n, last_n)
                 if not isinstance(part, Run):
@@ -485,7 +484,7 @@ class PartitionIndex:
 
 
 def _left_of(frame_index: int, session: str, sender_id: str, places: Iterable[Place]) -> Iterator[tuple[int, list[Any]]]:
-    """A sender's records in a lost frame, without bodies, each with its old offset."""
+    """Yield (original offset, record without bodies) for a sender's records in a lost frame."""
     for place in places:
         if place.frame_index == frame_index:
             if place.messages:
@@ -495,12 +494,12 @@ def _left_of(frame_index: int, session: str, sender_id: str, places: Iterable[Pl
 
 
 def _heads_of(session: str, kind: int, items: int) -> bytes:
-    """The first bytes of a session's record in a frame: the head of an array, its kind, the name."""
+    """Return the packed prefix of a session's record: the array header, the record kind and the session name."""
     return b"%c%c%b" % (0x90 | items, kind, msgpack.packb(session))
 
 
 def _numbers_of(record: Numbered, first_n: int, last_n: int) -> Numbered:
-    """The part of a record with the numbers that were asked for: so the answer is no larger than the question."""
+    """Return the part of a record with the requested sender numbers, so that the response has no extra messages."""
     if not isinstance(record, Run):
         return record
     first = max(first_n, record.first_n)

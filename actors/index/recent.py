@@ -1,7 +1,7 @@
-"""The index of the newest committed frames, in memory.
+"""The in-memory index of the newest committed frames.
 
-1. Frames are taken in in their order, each once. Some may be compacted already (``protocol.compaction``).
-2. A session's seqs have no gap here (G3). ``partition`` checks that they follow those of the catalogue.
+1. Frames are indexed in order, each exactly once. Some may already be compacted (``protocol.compaction``).
+2. A session's seqs have no gaps (G3). ``partition`` checks that they continue those in the on-disk index.
 3. `size_bytes` grows with each frame, up to `limits.index_recent_bytes_max`.
 """
 
@@ -43,19 +43,18 @@ SENDER_BYTES = 140
 RECORD_BYTES = ENTRY_BYTES + 8
 KEY_BYTES = 330
 TRIM_BYTES = 200
-EDIT_BYTES = 400  # also for properties
+EDIT_BYTES = 400  # Also used for properties.
 
 
 LastSeq = Callable[[str], int]
-"""The last seq of a session in earlier frames."""
+"""Returns a session's last seq in earlier frames."""
 
 TrimmedBefore = Callable[[str], int]
-"""The seq below which a session's messages were trimmed so far; 0 if none was."""
+"""Returns the seq below which a session's messages are trimmed, or 0 if it was never trimmed."""
 
 
 class News(NamedTuple):
-    """A trim, at the frame `frame_index`: it removes the session's messages from `first` to below `before`. Or an edit of
-    the message `first`: then `before` is 0."""
+    """A trim of the seqs from `first` up to but excluding `before`, or an edit of message `first` if `before` is 0."""
 
     frame_index: int
     session: str
@@ -64,7 +63,7 @@ class News(NamedTuple):
 
 
 class RecentSession:
-    """One session: its entries in the order of the log, and for each sender the numbers of its entries."""
+    """One session's entries in log order, and the entry numbers that belong to each sender."""
 
     __slots__ = ("entries", "keys", "last_seq", "senders")
 
@@ -72,29 +71,29 @@ class RecentSession:
         self.last_seq = last_seq
         self.entries = bytearray()
         self.senders: dict[str, array[int]] = {}
-        self.keys: dict[str, KnownKey] | None = None  # idempotency keys; None as long as there is none
+        self.keys: dict[str, KnownKey] | None = None  # Idempotency keys, or None until the first one is added.
 
     def note_keys(self, first_seq: int, stored_at_us: int, keyed: Iterable[tuple[int, str, bytes]]) -> int:
-        """Add the keys of a run: (message, key, digest) each. Returns how much more memory that takes."""
+        """Add a run's keys, each given as (message offset, key, digest). Return the additional memory in bytes."""
         known = self.keys = self.keys or {}
         size = 0
         for k, key, digest in keyed:
-            known.pop(key, None)  # the newest last
+            known.pop(key, None)  # Reinsert, so that the newest key is last.
             known[key] = KnownKey(first_seq + k, stored_at_us, digest)
             size += KEY_BYTES + len(key)
         return size
 
     @property
     def part(self) -> Part:
-        """All of its entries."""
+        """All entries of the session."""
         return Part(self.entries, self.last_seq)
 
     def last_n(self, sender_id: str) -> int:
-        """The last number of a sender, which must have an entry here."""
+        """Return the last number of a sender, which must have an entry here."""
         return self.part.place(self.senders[sender_id][-1]).last_n
 
     def numbers(self, sender_id: str, first_n: int, last_n: int) -> Iterator[Place]:
-        """The records that hold the sender's numbers from `first_n` to `last_n`."""
+        """Return the locations of the records with the sender's numbers from `first_n` to `last_n`."""
         own, part = self.senders.get(sender_id, ()), self.part
         start = max(0, bisect_right(own, first_n, key=lambda k: part.place(k).first_n) - 1)
         end = bisect_left(own, last_n + 1, key=lambda k: part.place(k).first_n)
@@ -102,7 +101,7 @@ class RecentSession:
 
 
 class Recent:
-    """The index of the frames after `after`, up to `upto`."""
+    """The in-memory index of the frames from `after + 1` to `upto`."""
 
     __slots__ = (
         "_is_first",
@@ -122,21 +121,21 @@ class Recent:
 
     def __init__(self, after: int, last_stored_at_us: int, floor: int = 0, leaps: Times = ()) -> None:
         self.upto = after
-        self._is_first = after == 0  # there are no earlier frames
-        self.frame_crc = 0  # of the frame at `upto`
+        self._is_first = after == 0  # True if there are no earlier frames.
+        self.frame_crc = 0  # The CRC of the frame at `upto`.
         self.last_stored_at_us = last_stored_at_us
-        self.leaps = leaps  # of the log's time
+        self.leaps = leaps  # Jumps of the log clock.
         self.sessions: dict[str, RecentSession] = {}
-        self.trims: dict[str, int] = {}  # session -> its messages below this seq are gone
+        self.trims: dict[str, int] = {}  # session -> the seq below which its messages are trimmed
         self.properties: dict[str, Properties] = {}
-        self.edits: dict[str, list[EditEntry]] = {}  # sorted
-        self.floor = floor  # messages in frames up to this one are gone
-        self.news: list[News] = []  # trims that the compactor has not taken yet
+        self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
+        self.floor = floor  # Low watermark: messages in frames up to this index are trimmed.
+        self.news: list[News] = []  # Trims and edits that the compactor has not consumed yet.
         self.size_bytes = 0
-        self._sender_crcs: dict[str, tuple[str, int]] = {}  # each sender_id, as one string for all its sessions, and its CRC
+        self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
 
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
-        """Take in the next frame. This is the hot path of a store's index, so plain runs are handled without further calls."""
+        """Index the next frame. This is the index's hot path, so plain runs are handled inline."""
         at, payload = records_at(frame), payload_of_records(frame)
         unpacker = msgpack.Unpacker(raw=False, max_buffer_size=len(frame), read_size=len(frame))
         unpacker.feed(payload)
@@ -189,7 +188,7 @@ class Recent:
     def _take_keys_and_erasures(
         self, entry: RecentSession, record: Record, item: list[Any], first_seq: int, *, compacted: bool
     ) -> int:
-        """Take in a record's idempotency keys, and its bodies that were taken out. Returns how much more memory that takes."""
+        """Index a record's idempotency keys and removed bodies. Return the additional memory in bytes."""
         size = 0
         if item[0] == KEYED or (item[0] == GONE and item[7]):
             size += entry.note_keys(first_seq, record.stored_at_us, _keyed(record, item))
@@ -203,12 +202,12 @@ class Recent:
         return EDIT_BYTES + 2 * len(session)
 
     def edit_below(self, session: str, bound: tuple[int, ...]) -> EditEntry | None:
-        """The session's greatest entry below this (seq, erases, revision)."""
+        """Return the session's greatest edit entry below `bound`, a (seq, erases, revision) tuple, or None."""
         entries = self.edits.get(session, [])
         return entries[at - 1] if (at := bisect_left(entries, bound)) else None
 
     def _take_unnumbered(self, record: Unnumbered, where: tuple[int, int, int], trimmed_before: TrimmedBefore) -> int:
-        """Take in a record without a number, with its offset, size and CRC. Returns how much more memory that takes."""
+        """Index an unnumbered record located by (offset, size, CRC). Return the additional memory in bytes."""
         frame_index = self.upto + 1
         if isinstance(record, Revised):
             self.properties[record.session] = record.properties

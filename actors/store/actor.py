@@ -1,22 +1,22 @@
-"""A store's process: it writes frames to disk, and answers reads.
+"""A store's process, which writes frames to disk and serves reads.
 
-``protocol.store`` decides about a writer's requests, the journal writes, ``reader`` reads. Rules:
+``protocol.store`` decides how to handle a writer's requests, the journal writes, and ``reader`` reads. Rules:
 
-1. All that waits is written with one `append` and one `fdatasync`, and then the answers leave. This happens in the thread of
-   the event loop, since another thread would cost 84 µs.
-2. Reads have a thread of their own, and see committed frames only.
-3. When the disk is full (or a Redis server out of memory), the store refuses appends and fences, and answers reads. When there
-   is room again, the process ends, and the next one opens the journal again.
-4. If the journal cannot be opened, every request is refused, and `status` says why. The process ends when it may be tried again
-   (``opening``).
-5. The register's acceptor has a file of its own. It answers also while the journal is full or cannot be opened, and the journal
-   works also while the acceptor cannot be opened.
-6. If the store's directory was removed or replaced, what it promised is lost: the process ends, and the next one is a new
+1. All pending writes share one `append` and one `fdatasync`, after which the responses are sent. This runs on the event loop
+   thread, because switching to another thread would cost 84 µs.
+2. Reads run in a dedicated thread and see only committed frames.
+3. When the disk is full (or Redis is out of memory), the store refuses appends and fences but serves reads. Once space is
+   available, the process exits and its successor reopens the journal.
+4. If the journal cannot be opened, every request is refused and `status` gives the reason. The process exits when a retry may
+   succeed (``opening``).
+5. The register's acceptor has its own file. It keeps serving while the journal is full or cannot be opened, and the journal
+   keeps working if the acceptor cannot be opened.
+6. If the store's directory is removed or replaced, its acknowledged data is lost. The process exits, and its successor is a new
    store.
-7. For each partition the store remembers when it last heard the writer that it obeys: by a request, or by a heartbeat. A spare
-   asks for this (`HEARD`) before it takes over. A closed connection counts as silence.
-8. If frames are missing, because the store is new or because of damage, it names them to the partition's writer (`LACKS`),
-   which gets them from other stores (`FILL`). It accepts only frames whose CRC it knows.
+7. The store records when it last received a request or heartbeat from each partition's current writer. A spare queries this
+   (`HEARD`) before it takes over. A writer whose connection is closed counts as unresponsive.
+8. If frames are missing because the store is new or damaged, it reports them to the partition's writer (`LACKS`), which
+   backfills them from other stores (`FILL`). The store accepts only frames whose CRC it already knows.
 """
 
 from __future__ import annotations
@@ -86,12 +86,12 @@ BAD_TOLD_MAX = 64
 EPOCH_END = 1 << 63
 _APPEND_TYPES = [int, int, int, str, list]
 _HEARTBEAT_TYPES = [int, int, int, str, bool]
-_FRAMES_TYPES = {bytes}  # there is a frame, and all are bytes
+_FRAMES_TYPES = {bytes}  # At least one frame, and every frame is bytes.
 _new = tuple.__new__
 
 
 class StoreActor:
-    """One store. Made inside a running event loop; `ready` waits until it serves."""
+    """One store. Create it inside a running event loop, and await `ready` before use."""
 
     def __init__(self, config: StoreConfig) -> None:
         self._config = config
@@ -101,14 +101,15 @@ class StoreActor:
         self._journal: Journal | None = None
         self._acceptor: Acceptor | None = None
         self._acceptor_problem: DataError | None = None
-        self._problem: DataError | None = None  # why the journal is not open
+        self._problem: DataError | None = None  # The reason why the journal is not open.
         self._full = False
         self._buffers: list[bytes | FenceRecord | JoinRecord | FillRecord] = []
         self._writes: list[Write] = []
         self._tells: list[Tell] = []
         self._flush_is_due = False
-        self._heard: dict[int, tuple[Connection, Silence]] = {}  # the writer of each partition (rule 7)
-        self._actors: dict[str, str] = {}  # {name: address}, as a Supervisor has said last
+        # Each partition's writer connection and failure detector (rule 7).
+        self._heard: dict[int, tuple[Connection, Silence]] = {}
+        self._actors: dict[str, str] = {}  # name -> address, as last reported by a Supervisor
         self._indexes: IndexKeeper | None = None
         self._reader: StoreReader | None = None
         self._scrubber: Scrubber | None = None
@@ -130,14 +131,14 @@ class StoreActor:
     # ------------------------------------------------------------------ called by Ray and by commands
 
     async def ready(self) -> str:
-        """The address, once the journal is open, or waits for its Redis server. Raises the `DataError` that keeps it closed."""
+        """Return the address once the journal is open or waiting for Redis. Raises the `DataError` that prevents opening."""
         await asyncio.shield(self._settled)
         if self._problem is not None and not isinstance(self._problem, ServerUnusable):
             raise self._problem
         return self._server.address
 
     async def status(self) -> dict[str, Any]:
-        """Its state, for people and for `trilogue status`."""
+        """Return the store's state for `trilogue status`."""
         journal = self._journal
         return {
             "role": "store",
@@ -190,7 +191,7 @@ class StoreActor:
             journal = await self._open()
         except DirectoryInUse as problem:
             self._settle(problem)
-            raise  # the process ends; the next one finds the directory free, or fails in the same way
+            raise  # The process exits; its successor finds the directory free or fails in the same way.
         except DataError as problem:
             self._settle(problem)
             logger.error("refuses to serve: %s", problem)
@@ -207,7 +208,7 @@ class StoreActor:
         self._indexes = IndexKeeper(journal.directory, mark, self._held.crc_at, self._limits)
         for partition, state in self._held.state.partitions.items():
             newest = self._indexes.catalogue.newest(partition)
-            if newest is not None:  # an index has committed frames only: so a loss of the log's end on all stores is noticed
+            if newest is not None:  # Indexed frames are committed, so this detects a log tail lost on all stores.
                 state.committed_upto = max(state.committed_upto, newest.upto)
         self._reader = StoreReader(journal, self._held, self._indexes, self._found_bad, self._limits)
         frames = FramesOnDisk(self._held.state.partitions, self._held.places)
@@ -221,7 +222,7 @@ class StoreActor:
         spawn(self._scrubber.run(), "the scrubber")
 
     def _found_bad(self, partition: int, index: int, problem: str) -> None:
-        """A frame cannot be read. Called in the reader's thread."""
+        """Report an unreadable frame to the event loop. Called in the reader thread."""
         self._loop.call_soon_threadsafe(self._note_bad, partition, index, problem)
 
     def _note_bad(self, partition: int, index: int, problem: str) -> None:
@@ -229,15 +230,15 @@ class StoreActor:
             position = self._held.places[partition].at(index)
             if position is not None and self._reader is not None:
                 self._reader.compactor.damaged.add(position.segment)
-            logger.warning("frame %d of partition %d went bad, and is to be filled in again: %s", index, partition, problem)
+            logger.warning("frame %d of partition %d is damaged and will be backfilled: %s", index, partition, problem)
 
     async def _reason_to_end(self, directory: tuple[int, ...], watched: Watched | None) -> str:
-        """Wait until the process must end and start again, and return why. For most stores, this never returns."""
+        """Wait until the process must restart, and return the reason. In normal operation this never returns."""
         while True:
             await asyncio.sleep(until_beat_s(CHECK_S))
-            self._clock.read(wall_us(), boot_us())  # it must be read often (`SteadyClock.read`)
+            self._clock.read(wall_us(), boot_us())  # The clock must be read regularly (see `SteadyClock.read`).
             if directory_mark(self._config.directory) != directory:
-                return f"{self._config.directory} is gone, or another one: what was promised here is lost"
+                return f"{self._config.directory} was removed or replaced: the data stored there is lost"
             if self._journal is not None and self._reader is not None:
                 self._journal.close_segment(self._reader.compactor.erases_upto)
             if self._acceptor is not None and (damage := self._acceptor.damage):
@@ -251,26 +252,26 @@ class StoreActor:
             self._settled.set_result(None)
 
     async def _open(self) -> Journal:
-        """Open the journal. Sets `_held` to its contents."""
+        """Open the journal and set `_held` to its contents."""
         self._lock = await lock_when_free(self._config)
         identity = check_identity(self._config)
         await asyncio.to_thread(self._open_acceptor, Path(self._config.directory))
 
         def not_yet(problem: ServerUnusable) -> None:
             if str(problem) != str(self._problem):
-                logger.warning("%s does not open: %s", self._config.name, problem)
+                logger.warning("%s cannot open its journal: %s", self._config.name, problem)
             self._settle(problem)
 
         journal, self._held = await open_journal(self._config, identity, not_yet)
         return journal
 
     def _open_acceptor(self, directory: Path) -> None:
-        """Open the acceptor. If its file is damaged, it may have forgotten votes: keep that file, and begin a new acceptor."""
+        """Open the acceptor. A damaged file may have lost votes, so set it aside and create a new acceptor."""
         try:
             try:
                 self._acceptor = self._acceptor_in(directory)
             except Corrupt as damage:
-                logger.warning("%s begins anew as a keeper of the register: %s", self._config.name, damage)
+                logger.warning("%s restarts as a new voter of the metadata quorum: %s", self._config.name, damage)
                 set_aside(directory)
                 self._acceptor = self._acceptor_in(directory)
         except DataError as problem:
@@ -283,7 +284,7 @@ class StoreActor:
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         if message[0] == APPEND:
-            # No `match`: in Python 3.11 each `int(…)` or `str(…)` of a pattern costs 0.6 µs, this shape 3 µs instead of 0.4.
+            # Avoid `match`: in Python 3.11 each class pattern costs 0.6 µs, so this check would take 3 µs instead of 0.4 µs.
             if [*map(type, message)] == _APPEND_TYPES:
                 _, partition, epoch, writer, frames = message
                 if 0 <= partition < self._partitions and {*map(type, frames)} == _FRAMES_TYPES:
@@ -335,7 +336,7 @@ class StoreActor:
         elif say == Say.INSPECT and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, list(self._held.state.view(arguments[0])))
         elif say == Say.HEARD and len(arguments) == 1 and arguments[0] in range(self._partitions):
-            # Two turns later: so what the writer has sent while this store was busy is read first.
+            # Wait two loop iterations, so that messages the writer sent while this store was busy are read first.
             self._loop.call_soon(self._loop.call_soon, self._tell_heard, connection, request, arguments[0])
         elif say == Say.LACKS and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, self._held.state.lacks(arguments[0]))
@@ -348,7 +349,7 @@ class StoreActor:
             raise ProtocolError(f"a store knows no request {say} of this shape")
 
     def _read_for_principal(self, read: Callable[[], Any], say: int, partition: int, upto: int) -> Any:
-        """A principal is not believed up to which frame the log is committed: the index must take in no other frames."""
+        """Serve a principal's read without trusting its `upto`, because only committed frames may be indexed."""
         if not 0 <= partition < self._partitions or upto > self._held.committed_upto(partition):
             raise Unavailable(
                 f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
@@ -368,12 +369,12 @@ class StoreActor:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
 
     def _on_heartbeat(self, link: Connection, message: list[Any]) -> None:
-        """A partition's writer is alive. Answer only if there is a newer writer, or if frames went bad."""
+        """Handle a writer's heartbeat. Respond only if a newer writer exists or frames are damaged."""
         if [*map(type, message)] != _HEARTBEAT_TYPES or message[1] not in range(self._partitions):
             raise ProtocolError("a heartbeat of unknown shape")
         _, partition, epoch, writer, warm = message
         if self._reader is None:
-            return  # the journal is not open
+            return  # The journal is not open.
         state = self._held.state.partition(partition)
         if state.obeys(epoch, writer):
             self._note_heard(partition, link)
@@ -386,7 +387,7 @@ class StoreActor:
             return
 
     def _note_heard(self, partition: int, link: Connection) -> None:
-        """The partition's writer has sent something over `link`."""
+        """Record that the partition's writer has just sent a message over `link`."""
         now_ms = self._loop.time() * 1000
         heard = self._heard.get(partition)
         if heard is not None and heard[0] is link:
@@ -396,8 +397,8 @@ class StoreActor:
             self._heard[partition] = link, Silence(limits.writer_silent_ms, limits.writer_rest_ping_ms, limits, now_ms)
 
     def _tell_heard(self, connection: Connection, request: int, partition: int) -> None:
-        """Answer HEARD: [epoch, for how many ms its writer was not heard, for how many it may be silent]; -1: it has no
-        connection here, or was never heard."""
+        """Respond to HEARD with [epoch, ms since the writer's last message, heartbeat timeout in ms]. The elapsed time is -1 if
+        the writer is disconnected or has never connected."""
         epoch = self._held.state.partition(partition).fence.epoch
         heard = self._heard.get(partition)
         if heard is None or heard[0].closed:
@@ -406,7 +407,7 @@ class StoreActor:
             connection.reply(request, [epoch, heard[1].ms(self._loop.time() * 1000), heard[1].patience_ms])
 
     def _route(self) -> dict[str, Any]:
-        """The answer to WHERE. After a time away the store knows old writers only, so it also names all other actors."""
+        """Build the WHERE response. It lists all actors, because a store that was offline may know only outdated writers."""
         writers = {partition: [fence.epoch, fence.address] for partition, fence in self._held.state.fences()}
         addresses = [self._server.address, *self._actors.values(), *(address for _, address in writers.values())]
         return {
@@ -417,7 +418,7 @@ class StoreActor:
             **({"writers": writers} if self._journal is not None else {}),
         }
 
-    # ------------------------------------------------------------------ the one queue to the journal
+    # ------------------------------------------------------------------ the journal's write queue
 
     def _decide(self, event: Event) -> None:
         if self._journal is None or self._full:
@@ -430,7 +431,7 @@ class StoreActor:
             elif isinstance(effect, Tell):
                 if effect.after_sync:
                     self._tells.append(effect)
-                    # Only the present writer gets such an answer: so it was heard just now.
+                    # Only the current writer gets such a response, so its request counts as a heartbeat.
                     self._note_heard(event.partition, effect.source)
                 else:
                     effect.source.send(effect.message)
@@ -450,7 +451,7 @@ class StoreActor:
             event.source.refuse(event.request_id, code, text)
 
     def _flush_now(self) -> None:
-        """One write and one `fdatasync` for all that waits, then the answers."""
+        """Write all pending entries with one write and one `fdatasync`, then send the responses."""
         self._flush_is_due = False
         buffers, writes, tells = self._buffers, self._writes, self._tells
         self._buffers, self._writes, self._tells = [], [], []
@@ -470,19 +471,19 @@ class StoreActor:
             source.send(message)
         if buffers:
             self._server.counts.waited(took_s)
-        # After the answers, which wait for the disk alone. No read comes in between: this is one turn of the loop.
+        # Done last, so that responses wait only for the disk. No read can intervene within one loop iteration.
         self._held.stored(writes, positions)
 
     def _on_full(self, tells: list[Tell]) -> None:
-        """Nothing of this batch counts as stored: close the connections that wait for an answer, and refuse all writes."""
+        """Handle a batch that did not fit: close the connections that await its responses, and refuse all further writes."""
         self._full = True
         logger.error("is %s", self._state_text())
         for source, _, _ in tells:
-            source.close(f"{self._config.name} is full: nothing of this counts as stored")
+            source.close(f"{self._config.name} is full: the pending writes were not stored")
 
 
 def record_of(write: WriteFence | WriteJoin | WriteFill) -> FenceRecord | JoinRecord | FillRecord:
-    """The record to append to the journal."""
+    """Convert a write effect into its journal record."""
     if isinstance(write, WriteFill):
         return FillRecord(write.partition, write.frame)
     if isinstance(write, WriteJoin):
@@ -492,7 +493,7 @@ def record_of(write: WriteFence | WriteJoin | WriteFill) -> FenceRecord | JoinRe
 
 
 def _join_of(asked: list[Any]) -> tuple[int, int, int, list[Interval]] | None:
-    """[number, first, prev_crc, intervals] of a JOIN; None if their shape is wrong."""
+    """Parse a JOIN's (number, first, prev_crc, intervals), or return None if they are malformed."""
     match asked:
         case [int(number), int(first), int(prev_crc), [*pairs]] if number > 0 and first > 0 and 0 <= prev_crc < 1 << 32:
             if all(isinstance(pair, list) and [*map(type, pair)] == [int, int] for pair in pairs):

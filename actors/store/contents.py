@@ -1,9 +1,7 @@
-"""The contents of one store: which frames it has (`state`), and where each lies in the journal (`places`).
+"""The contents of one store: the frames that it holds (`state`) and their journal positions (`places`).
 
-Rules:
-
-1. `state` has all that was handed to the journal, `places` only what is on disk: `stored` is called after the sync.
-2. After a replay, both are as they were in the process before (``protocol.holdings``).
+1. `state` includes everything submitted to the journal; `places` includes only what is on disk (`stored` follows the sync).
+2. After a replay, both are the same as in the previous process (``protocol.holdings``).
 """
 
 from __future__ import annotations
@@ -29,35 +27,35 @@ from trilogue.actors.store.places import FramePlaces
 
 
 class StoreContents:
-    """The partitions of one store."""
+    """The state and frame positions of all partitions in one store."""
 
     def __init__(self, log_id: int, limits: Limits) -> None:
         self.state = StoreState(log_id, limits)
         self.places: dict[int, FramePlaces] = {}
-        self.frames_filled = 0  # since it was opened
-        self.filled: dict[int, set[int]] = {}  # partition -> segments with filled frames, until the compactor takes them
+        self.frames_filled = 0  # Frames backfilled since the store was opened.
+        self.filled: dict[int, set[int]] = {}  # partition -> segments with backfilled frames; consumed by the compactor
 
     def partitions(self) -> list[int]:
-        """The partitions of which it has frames."""
+        """Return the partitions that have frames in this store."""
         return sorted(partition for partition, places in self.places.items() if not places.empty)
 
     def is_whole(self, partition: int) -> bool:
-        """Whether it has all frames of the partition, and none went bad."""
+        """Return True if no frame of the partition is missing or damaged."""
         state = self.state.partitions.get(partition)
         return state is None or state.lacks is None
 
     def committed_upto(self, partition: int) -> int:
-        """The last frame of the partition that it knows to be committed."""
+        """Return the index of the partition's last frame that is known to be committed."""
         state = self.state.partitions.get(partition)
         return state.committed_upto if state is not None else 0
 
     def crc_at(self, partition: int, index: int) -> int | None:
-        """The CRC of a frame; None if it is not held."""
+        """Return the CRC of a frame, or None if the store does not hold it."""
         state = self.state.partitions.get(partition)
         return state.crc_at(index) if state is not None else None
 
     def found_bad(self, partition: int, index: int) -> bool:
-        """The bytes of this frame cannot be read any more. Returns false if that is known, or the frame is not held."""
+        """Mark a frame as unreadable. Return False if it was already marked or is not held."""
         state = self.state.partition(partition)
         if not state.base <= index <= state.last_index or index in state.bad:
             return False
@@ -65,11 +63,11 @@ class StoreContents:
         return True
 
     def bad_frames(self) -> list[tuple[int, int]]:
-        """The frames (partition, index) whose bytes cannot be read."""
+        """Return (partition, index) for each unreadable frame."""
         return [(partition, index) for partition, state in self.state.partitions.items() for index in sorted(state.bad)]
 
     def stored(self, writes: Sequence[Write], positions: Sequence[Position]) -> None:
-        """These writes are on disk, each at its position."""
+        """Record the positions of writes that have reached the disk."""
         for write, position in zip(writes, positions, strict=True):
             if isinstance(write, WriteFrame):
                 places = self.places.get(write.partition) or self._places_of(write.partition)
@@ -81,7 +79,7 @@ class StoreContents:
                 self._places_of(write.partition).join(write.first, write.kept, write.base)
 
     def replay(self, entry: Entry) -> None:
-        """An entry of the journal, in order."""
+        """Apply the next replayed journal entry."""
         state = self.state
         if isinstance(entry, FrameFound | FrameUnreadable):
             partition = entry.header.partition
@@ -121,7 +119,7 @@ class StoreContents:
 
     def _note_filled(self, partition: int, segment: int) -> None:
         if segment not in (segments := self.filled.get(partition, set())):
-            self.filled[partition] = segments | {segment}  # a new set: another thread may have taken the old one
+            self.filled[partition] = segments | {segment}  # Copy the set, because another thread may have taken it.
 
     def _places_of(self, partition: int) -> FramePlaces:
         places = self.places.get(partition)

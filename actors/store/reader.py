@@ -1,23 +1,21 @@
-"""Answers reads from a store, in a thread of its own: frames, runs, sessions' last numbers, and the originals of retries.
+"""Serves a store's reads in a dedicated thread: frames, runs, session states, and the originals of retried messages.
 
-The same thread keeps the indexes up to date, and compacts the journal. Rules:
+The same thread maintains the indexes and compacts the journal. Rules:
 
-1. Only this thread uses the indexes. They take in a frame when the store, or a writer that asks, knows that it is committed.
-2. All that is returned was checked by a CRC after it was read.
-3. A partition has an index only if the store has its log from frame 1 on. Otherwise the answer is `Unavailable`: without the
-   beginning, the store could say "no such session" by mistake. Single frames are returned in any case.
-4. The indexes are kept up to date in the background (``pacing``), so that a takeover does not have to wait for them. While the
-   store writes, this is done only for partitions whose next writer would ask this store first (three stores that did it cost
-   80 µs for a single message). If an index is far behind when it is needed, the answer is "ask again", and the index is caught
-   up at once.
-5. An index that is more than a file of the journal behind is caught up in any case: otherwise the store would not know what was
-   trimmed.
-6. Closed files of the journal are summarised (``journal.summary``) even while indexes are behind: a restart has to read every
-   file without a summary. When nothing else is to be done, they are compacted (``compactor``), a little at a time.
-7. `found_bad` is called, in this thread, with each frame that cannot be read, so that it is filled in again.
-8. All others that read the journal's files do it in this thread, too, since it moves frames.
-9. At most `records_pages_at_once_max` pages of records are on their way. A client gets no new page until it has read the last
-   one.
+1. Only this thread uses the indexes. A frame is indexed once the store, or a requesting writer, knows that it is committed.
+2. All returned data is verified by CRC after it is read.
+3. A partition is indexed only if the store has its log from frame 1. Otherwise requests fail with `Unavailable`, because the
+   store could wrongly report that a session does not exist. Individual frames are always served.
+4. The indexes are updated in the background (``pacing``), so that a takeover need not wait for them. While the store is
+   writing, this applies only to partitions whose next writer would query this store first (indexing on all three stores adds 80
+   µs per single message). If a needed index is far behind, the request is refused as retryable and the index catches up
+   immediately.
+5. An index that lags by more than one journal segment always catches up, or the store would not learn about trims.
+6. Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart must read every segment that
+   has no summary. When there is no other work, they are compacted in small steps (``compactor``).
+7. `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
+8. All other reads of the journal also run in this thread, because it moves frames.
+9. At most `records_pages_at_once_max` pages of records are in flight. A client gets no new page until it has read the last one.
 """
 
 from __future__ import annotations
@@ -55,25 +53,25 @@ logger = logging.getLogger(__name__)
 
 READS = (Say.FRAMES, Say.OUTLINE, Say.STATES, Say.RUNS, Say.RECORDS, Say.SESSIONS, Say.RECALL, Say.OLD, Say.EDITS)
 SLICE_S = 0.002
-"""How long the thread works on one kind of background work at a time: a read that comes meanwhile waits for the end."""
+"""The time slice for one kind of background work. A read that arrives meanwhile waits for the slice to end."""
 ASKED_SLICE_S = 0.25
-"""How long it catches an index up for a request, before that is told to ask again."""
+"""The maximum time spent catching up an index for one request, before the request is refused as retryable."""
 STATES_SLICE_S = 0.05
-"""How long it looks up sessions (70 µs each) or reads records for one request. The rest must be asked for again."""
+"""The maximum time per request for session lookups (70 µs each) or record reads. The rest needs another request."""
 OLD_SLICE_S = 0.02
-"""How long it looks for messages that are too old or too many, every `retention_look_ms`. The next time it goes on."""
+"""The maximum duration of one retention search. The search resumes after `retention_look_ms`."""
 READ_AHEAD_BYTES = 256 * 1024
 QUIET_S = 0.25
-"""A store that wrote nothing for so long is not busy."""
+"""The time without writes after which a store no longer counts as busy."""
 REST_S = 3.0
-"""A store that wrote nothing for so long has time to write its indexes to disk."""
+"""The time without writes after which a store flushes its indexes to disk."""
 LOOK_AGAIN_S = 0.1
 LOOK_AT_REST_S = 1.0
-"""So often a store that has written nothing for `REST_S` looks whether there is something to do."""
+"""The polling interval for background work once a store has been idle for `REST_S`."""
 
 
 class StoreReader:
-    """Answers the reads of one store. The store keeps `held` up to date."""
+    """Serves the reads of one store. The caller keeps `held` up to date."""
 
     def __init__(
         self,
@@ -89,33 +87,33 @@ class StoreReader:
         self._found_bad = found_bad
         self._limits = limits
         self._indexes = indexes
-        self._warm: set[int] = set()  # partitions whose next writer would ask this store first
-        self._asked_for: set[int] = set()  # partitions whose index was behind when it was needed
+        self._warm: set[int] = set()  # Partitions whose next writer would query this store first.
+        self._asked_for: set[int] = set()  # Partitions whose lagging index has delayed a request.
         self._turn = count(1)
-        self._turns: dict[int, int] = {}  # the number of each partition's last turn at indexing
+        self._turns: dict[int, int] = {}  # A sequence number of each partition's last indexing slice, for round robin.
         self._ahead: dict[int, ReadAhead] = {}
         self._expired: dict[int, Expired] = {}
-        self._summary: Iterator[None] | None = None  # the running work on the summary of the file `_summarised`
-        self._summarised = 0  # all files before this one have a summary
+        self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
+        self._summarised = 0  # All segments before this one have a summary.
         self.compactor = Compactor(journal, held, indexes, limits, self._summarise_again, found_bad)
         self._pages = asyncio.Semaphore(limits.records_pages_at_once_max)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="trilogue-read")
 
     async def answer(self, read: Callable[[], Any], asker: Connection | None = None) -> Any:
-        """Run `read` (from `reading`) in the reader's thread. If there is an `asker`, wait until it has read earlier answers.
+        """Run `read` (from `reading`) in the reader thread. With `asker`, first wait for that connection to drain.
 
         Raises `Corrupt` or `Unavailable`.
         """
         loop = asyncio.get_running_loop()
         while asker is not None:
-            await asker.drained()  # before the semaphore: a slow client must not keep others waiting
+            await asker.drained()  # Drain before taking the semaphore, so that a slow client does not block others.
             async with self._pages:
                 if asker.writable or asker.closed:
                     return await loop.run_in_executor(self._thread, read)
         return await loop.run_in_executor(self._thread, read)
 
     def reading(self, say: int, arguments: list[Any]) -> Callable[[], Any]:
-        """Make the function that answers a request. Raises `ProtocolError` for an unknown shape."""
+        """Return the function that serves a read request. Raises `ProtocolError` if the request is malformed."""
         match say, arguments:
             case Say.FRAMES, [int(partition), int(first), int(last)]:
                 return lambda: self._frames(partition, first, last)
@@ -159,11 +157,11 @@ class StoreReader:
         raise ProtocolError(f"a read {say} of unknown shape")
 
     def keep_warm(self, partition: int, warm: bool) -> None:
-        """Note whether the partition's next writer would ask this store first (rule 4)."""
+        """Record whether the partition's next writer would query this store first (rule 4)."""
         (self._warm.add if warm else self._warm.discard)(partition)
 
     async def keep_up(self) -> None:
-        """Keep the indexes up to date (rule 4). Never returns."""
+        """Run background work in an endless loop to keep the indexes up to date (rule 4)."""
         clock, pacing = asyncio.get_running_loop().time, Pacing()
         syncs, wrote_at = self._journal.fdatasyncs, clock()
         while True:
@@ -178,9 +176,9 @@ class StoreReader:
             await asyncio.sleep(rest_s)
 
     def work_a_little(self, *, busy: bool, rest: bool) -> Slice:
-        """Do one slice of background work, in the reader's thread.
+        """Do one slice of background work in the reader thread.
 
-        `busy`: the store has written lately. `rest`: it has been quiet for long enough to write its indexes to disk.
+        `busy` is True if the store wrote recently, and `rest` if it has been idle long enough to flush its indexes.
         """
         began = monotonic()
         lacking: dict[int, int] = {}
@@ -201,18 +199,18 @@ class StoreReader:
         return Slice(monotonic() - began, more, warm_frames, sum(lacking.values()) - warm_frames)
 
     def _in_turn(self, *, busy: bool) -> list[int]:
-        """The partitions to index now: first those that a request waits for, then the one whose last turn is the oldest."""
+        """Return the partitions to index: first those that a request is waiting for, then the least recently indexed."""
         asked, warm = self._asked_for, self._warm
         due = [p for p in list(self._places) if not busy or p in warm or p in asked or self._lags(p)]
         return sorted(due, key=lambda partition: (partition not in asked, self._turns.get(partition, 0)))
 
     def _summarise_again(self, number: int) -> None:
-        """This segment was compacted: its summary must be made again."""
+        """Schedule a new summary for a segment that was compacted."""
         if number <= self._summarised:
             self._summarised, self._summary = number - 1, None
 
     def _summarise(self, deadline: float) -> bool:
-        """Make summaries of closed files until the deadline. Returns whether there is more to do."""
+        """Summarise closed segments until the deadline. Return True if more work remains."""
         journal = self._journal
         try:
             while monotonic() < deadline:
@@ -230,22 +228,22 @@ class StoreReader:
         return True
 
     def _lags(self, partition: int) -> bool:
-        """Whether the partition's index is more than a segment of the journal behind."""
+        """Return True if the partition's index lags by more than one journal segment."""
         index = self._indexes.indexes.get(partition)
         position = self._places[partition].at(index.upto + 1 if index is not None else 1)
         return position is not None and position.segment + 1 in self._journal.closed_segments()
 
     def _catch_up(self, partition: int, deadline: float) -> int:
-        """Take committed frames into the partition's index until the deadline. Returns how many more it could take."""
+        """Index the partition's committed frames until the deadline. Return the number of frames that remain."""
         upto = min(self._held.committed_upto(partition), self._places[partition].last_index)
-        with contextlib.suppress(Corrupt, Unavailable):  # a frame went bad, or the base has moved
+        with contextlib.suppress(Corrupt, Unavailable):  # A frame is damaged, or the base has moved.
             if self._held.is_whole(partition) and not self._advance(partition, upto, deadline):
                 return upto - self._indexes.of(partition).upto
         self._asked_for.discard(partition)
         return 0
 
     def _ask(self, partition: int, upto: int, query: Callable[[PartitionIndex, ReadRecord], Any]) -> Any:
-        """Run `query` on the partition's index, with all frames up to `upto`, which its writer knows to be committed."""
+        """Index the partition up to frame `upto`, which its writer knows to be committed, and run `query` on the index."""
         places = self._places.get(partition)
         if places is not None and places.base != 1:
             raise Unavailable(f"this store holds partition {partition} from frame {places.base} on only: ask another one")
@@ -259,11 +257,11 @@ class StoreReader:
             return query(self._indexes.of(partition), partial(self._record, partition))
         except (CatalogueDamaged, sqlite3.Error) as damage:
             self._discard(damage)
-            raise Unavailable(f"this store makes its index of partition {partition} anew: ask again") from damage
+            raise Unavailable(f"this store is rebuilding its index of partition {partition}: ask again") from damage
 
     def _advance(self, partition: int, upto: int, deadline: float) -> bool:
         if partition not in self._places:
-            return True  # there are no frames, and none are needed
+            return True  # There are no frames to index.
         ahead = self._ahead.get(partition)
         if ahead is None:
             ahead = self._ahead[partition] = ReadAhead(self._journal, self._places[partition])
@@ -288,10 +286,10 @@ class StoreReader:
         if place.offset + place.size <= position.size:
             with contextlib.suppress(Corrupt):
                 return self._journal.read_part(position, place.offset, place.size, place.crc)
-        frame = self._frame(partition, place.frame_index)  # it is damaged, or was compacted, and its records have moved
+        frame = self._frame(partition, place.frame_index)  # The frame is damaged, or compaction moved its records.
         record = find_record(frame, session, place.sender, place.first_n, sender_crc)
         if record is None:
-            raise CatalogueDamaged(f"frame {place.frame_index} does not hold what its entry says of session {session!r}")
+            raise CatalogueDamaged(f"frame {place.frame_index} does not match the index entry of session {session!r}")
         return record
 
     def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int) -> int:
@@ -310,7 +308,7 @@ class StoreReader:
             raise
 
     def _outline(self, partition: int, index: int, crc: int) -> list[Any]:
-        """The answer to OUTLINE: what is known of a frame that no store has any more."""
+        """Build the OUTLINE response: what this store knows about a frame that all stores have lost."""
         state = self._held.state.partition(partition)
         is_held = state.crc_at(index) == crc
         before = state.crc_below(index) if is_held else state.crc_at(index - 1)
@@ -318,7 +316,7 @@ class StoreReader:
         return [before, is_held, known.outline(index) if known is not None else None]
 
     def _frames(self, partition: int, first: int, last: int) -> list[bytes]:
-        """The frames from `first` to `last`: as many as fit, up to the first one that is not held."""
+        """Return the frames from `first` to `last`, stopping at `frame_bytes_max` or at the first missing frame."""
         frames: list[bytes] = []
         size = 0
         places = self._places.get(partition)
@@ -337,16 +335,16 @@ class StoreReader:
 
 
 class ReadAhead:
-    """Reads frames in their order. Those that lie close together are read at once (a tenth of the time)."""
+    """Reads frames sequentially. Nearby frames are fetched in a single read, which is ten times faster."""
 
     def __init__(self, journal: Journal, places: FramePlaces, upto: int = 0) -> None:
-        self.upto = upto  # the last frame that may be read
+        self.upto = upto  # The last frame that may be read.
         self._journal, self._places = journal, places
         self._frames: dict[int, bytes] = {}
         self._read_upto = 0
 
     def take(self, index: int) -> bytes | None:
-        """The frame at `index`. None if it, or another one in its row, cannot be read: then read it alone."""
+        """Return the frame at `index`, or None if its batch is unreadable; the caller must then read the frame alone."""
         if index > self._read_upto and (row := self._places.row(index, self.upto, READ_AHEAD_BYTES)):
             self._read_upto = index + len(row) - 1
             positions, indexes = zip(*sorted(zip(row, count(index))), strict=True)
@@ -356,7 +354,7 @@ class ReadAhead:
 
 
 def _for_a_while(sessions: list[Question]) -> Iterator[Question]:
-    """Yield the first session, and others until the time is over: other requests wait for this thread, too."""
+    """Yield at least one session, and more until the time slice ends, because other requests share this thread."""
     deadline = monotonic() + STATES_SLICE_S
     for k, session in enumerate(sessions):
         if k and monotonic() >= deadline:
@@ -365,14 +363,14 @@ def _for_a_while(sessions: list[Question]) -> Iterator[Question]:
 
 
 def _for_a_while_below(bound: int) -> Callable[[int], bool]:
-    """Make the function that says whether an answer of a given size may grow: up to `bound`, and for a short time only."""
+    """Return a predicate that lets a response grow while its size is below `bound` and the time slice has not ended."""
     deadline = monotonic() + STATES_SLICE_S
     return lambda size: size < bound and monotonic() < deadline
 
 
 def _asked_for(item: Any) -> Question:
-    """One question of STATES. Raises `ProtocolError` for an unknown shape."""
-    # No `match`: it would take 3 µs of the event loop for each of thousands.
+    """Parse one item of a STATES request. Raises `ProtocolError` if it is malformed."""
+    # Avoid `match`: it would cost the event loop 3 µs for each of thousands of items.
     if type(item) is list and [*map(type, item)] == [str, list, list] and {*map(type, item[1] + item[2])} <= {str}:
         return Question._make(item)
-    raise ProtocolError("a session whose state is asked for has an unknown shape")
+    raise ProtocolError("an item of a STATES request has an unknown shape")

@@ -408,7 +408,7 @@ def test_store_exits_if_its_directory_is_removed_or_replaced(run: Callable[[Scen
         if how == "replaced":
             shutil.copytree(world.directory.with_name("moved away"), world.directory)
         await world.until(lambda: world.ended)
-        assert "is gone, or another one" in world.ended[0]
+        assert "was removed or replaced" in world.ended[0]
 
     run(scenario)
 

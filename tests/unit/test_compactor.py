@@ -425,5 +425,5 @@ def test_a_failed_directory_sync_after_the_rename_stops_the_store(store: Store, 
 
     store.append((TRIM, "s", 401, 9))
     monkeypatch.setattr(files, "sync_directory", broken)
-    with pytest.raises(JournalBroken, match="the store ends"):
+    with pytest.raises(JournalBroken, match="the store exits"):
         store.thin()

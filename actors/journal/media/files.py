@@ -1,10 +1,10 @@
-"""A log in files: `journal-00000001.trl` …, and `store.json` with the store's identity.
+"""The file storage backend: segments in `journal-00000001.trl` …, and the store's identity in `store.json`.
 
-The caller holds the directory's lock. A file with its final name is complete: it is written under another name, synced,
-renamed, and the directory is synced. A failed sync is never tried again.
+The caller holds the directory's lock. Files are created atomically: each is written under a temporary name, synced and renamed,
+and then the directory is synced. A failed sync is never retried.
 
-New files are preallocated, not filled with zeros. Preallocating 64 MiB takes 0.4 ms. Filling them takes 230 ms or more, holds
-up other syncs on that disk by 20 to 35 ms, and saves only 0.07 ms on a 64 KiB append, and nothing on a small one.
+New files are preallocated, not zero-filled. Preallocating 64 MiB takes 0.4 ms. Zero-filling takes at least 230 ms, delays other
+syncs on that disk by 20 to 35 ms, and saves only 0.07 ms on a 64 KiB append and nothing on a small one.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 IDENTITY: Final = "store.json"
 IOVECS_MAX = 1024  # Linux's IOV_MAX
 KEPT_FILES_MAX: Final = 8
-"""So many files stay open for reading single records."""
+"""The maximum number of files kept open for reading single records."""
 
-_ENDS = "the store ends, and reads its disk again when it starts"
+_ENDS = "the store exits, and reads its disk again when it restarts"
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _READ_ONLY = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
 _UNREADABLE = frozenset({errno.EIO, errno.ENOENT, errno.ENXIO, getattr(errno, "EUCLEAN", errno.EIO), errno.EBADMSG})
@@ -48,15 +48,15 @@ class FilesMedium:
         self.directory = directory
         self.segment_bytes = segment_bytes
         self.capacity = 0
-        self.next_incarnation = 0  # `scan` notices if a disk has lost what it had synced
+        self.next_incarnation = 0  # Always 0, because `scan` detects the loss of synced data on a disk.
         self._segment, self._fd, self._path = 0, -1, directory
-        self._kept: dict[int, tuple[int, Path]] = {}  # segment -> descriptor and path, the one that was opened first in front
+        self._kept: dict[int, tuple[int, Path]] = {}  # segment -> (descriptor, path), in order of opening
         self._kept_lock = threading.Lock()
 
     # ------------------------------------------------------------------ the identity
 
     def read_identity(self) -> bytes | None:
-        """The content of `store.json`."""
+        """Return the contents of `store.json`, or None if it does not exist."""
         try:
             return (self.directory / IDENTITY).read_bytes()
         except FileNotFoundError:
@@ -65,12 +65,12 @@ class FilesMedium:
             raise self.damaged(0, 0, f"it cannot be read: {error.strerror}") from error
 
     def lock(self, known: Identity | None) -> None:
-        """Remove the files that a former owner did not finish."""
+        """Remove the temporary files left by a former owner."""
         for path in self.directory.glob("journal-*.trl.tmp"):
             path.unlink(missing_ok=True)
 
     def write_identity(self, identity: Identity) -> None:
-        """Replace `store.json`, and sync it."""
+        """Durably replace `store.json`."""
         temporary = self.directory / f"{IDENTITY}.tmp"
         try:
             with open(temporary, "wb") as file:
@@ -87,7 +87,7 @@ class FilesMedium:
     # ------------------------------------------------------------------ reading
 
     def segments(self) -> list[int]:
-        """The numbers of the journal files."""
+        """Return the numbers of the segment files."""
         return segments_in(self.directory)
 
     def sync(self, segment: int) -> int:
@@ -104,7 +104,7 @@ class FilesMedium:
             os.close(fd)
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
-        """One `pread`, from a descriptor of its own: the one that is written to may be closed at any time."""
+        """Read with one `pread` on a new descriptor, because the write descriptor may be closed at any time."""
         path = segment_path(self.directory, segment)
         fd = self._open(path, offset)
         try:
@@ -115,7 +115,7 @@ class FilesMedium:
             os.close(fd)
 
     def read_part(self, segment: int, offset: int, size: int) -> bytes:
-        """As `read`, from a descriptor that stays open: a page of history reads many small records from the same file."""
+        """Like `read`, but with a cached descriptor, because a page of history reads many small records from one file."""
         with self._kept_lock:
             kept = self._kept.get(segment)
             if kept is None:
@@ -138,13 +138,13 @@ class FilesMedium:
             raise _unreadable(error, path, offset) from error
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Names the file."""
+        """Return a `Corrupt` error that names the file."""
         return _corrupt(segment_path(self.directory, segment) if segment else self.directory / IDENTITY, offset, what)
 
     # ------------------------------------------------------------------ writing
 
     def resume(self, segment: int, end: int, *, cut: bool) -> None:
-        """Cut the file if needed, and preallocate the rest of it."""
+        """Truncate the file if `cut` is set, and preallocate the remainder."""
         self.close()
         self._segment, self._path = segment, segment_path(self.directory, segment)
         self._fd = os.open(self._path, os.O_RDWR)
@@ -160,7 +160,7 @@ class FilesMedium:
             self.capacity = self.segment_bytes
 
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
-        """One `pwritev` and one `fdatasync`; a new file costs a few syncs."""
+        """Append with one `pwritev` and one `fdatasync`. Creating a new file takes a few more syncs."""
         if segment != self._segment:
             self._begin(segment, buffers, total, max(self.segment_bytes, total + following))
             return
@@ -171,7 +171,7 @@ class FilesMedium:
         self._fdatasync()
 
     def _fail(self, error: OSError, what: str, end: int) -> None:
-        """Raise `JournalFull` or `JournalBroken`. If there was no space, cut off first what was written."""
+        """Raise `JournalFull` or `JournalBroken`. If space ran out, first truncate the partial write."""
         trouble = disk_error(error, what)
         if isinstance(trouble, JournalFull):
             self._cut(end)
@@ -182,20 +182,20 @@ class FilesMedium:
             os.fdatasync(self._fd)
         except OSError as error:
             trouble = disk_error(error, f"cannot sync {self._path}")
-            trouble.final = True  # also after "no space", pages may look clean that are not on disk
+            trouble.final = True  # Even after ENOSPC, pages that are not on disk may be marked clean.
             raise trouble from error
 
     def _cut(self, end: int) -> None:
-        """Cut the file at `end`. The next append begins a new one."""
+        """Truncate the file at `end`. The next append starts a new file."""
         self.capacity = end
         try:
             os.ftruncate(self._fd, end)
         except OSError as error:
-            raise JournalBroken(f"cannot cut {self._path}: {error.strerror}; the store ends") from error
+            raise JournalBroken(f"cannot truncate {self._path}: {error.strerror}; the store exits") from error
         self._fdatasync()
 
     def _begin(self, segment: int, buffers: Sequence[Buffer], total: int, capacity: int) -> None:
-        """Make a new file that begins with `buffers`. After `JournalFull` the directory is as it was."""
+        """Create a new segment file that starts with `buffers`. After `JournalFull`, the directory is unchanged."""
         path = segment_path(self.directory, segment)
         temporary = path.with_name(path.name + ".tmp")
         what = f"cannot make {path}"
@@ -215,26 +215,26 @@ class FilesMedium:
         try:
             sync_directory(self.directory)
         except OSError as error:
-            # The new file may survive a crash or not. If it does, the one before must not have grown since.
+            # The new file may survive a crash, in which case the previous file must not have grown, so stop writing.
             os.close(fd)
             raise JournalBroken(f"{what}: {error.strerror}; {_ENDS}") from error
         self._close_last()
         self._segment, self._fd, self._path, self.capacity = segment, fd, path, capacity
 
     def draft(self, segment: int) -> FileDraft:
-        """Begin a file beside the old one."""
+        """Start a new version of the segment in a temporary file."""
         return FileDraft(self.directory, segment, self._close_kept)
 
-    # ------------------------------------------------------------------ watching
+    # ------------------------------------------------------------------ monitoring
 
     def reason_to_end(self, full: bool) -> str:
-        """Whether a full disk has room again."""
+        """Return a reason to restart if a full disk has space again, otherwise ""."""
         if full and shutil.disk_usage(self.directory).free >= 2 * self.segment_bytes:
-            return "the disk has room again: the journal is opened anew"
+            return "the disk has room again: the journal is reopened"
         return ""
 
     def status(self) -> dict[str, Any]:
-        """How much room the disk has."""
+        """Return the disk's free space."""
         return {"bytes_free": shutil.disk_usage(self.directory).free}
 
     def close(self) -> None:
@@ -249,10 +249,10 @@ class FilesMedium:
 
 
 class FileDraft:
-    """A new version of a closed file. After a crash, the old one or the new one is there."""
+    """A new version of a closed segment file. After a crash, either the old or the new version exists."""
 
     def __init__(self, directory: Path, segment: int, replaced: Callable[[], None]) -> None:
-        """`replaced` is called when the old file has lost its name: an open descriptor would keep its content on the disk."""
+        """`replaced` is called after the rename, because an open descriptor would keep the old file's data on disk."""
         self._directory, self._replaced = directory, replaced
         self._path = segment_path(directory, segment)
         self._temporary = self._path.with_name(self._path.name + ".tmp")
@@ -260,18 +260,18 @@ class FileDraft:
         os.fchmod(self._file.fileno(), 0o600)
 
     def write(self, data: bytes) -> None:
-        """Add `data` at the end."""
+        """Append `data`."""
         self._file.write(data)
 
     def finish(self, head: bytes) -> None:
-        """Write `head` over the beginning, and sync."""
+        """Overwrite the start of the file with `head`, and sync."""
         self._file.seek(0)
         self._file.write(head)
         self._file.flush()
         os.fsync(self._file.fileno())
 
     def sync(self, segment: int) -> int:
-        """The size. The next reads come from the disk."""
+        """Drop the file's cached pages and return its size in bytes."""
         fd = self._file.fileno()
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         return os.fstat(fd).st_size
@@ -281,39 +281,39 @@ class FileDraft:
         return _read_all(self._file.fileno(), self._temporary, offset, size)
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Names the new file."""
+        """Return a `Corrupt` error that names the temporary file."""
         return _corrupt(self._temporary, offset, what)
 
     def take_place(self) -> None:
-        """Rename it, and sync the directory."""
+        """Rename the draft over the segment file, and sync the directory."""
         os.rename(self._temporary, self._path)
         self._replaced()
         self._file.close()
         try:
             sync_directory(self._directory)
         except OSError as error:
-            raise JournalBroken(f"cannot sync the name of {self._path}: {error.strerror}; the store ends") from error
+            raise JournalBroken(f"cannot sync the name of {self._path}: {error.strerror}; the store exits") from error
 
     def discard(self) -> None:
-        """Remove it."""
+        """Delete the temporary file."""
         self._file.close()
         self._temporary.unlink(missing_ok=True)
 
 
-@lru_cache(maxsize=1024)  # needed for each record that is read, and making a path takes twice as long as opening the file
+@lru_cache(maxsize=1024)  # Called for every record read, and building a path takes twice as long as opening the file.
 def segment_path(directory: Path, segment: int) -> Path:
-    """The path of a segment."""
+    """Return the path of a segment file."""
     return directory / f"journal-{segment:08d}.trl"
 
 
 def segments_in(directory: Path) -> list[int]:
-    """The numbers of the segments in a directory, in order."""
+    """Return the numbers of the segment files in a directory, in order."""
     found = (_NAME.fullmatch(name) for name in os.listdir(directory))
     return sorted(int(match[1]) for match in found if match)
 
 
 def sync_directory(directory: Path) -> None:
-    """Sync the names of the files in the directory. Raises `OSError`."""
+    """Sync a directory, making its entries durable. Raises `OSError`."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
@@ -322,25 +322,25 @@ def sync_directory(directory: Path) -> None:
 
 
 def disk_error(error: OSError, what: str) -> JournalFull | JournalBroken:
-    """Turn an `OSError` of a write or sync into `JournalFull`, if there is no space, or `JournalBroken`."""
+    """Convert an `OSError` from a write or sync to `JournalFull` if space ran out, and to `JournalBroken` otherwise."""
     if error.errno in _FULL:
         return JournalFull(f"{what}: {error.strerror}; free some space, then start the store again")
     return JournalBroken(f"{what}: {error.strerror}; {_ENDS}")
 
 
 def _corrupt(path: Path, offset: int, what: str) -> Corrupt:
-    return Corrupt(f"{path} is damaged at byte {offset}: {what}; other stores fill in what is missing")
+    return Corrupt(f"{path} is damaged at byte {offset}: {what}; it is backfilled from other stores")
 
 
 def _unreadable(error: OSError, path: Path, offset: int) -> Exception:
-    """Turn an `OSError` of opening or reading into `Corrupt`, if the disk has failed. Returns any other error as it is."""
+    """Convert an `OSError` from an open or read to `Corrupt` if it indicates damage. Return other errors unchanged."""
     if error.errno in _UNREADABLE:
         return _corrupt(path, offset, f"it cannot be read: {error.strerror}")
     return error
 
 
 def _write_all(fd: int, buffers: Sequence[Buffer], left: int, offset: int) -> None:
-    """Write all buffers (`left` bytes) at `offset`, with one `pwritev` if the system writes all at once. Raises `OSError`."""
+    """Write all buffers (`left` bytes) at `offset` with `pwritev`, continuing after short writes. Raises `OSError`."""
     while left:
         done = os.pwritev(fd, buffers if len(buffers) <= IOVECS_MAX else buffers[:IOVECS_MAX], offset)
         if done == 0:
@@ -351,7 +351,7 @@ def _write_all(fd: int, buffers: Sequence[Buffer], left: int, offset: int) -> No
 
 
 def _without_first(buffers: Sequence[Buffer], done: int) -> list[Buffer]:
-    """The buffers without their first `done` bytes."""
+    """Return the buffers without their first `done` bytes."""
     for k, buffer in enumerate(buffers):
         if done < len(buffer):
             return [memoryview(buffer)[done:], *buffers[k + 1 :]]

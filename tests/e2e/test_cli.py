@@ -196,7 +196,7 @@ def test_status_and_verify_print_text_and_json(running: Shell) -> None:
     assert str(running.data / "store-2") in shown
     status = json.loads(running("status", "--json").stdout)
     assert [one["state"] for one in status["partitions"]] == ["open", "open"]
-    assert "lets go messages older than 30d and the oldest of more than 50GiB in a partition" in shown
+    assert "deletes messages older than 30d and the oldest of more than 50GiB in a partition" in shown
     assert status["retention"] == {"keep_s": 30 * 86_400, "keep_bytes": 50 << 30}
     assert all(0 <= one["floor"] < one["committed"] for one in status["partitions"])
     assert f"spare SessionActors: {status['spare_sessions'][0]}" in shown

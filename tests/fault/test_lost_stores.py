@@ -86,11 +86,11 @@ def test_rescue_recovers_from_quorum_loss_in_a_running_system_g2_g8_g11(system: 
     eventually(lambda: register(system).get("may_lose", 0) == -1, BACK_S, "the quorum is lost")
     shown = system.run("status")
     assert shown.returncode == 1
-    assert "IT STANDS STILL" in shown.stdout
+    assert "UNAVAILABLE until a majority" in shown.stdout
 
     asked = system.run("rescue", "--lost", "store-2", "--lost", "store-3")
     assert asked.returncode == 2
-    assert "say --yes" in asked.stderr
+    assert "pass --yes" in asked.stderr
     done = system.run("rescue", "--lost", "store-2", "--lost", "store-3", "--yes")
     assert done.returncode == 0, done.stderr
     assert "no acked message is lost" in done.stderr

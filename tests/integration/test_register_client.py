@@ -175,9 +175,9 @@ def test_quorum_loss_is_reported_and_the_write_outcome_is_unknown(tmp_path: Path
         await client.charter()
         await system.down("store-1")
         system.stores["store-2"].silent = True
-        with pytest.raises(Unavailable, match="may have been made") as raised:
+        with pytest.raises(Unavailable, match="may still have been applied") as raised:
             await client.compare_and_set("k", 0, b"a")
-        assert "charter 1 needs 2" in str(raised.value)
+        assert "voter set 1 needs 2" in str(raised.value)
         assert "store-1 (not connected)" in str(raised.value)
         assert "store-2 (" in str(raised.value)
 
@@ -223,7 +223,7 @@ def test_wiped_acceptor_cannot_vote_until_a_new_voter_set_includes_it(tmp_path: 
         await system.empty("store-1")
         assert await client.read("k") == Found(1, b"a")
         system.stores["store-2"].silent = True
-        with pytest.raises(Unavailable, match=r"store-1 .*does not vote under charter 1"):
+        with pytest.raises(Unavailable, match=r"store-1 .*does not vote in voter set 1"):
             await client.compare_and_set("k", 1, b"b", timeout_ms=1_500)
         system.stores["store-2"].silent = False
         moved = await client.move_charter(FOUNDERS, ["k"])

@@ -121,7 +121,7 @@ def test_ray_dataset_survives_a_killed_task_and_fails_if_the_data_was_trimmed_me
     assert mark.exists()
     assert [row["seq"] for row in rows] == list(range(1, 2001))
     trims = dying([part], str(tmp_path / "trimmed"), trims="killed-task")
-    with pytest.raises(Exception, match="read the dataset anew"):
+    with pytest.raises(Exception, match="create the dataset again"):
         ray.data.read_datasource(trims, override_num_blocks=1).take_all()
 
 

@@ -113,7 +113,7 @@ def test_running_system_with_other_settings_is_not_accepted_as_the_requested_one
     if is_it:
         check_same(asked, run, ray_address)
         return
-    with pytest.raises(SettingsDiffer, match="runs already"):
+    with pytest.raises(SettingsDiffer, match="already"):
         check_same(asked, run, ray_address)
 
 
@@ -307,7 +307,7 @@ def test_down_with_another_systems_token_stops_nothing(tmp_path: Path, monkeypat
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(wrong))
     known = replace(known, ray=replace(known.ray, session_id=12))
     known.write(user_run_file())
-    with pytest.raises(NotAuthorized, match="nothing was ended"):
+    with pytest.raises(NotAuthorized, match="nothing was stopped"):
         up_down.down(ADDRESS, None, lambda _: None)
     assert ended == []
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", known.token_file)

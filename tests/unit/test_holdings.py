@@ -99,6 +99,8 @@ class Plain:
         if frame.index < self.base:
             self.older[frame.index] = frame
             self.absorb()
+            if frame.index >= self.base:
+                self.committed_upto = max(self.committed_upto, frame.committed_upto)
 
     def absorb(self) -> None:
         while (frame := self.older.get(self.base - 1)) is not None and frame.header_crc == self.prev:
@@ -137,7 +139,7 @@ STEPS = st.lists(
 
 @settings(max_examples=400)
 @given(STEPS)
-def test_g2_any_history_of_appends_fences_joins_damage_and_fills_holds_what_the_plain_model_holds(steps: list[Any]) -> None:
+def test_g2_any_sequence_of_appends_fences_joins_damage_and_backfills_matches_the_model(steps: list[Any]) -> None:
     held, plain = StoreContents(7, DEFAULT_LIMITS), Plain()
     held.replay(FenceRecord(3, 1, "w", ""))
     state = held.state.partition(3)

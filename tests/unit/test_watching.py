@@ -97,7 +97,7 @@ def test_repeated_events_are_rate_limited_without_hiding_other_events(tmp_path: 
         logger.warning("peer %d", number)
     events = read_logs(tmp_path, "", logging.INFO, 2000)
     assert len(events) == LOG_REPEATS_MAX + 2
-    assert events[-1]["text"] == f"peer 1000 ({1000 - LOG_REPEATS_MAX} of this kind were left out)"
+    assert events[-1]["text"] == f"peer 1000 ({1000 - LOG_REPEATS_MAX} similar events were suppressed)"
     assert read_logs(tmp_path, events[-2]["time"], logging.INFO, 5) == events[-1:]
     [error] = read_logs(tmp_path, "", logging.ERROR, 5)
     assert line_of({**error, "text": "👩\u200d💻"}).endswith("👩\u200d💻")

@@ -185,7 +185,7 @@ class System:
 
     def _ended(self, process: Process) -> None:
         name = process.name
-        last_words = process.said[-1].partition(" ends: ")[2] if process.said else ""
+        last_words = process.said[-1].partition(" exits: ")[2] if process.said else ""
         self.world.note("end", name)
         if last_words and not _EXPECTED.match(last_words):
             self.world.problems.append(f"invariant: {name} ended: {last_words}")

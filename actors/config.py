@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final, Protocol, TypeVar
 
+from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.trust import Trust
 
 Kind = TypeVar("Kind")
 

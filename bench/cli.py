@@ -426,9 +426,10 @@ def _run(
         if file is not None and file.exists() and not (file.is_file() and os.access(file, os.W_OK)):
             raise UsageError(f"{option} {file}: it exists and is not a writable file")
 
-    from trilogue.bench import plots, scenarios
-    from trilogue.bench.report import Progress, show, write_json
-    from trilogue.bench.system import Where
+    from trilogue.bench.harness.system import Where
+    from trilogue.bench.output import plots
+    from trilogue.bench.output.report import Progress, show, write_json
+    from trilogue.bench.scenarios import all as scenarios
     from trilogue.cluster.commands.show import Paper
 
     state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")

@@ -9,6 +9,7 @@
 re-exported here; ``trilogue.actors.protocol.errors`` shows their hierarchy.
 """
 
+from trilogue.actors.net.tokens import new_token
 from trilogue.actors.protocol.errors import (
     ClientClosed,
     ConflictingKey,
@@ -51,10 +52,9 @@ from trilogue.actors.protocol.errors import (
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message
 from trilogue.actors.protocol.rights import Rights
-from trilogue.actors.trust import new_token
 from trilogue.client.client import Client
-from trilogue.client.state import ClientState
-from trilogue.client.subscriptions import Subscription
+from trilogue.client.connection.state import ClientState
+from trilogue.client.reading.subscriptions import Subscription
 from trilogue.client.sync import SyncClient, SyncSubscription
 
 __all__ = [

@@ -1,7 +1,7 @@
 """The async client: one outbox, one connection per partition, one event loop.
 
 This module has the public API and wires the parts together. ``outbox`` decides what to send and interprets responses, ``links``
-and ``routes`` connect to the system, and ``history``, ``subscriptions`` and ``tables`` read.
+and ``routes`` connect to the system, and ``queries``, ``subscriptions`` and ``tables`` read.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ from time import time_ns
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from trilogue.actors.asking import ask_until
+from trilogue.actors.net.requests import ask_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message
-from trilogue.actors.tasks import Tasks, Timer
-from trilogue.client import process
-from trilogue.client.bulk import Bulk
-from trilogue.client.discovery import find
-from trilogue.client.history import SEQ_MAX, History, check_count
-from trilogue.client.links import Links
-from trilogue.client.outbox import Deadlines, Lane, Outbox, Waiter, as_bytes, check_deadline, check_size
-from trilogue.client.outbox_file import OutboxOnDisk
-from trilogue.client.pacing import Pacer
+from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client import ownership
+from trilogue.client.connection.discovery import find
+from trilogue.client.connection.links import Links
+from trilogue.client.connection.queries import SEQ_MAX, History, check_count
+from trilogue.client.connection.routes import Routes
+from trilogue.client.connection.state import ClientState, Presence, States
+from trilogue.client.direct.mutation_requests import Relays
+from trilogue.client.direct.read_positions import Positions
+from trilogue.client.direct.write_requests import Writes
+from trilogue.client.outbox.outbox import Deadlines, Lane, Outbox, Waiter, as_bytes, check_deadline, check_size
+from trilogue.client.outbox.sqlite_file import OutboxOnDisk
+from trilogue.client.outbox.submit_pacing import Pacer
+from trilogue.client.ownership import CLOSED, NOT_OPEN, Home
 from trilogue.client.paths import whole_path
-from trilogue.client.positions import Positions
-from trilogue.client.process import CLOSED, NOT_OPEN, Home
-from trilogue.client.relaying import Relays
-from trilogue.client.routes import Routes
-from trilogue.client.state import ClientState, Presence, States
-from trilogue.client.subscriptions import Missed, OnChange, Sessions, Subscription, Subscriptions
-from trilogue.client.writes import Writes
+from trilogue.client.reading.bulk import Bulk
+from trilogue.client.reading.subscriptions import Missed, OnChange, Sessions, Subscription, Subscriptions
 
 if TYPE_CHECKING:
     import pyarrow
 
-    from trilogue.client.tables import Tables
+    from trilogue.client.reading.tables import Tables
 
 logger = logging.getLogger(__name__)
 
@@ -127,7 +127,7 @@ class Client:
         or `Overloaded` (the outbox is full: await `drain`). In all these cases nothing was enqueued.
         """
         home = self._home
-        if not home.is_open or home.pid != process.pid or home.thread != get_ident() or not self._loop.is_running():
+        if not home.is_open or home.pid != ownership.pid or home.thread != get_ident() or not self._loop.is_running():
             home.check_open()
         if deadline_s is not None:
             check_deadline(deadline_s)
@@ -144,7 +144,7 @@ class Client:
     ) -> Ack:
         """Like `post`, but wait for the `Ack`. Cancellation only stops the waiting; the message is still sent."""
         home = self._home
-        if not home.is_open or home.pid != process.pid or home.thread != get_ident() or not self._loop.is_running():
+        if not home.is_open or home.pid != ownership.pid or home.thread != get_ident() or not self._loop.is_running():
             home.check_open()
         if deadline_s is not None:
             check_deadline(deadline_s)
@@ -562,7 +562,7 @@ class Client:
     def _open_tables(self) -> Tables:
         self._home.check_open()
         if self._tables is None:
-            from trilogue.client.tables import Tables  # Imported lazily, because Arrow is slow to load.
+            from trilogue.client.reading.tables import Tables  # Imported lazily, because Arrow is slow to load.
 
             self._tables = Tables(self._history)
         return self._tables

@@ -28,12 +28,12 @@ from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, Trilog
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message
-from trilogue.client import process
+from trilogue.client import ownership
 from trilogue.client.client import Client
-from trilogue.client.outbox import check_deadline
-from trilogue.client.process import CLOSED
-from trilogue.client.state import ClientState
-from trilogue.client.subscriptions import Missed, Sessions, Subscription
+from trilogue.client.connection.state import ClientState
+from trilogue.client.outbox.outbox import check_deadline
+from trilogue.client.ownership import CLOSED
+from trilogue.client.reading.subscriptions import Missed, Sessions, Subscription
 
 if TYPE_CHECKING:
     import pyarrow
@@ -157,7 +157,7 @@ class SyncClient:
     @property
     def waiting(self) -> int:
         """The number of messages that have no outcome yet. See `Client.waiting`."""
-        process.check(self._pid)
+        ownership.check(self._pid)
         with self._lock:
             return self._client.waiting + len(self._queue)
 
@@ -174,7 +174,7 @@ class SyncClient:
 
     def states(self) -> Iterator[ClientState]:
         """Return a blocking iterator over the current state and each later change. See `Client.states`."""
-        process.check(self._pid)
+        ownership.check(self._pid)
         return _States(self)
 
     @property
@@ -249,13 +249,13 @@ class SyncClient:
         return self
 
     def __enter__(self) -> SyncClient:
-        process.check(self._pid)
+        ownership.check(self._pid)
         if self._closed:
             raise ClientClosed(CLOSED)
         if self._thread is not None:
             raise UsageError("this client is open already: share it, or make another one")
         try:
-            self._pid = process.pid
+            self._pid = ownership.pid
             self._thread = threading.Thread(target=self._run, name="trilogue-client", daemon=True)
             self._thread.start()
             self._opened.result()
@@ -280,7 +280,7 @@ class SyncClient:
     def close(self) -> None:
         """Close the client; see `Client.close`. If the call is interrupted, closing continues: call it again to wait."""
         thread = self._thread
-        if thread is None or self._has_told or self._pid != process.pid:
+        if thread is None or self._has_told or self._pid != ownership.pid:
             return
         if threading.current_thread() is thread:
             raise UsageError(OWN_THREAD)
@@ -346,8 +346,8 @@ class SyncClient:
     # ------------------------------------------------------------------ calls from other threads
 
     def _running(self) -> asyncio.AbstractEventLoop:
-        if self._loop is None or self._closed or self._pid != process.pid:
-            process.check(self._pid)
+        if self._loop is None or self._closed or self._pid != ownership.pid:
+            ownership.check(self._pid)
             if self._closed:
                 raise ClientClosed(CLOSED)
             raise UsageError("this client is not open yet: use `with SyncClient(...) as client:`, or call open()")
@@ -461,13 +461,13 @@ class _Messages(Iterator[Message]):
 
     def __init__(self, client: SyncClient, source: Subscription | Missed) -> None:
         self._client, self._source = client, source
-        self._pid = process.pid
+        self._pid = ownership.pid
         self._taken: deque[Message] = deque()
         self._turn = asyncio.Lock()  # An interrupted call may still be reading when the next call starts.
 
     def __next__(self) -> Message:
         taken = self._taken
-        while not taken or self._pid != process.pid:
+        while not taken or self._pid != ownership.pid:
             if not self._client._call(self._fill):
                 raise StopIteration
         message = taken[0]
@@ -481,7 +481,7 @@ class _Messages(Iterator[Message]):
             self._taken.clear()
             await self._source.aclose()
 
-        if self._pid == process.pid:
+        if self._pid == ownership.pid:
             try:
                 self._client._call(close)
             except ClientClosed:  # Closing the client has already closed the source.

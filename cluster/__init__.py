@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
     from trilogue.cluster.app import App, Workers
     from trilogue.cluster.export.datasets import read_sessions
-    from trilogue.cluster.launcher import Cluster, launch
+    from trilogue.cluster.on_ray.launcher import Cluster, launch
 
 __all__ = [
     "Cluster",

@@ -24,12 +24,26 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.config import NOBODY, SessionConfig, StoreConfig, by_name
-from trilogue.actors.logs import begin_logs
-from trilogue.actors.process import put_off_collections, settle_process, spawn, until_beat_s
+from trilogue.actors.net.connection import join_address
 from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.wire import join_address
-from trilogue.client.discovery import name_of_system
+from trilogue.actors.runtime.event_log import begin_logs
+from trilogue.actors.runtime.process import put_off_collections, settle_process, spawn, until_beat_s
+from trilogue.client.connection.discovery import name_of_system
+from trilogue.cluster.config.placement import (
+    Node,
+    apart_from,
+    check_on,
+    choose_ports,
+    fitting,
+    lacking,
+    node_of,
+    outward_address,
+    own_directory,
+    plan,
+    spread_over,
+)
+from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.files import (
     GATEWAYS,
     MEMORY_DEFAULT,
@@ -56,26 +70,12 @@ from trilogue.cluster.machines import (
     stores_on,
     system_in,
 )
-from trilogue.cluster.placement import (
-    Node,
-    apart_from,
-    check_on,
-    choose_ports,
-    fitting,
-    lacking,
-    node_of,
-    outward_address,
-    own_directory,
-    plan,
-    spread_over,
-)
-from trilogue.cluster.settings import ANY_HOST, LOOPBACK
-from trilogue.cluster.watch.metrics import RayExport, samples_of
+from trilogue.cluster.metrics.definitions import RayExport, samples_of
 
 if TYPE_CHECKING:
     from trilogue.actors.session import actor as session_actor
     from trilogue.actors.store import actor as store_actor
-    from trilogue.cluster import supervisor
+    from trilogue.cluster.control import supervisor
 
 logger = logging.getLogger(__name__)
 
@@ -175,7 +175,7 @@ class Supervisor(_Remote):
     _actor: supervisor.Supervisor
 
     def __init__(self, desired: Desired, here: str, name: str) -> None:
-        from trilogue.cluster import supervisor
+        from trilogue.cluster.control import supervisor
 
         _be_watched(self, desired.data, desired.record.label, name)
         own = replace(desired, host=_host_here(desired.host))
@@ -249,8 +249,8 @@ class Gateway:
     """The gateway that `up --http` runs on a machine. `policy` holds the remaining fields of its `Wish`."""
 
     def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
-        from trilogue.cluster.asking import locate
-        from trilogue.cluster.commands.gateway import Wish, serve
+        from trilogue.cluster.admin.gateway_launcher import Wish, serve
+        from trilogue.cluster.locate import locate
 
         begin_logs(data, system, "gateway")
         self._url: asyncio.Future[str] = asyncio.get_running_loop().create_future()

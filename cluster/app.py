@@ -14,15 +14,15 @@ from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client import Client, SyncClient
+from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Function, Group
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.client.handlers.worker import WorkerThread
-from trilogue.client.history import SEQ_MAX, check_count
 from trilogue.client.sync import with_client
-from trilogue.cluster.asking import Known
-from trilogue.cluster.launcher import join_system
 from trilogue.cluster.local_workers import replace_older_code
+from trilogue.cluster.locate import Known
+from trilogue.cluster.on_ray.launcher import join_system
 
 Handler = TypeVar("Handler", bound=Function)
 
@@ -149,7 +149,7 @@ def start_workers(group: Group, known: Known | None, workers: int, ray_options: 
         raise UsageError(f'{group.name} has no handler: add one with @app.on("PATTERN")')
     if check_count("workers", workers, 0, WORKERS_MAX):
         join_system(known)
-        from trilogue.cluster.worker_actors import start_actors  # This imports Ray, so it must follow the join.
+        from trilogue.cluster.on_ray.workers import start_actors  # This imports Ray, so it must follow the join.
 
         return Workers(start_actors(group, workers, ray_options))
     if ray_options:

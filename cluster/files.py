@@ -25,15 +25,15 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.config import NOBODY, Credentials, by_name, made_of
-from trilogue.actors.journal.media.redis_place import is_redis
+from trilogue.actors.journal.media.redis_address import is_redis
+from trilogue.actors.net.tokens import read_token
 from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, NewerFormat, TrilogueError, Unavailable
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import STORES_MAX
 from trilogue.actors.release import RELEASE
 from trilogue.actors.text_files import TextFileError, read_text
-from trilogue.actors.trust import read_token
-from trilogue.client.discovery import SUPERVISORS, namespace_of
-from trilogue.client.discovery import run_file as user_run_file
+from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
+from trilogue.client.connection.discovery import run_file as user_run_file
 from trilogue.client.paths import users_directory, whole_path
 
 GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; the Ray node id follows

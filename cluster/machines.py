@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from trilogue.actors.config import by_name
+from trilogue.actors.net.tls import check_actors_files
 from trilogue.actors.protocol.errors import (
     DataError,
     DirectoryUnusable,
@@ -29,7 +30,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.text_files import read_text
-from trilogue.actors.tls import check_actors_files
+from trilogue.cluster.config.placement import Node, machine_name, own_directory
 from trilogue.cluster.files import (
     ClusterRecord,
     RunFile,
@@ -40,7 +41,6 @@ from trilogue.cluster.files import (
     write_record,
     write_whole,
 )
-from trilogue.cluster.placement import Node, machine_name, own_directory
 from trilogue.cluster.terminal import one_line
 
 Answer = TypeVar("Answer")

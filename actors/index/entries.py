@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.protocol.compaction import NO_SENDER
+from trilogue.actors.protocol.format.compacted_frame import NO_SENDER
 
 _ENTRY: Final = struct.Struct("<QQQIIII")
 ENTRY_BYTES: Final = _ENTRY.size

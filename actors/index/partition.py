@@ -25,9 +25,10 @@ from typing import Any
 
 import msgpack
 
-from trilogue.actors.index.catalogue import ABOVE_ALL_NAMES, Catalogue, CatalogueDamaged
+from trilogue.actors.index.disk_index import ABOVE_ALL_NAMES, Catalogue, CatalogueDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, Part, Place
 from trilogue.actors.index.recent import News, Recent, RecentSession
+from trilogue.actors.protocol.format.wire_messages import Piece
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import (
     EDIT,
@@ -45,9 +46,8 @@ from trilogue.actors.protocol.messages import (
     part_of,
     unpack_record,
 )
-from trilogue.actors.protocol.sequencer import RECORD_OVERHEAD_BYTES
-from trilogue.actors.protocol.submissions import Question
-from trilogue.actors.protocol.vocabulary import Piece
+from trilogue.actors.protocol.sequencing.sequencer import RECORD_OVERHEAD_BYTES
+from trilogue.actors.protocol.sequencing.sequencer_events import Question
 
 STATE_ITEM_BYTES = 24
 """The maximum size of an item in a STATES response, excluding its name."""

@@ -1,6 +1,6 @@
 """The in-memory index of the newest committed frames.
 
-1. Frames are indexed in order, each exactly once. Some may already be compacted (``protocol.compaction``).
+1. Frames are indexed in order, each exactly once. Some may already be compacted (``protocol.format.compacted_frame``).
 2. A session's seqs have no gaps (G3). ``partition`` checks that they continue those in the on-disk index.
 3. `size_bytes` grows with each frame, up to `limits.index_recent_bytes_max`.
 """
@@ -16,10 +16,9 @@ import msgpack
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, Part, Place, pack_entry, sender_crc
-from trilogue.actors.protocol.compaction import is_compacted, payload_of_records, records_at
+from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records, records_at
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.invariants import violated
-from trilogue.actors.protocol.keys import KnownKey, digest_of
-from trilogue.actors.protocol.log_clock import Times
 from trilogue.actors.protocol.messages import (
     GONE,
     KEYED,
@@ -36,6 +35,7 @@ from trilogue.actors.protocol.messages import (
     keys_of,
     unpack_record,
 )
+from trilogue.actors.protocol.timing.log_clock import Times
 
 # Measured with tracemalloc, CPython 3.11: names of 20 and 40 characters.
 SESSION_BYTES = 430

@@ -1,8 +1,8 @@
 """A store's *journal*: its on-disk log, which holds the frames of all partitions in arrival order.
 
 ``journal`` appends and reads, ``records`` defines the control records, ``scan`` replays the log at startup, ``summary`` and
-``stretches`` speed up the replay, and ``compaction`` rewrites a segment without trimmed messages. ``medium`` is the storage
-backend interface; ``media`` implements it for files, Redis and memory. ``identity`` identifies the store.
+``replay_batches`` speed up the replay, and ``compaction`` rewrites a segment without trimmed messages. ``medium`` is the
+storage backend interface; ``media`` implements it for files, Redis and memory. ``identity`` identifies the store.
 """
 
 from trilogue.actors.journal.identity import directory_mark, open_identity, try_lock

@@ -1,7 +1,7 @@
 """Rewrites a closed segment without the bodies of trimmed messages.
 
 1. Each record is read and verified before it is copied, and the order is preserved. Frames may be compacted
-   (``protocol.compaction``); other records are unchanged except for their embedded location.
+   (``protocol.format.compacted_frame``); other records are unchanged except for their embedded location.
 2. The new segment is completely written and read back before it atomically replaces the old one. It has exactly the same frames
    in the same order.
 3. Unreadable or misplaced records are replaced by a GAP. After a gap, superseded frames are dropped too. The caller must ensure
@@ -30,9 +30,9 @@ from trilogue.actors.journal.records import (
     encode_control,
 )
 from trilogue.actors.journal.summary import record_at, records_in, summary_path
-from trilogue.actors.protocol.compaction import FLAG_COMPACTED, header_of, is_compacted, placed
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
-from trilogue.actors.protocol.frames import ALIGNMENT, HEADER_BYTES, MAGIC, Header, decode_header, payload_of
+from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, is_compacted, placed
+from trilogue.actors.protocol.format.frames import ALIGNMENT, HEADER_BYTES, MAGIC, Header, decode_header, payload_of
 from trilogue.actors.protocol.invariants import require
 
 STEP_BYTES: Final = 256 * 1024

@@ -42,9 +42,9 @@ from trilogue.actors.journal.records import (
 )
 from trilogue.actors.journal.scan import Scanner, Tail
 from trilogue.actors.journal.summary import summarise, summary_path
-from trilogue.actors.protocol.compaction import header_of, is_compacted, placed
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.frames import ALIGNMENT, HEADER_BYTES
+from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, placed
+from trilogue.actors.protocol.format.frames import ALIGNMENT, HEADER_BYTES
 from trilogue.actors.protocol.invariants import require, violated
 
 _new = tuple.__new__

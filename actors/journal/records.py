@@ -9,8 +9,8 @@
    location.
 5. A JOIN is also a fence; only the fence is repeated at the start of later segments. The JOIN also records the frame at which
    the log resumes and the ranges kept below it, so both are known even if earlier records are damaged.
-6. A compacted frame (``protocol.compaction``) is part of its partition's chain and embeds its location. Inside a FILL, the
-   embedded location is optional.
+6. A compacted frame (``protocol.format.compacted_frame``) is part of its partition's chain and embeds its location. Inside a
+   FILL, the embedded location is optional.
 7. The HEAD of a compacted segment records the segment's original end and its current end. The next segment's `previous_bytes`
    is the original end (``compaction``).
 8. CLOSED is the last record of every segment except the last, which reveals the loss of the last segment.
@@ -29,7 +29,7 @@ from typing import NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.frames import HEADER_BYTES, Header, encode_frame, padded
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, encode_frame, padded
 
 FLAG_HEAD = 1
 FLAG_FENCE = 2
@@ -65,7 +65,7 @@ class FrameFound(NamedTuple):
 
 
 class FramesFound(NamedTuple):
-    """A non-empty batch of chained frames that is replayed at once (``summary``, ``stretches``).
+    """A non-empty batch of chained frames that is replayed at once (``summary``, ``replay_batches``).
 
     `committed_upto` is the highest value in any of their headers.
     """

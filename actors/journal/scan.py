@@ -6,8 +6,8 @@ control record must also embed its own location (``records``).
 **Damage is a hole.** Unreadable bytes are skipped, and the scan resumes after them:
 
 1. After a hole, the next frame of each partition may start a new chain (`ChainBroken`), as may a frame of a higher epoch. The
-   missing frames are backfilled from other stores (``protocol.holdings``). Any other frame that does not continue its chain is
-   a *stray*, the result of a misdirected write, and is skipped.
+   missing frames are backfilled from other stores (``protocol.storage.partition_state``). Any other frame that does not
+   continue its chain is a *stray*, the result of a misdirected write, and is skipped.
 2. The unreadable bytes may have been a fence, a join or the end of the log, so the incarnation is raised; `lost` gives the
    reason. Damage that precedes an INCARNATION record does not raise the incarnation again.
 3. If the damaged record's header is intact, it identifies the record. A frame stays in its chain, and only its bytes are
@@ -65,20 +65,12 @@ from trilogue.actors.journal.records import (
     decode_control,
     follows,
 )
-from trilogue.actors.journal.stretches import Stretch
+from trilogue.actors.journal.replay_batches import Stretch
 from trilogue.actors.journal.summary import FILL, Summary, load_summary
-from trilogue.actors.protocol.compaction import FLAG_COMPACTED, header_of, inner_of, payload_of_records
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError
-from trilogue.actors.protocol.frames import (
-    ALIGNMENT,
-    HEADER_BYTES,
-    MAGIC,
-    VERSION,
-    Header,
-    check_payload,
-    decode_header,
-)
-from trilogue.actors.protocol.holdings import Fence, PartitionState
+from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, payload_of_records
+from trilogue.actors.protocol.format.frames import ALIGNMENT, HEADER_BYTES, MAGIC, VERSION, Header, check_payload, decode_header
+from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 
 _MAGIC_BYTES = MAGIC.to_bytes(4, "little")
 _ANY_BYTES = 1 << 33  # Exceeds any encodable size: frames are bounded by their segment here, not by the current limits.
@@ -141,7 +133,7 @@ class Scanner:
     medium: Medium
     identity: Identity
     replay: Callable[[Entry], None]
-    summaries: bool = False  # Use summaries (``summary``) and replay frames in batches (``stretches``).
+    summaries: bool = False  # Use summaries (``summary``) and replay frames in batches (``replay_batches``).
     fences: dict[int, FenceRecord] = field(default_factory=dict)
     incarnation: int = 0
     older_bytes: int = 0  # Total size of the records in all segments except the last.

@@ -30,9 +30,9 @@ from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.journal.medium import Identity, Medium, SegmentReader
 from trilogue.actors.journal.records import FLAG_FILL, FramesFound
-from trilogue.actors.protocol.compaction import FLAG_COMPACTED, header_of, inner_of, records_at
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
-from trilogue.actors.protocol.frames import HEADER_BYTES, Header, check_payload, decode_header
+from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, records_at
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, check_payload, decode_header
 
 FORMAT: Final = 3
 FRAMES, CONTROL, FILL = 0, 1, 2

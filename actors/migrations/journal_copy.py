@@ -23,9 +23,9 @@ from trilogue.actors.journal.records import (
     control_bytes,
 )
 from trilogue.actors.journal.scan import Scanner
-from trilogue.actors.protocol.compaction import header_of, payload_of_records
 from trilogue.actors.protocol.errors import DirectoryUnusable
-from trilogue.actors.protocol.frames import Header
+from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
+from trilogue.actors.protocol.format.frames import Header
 
 ANY_FRAME_BYTES: Final = 1 << 33
 """More than any header can state: the bounds of an earlier release may have been higher than today's."""

@@ -22,10 +22,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from trilogue.actors.locks import holder_of
 from trilogue.actors.migrations.steps import Step, steps_between
 from trilogue.actors.protocol.errors import OutboxDiskFull, OutboxInUse, OutboxUnusable
-from trilogue.actors.sqlite import FileKind
+from trilogue.actors.runtime.locks import holder_of
+from trilogue.actors.runtime.sqlite import FileKind
 
 logger = logging.getLogger(__name__)
 

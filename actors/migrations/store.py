@@ -18,11 +18,11 @@ from typing import Final, NamedTuple
 from trilogue.actors.journal.identity import FORMAT, parse_identity, try_lock, unusable
 from trilogue.actors.journal.media.files import FilesMedium, sync_directory
 from trilogue.actors.journal.medium import Identity, JournalBroken, JournalFull
-from trilogue.actors.locks import holder_of
 from trilogue.actors.migrations import store_files_v1, store_redis_v1
 from trilogue.actors.migrations.journal_copy import Progress, StoreLocation
 from trilogue.actors.migrations.steps import Step, steps_between
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, WrongCluster
+from trilogue.actors.runtime.locks import holder_of
 
 _OLD_LOCK_FILE: Final = "lock"
 

@@ -46,7 +46,7 @@ from trilogue.actors.journal.scan import Scanner, _Segment
 from trilogue.actors.journal.summary import record_at
 from trilogue.actors.migrations.journal_copy import JUMP_BITS, JournalCopy, Progress, StoreLocation
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError
-from trilogue.actors.protocol.frames import Header, payload_of
+from trilogue.actors.protocol.format.frames import Header, payload_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 BUILDING: Final = "migration.tmp"

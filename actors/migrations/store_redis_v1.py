@@ -26,7 +26,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from trilogue.actors.journal.media.redis import ID_CHARACTERS, RedisMedium, store_key
-from trilogue.actors.journal.media.redis_place import WITNESS, parse_place
+from trilogue.actors.journal.media.redis_address import WITNESS, parse_place
 from trilogue.actors.journal.media.redis_server import Link, LinkLost, Refusal, Server, Word
 from trilogue.actors.journal.medium import Identity
 from trilogue.actors.journal.records import (
@@ -39,9 +39,9 @@ from trilogue.actors.journal.records import (
     decode_control,
 )
 from trilogue.actors.migrations.journal_copy import ANY_FRAME_BYTES, JUMP_BITS, JournalCopy, Progress, StoreLocation
-from trilogue.actors.protocol.compaction import FLAG_COMPACTED, header_of
 from trilogue.actors.protocol.errors import ProtocolError, ServerUnusable
-from trilogue.actors.protocol.frames import HEADER_BYTES, decode_frame, padded, payload_of
+from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, decode_frame, padded, payload_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 PAGE_BYTES: Final = 128 * 1024

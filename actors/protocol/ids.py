@@ -23,7 +23,7 @@ POSITIONS = "~read/"
 HIDDEN = RESERVED, POSITIONS
 """Prefixes of sessions that the pattern `*` of a token or a handler does not match."""
 RELAYED = "e90c00000000"
-"""The outbox id prefix of senders whose numbers have epochs (``relays``)."""
+"""The outbox id prefix of senders whose numbers have epochs (``mutations``)."""
 EPOCH_NUMBERS = 1 << 32
 
 
@@ -90,13 +90,14 @@ def sender_of(sender_id: str) -> str:
 
 
 def producer_id_of(sender: str, producer: str, life: int) -> str:
-    """Return the sender_id of a sender's producer in one `life` of a session (``relays``). This mapping must never change."""
+    """Return the sender_id of a sender's producer in one `life` of a session (``mutations``). This mapping must never
+    change."""
     size = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
     return sender_id_of(sender, RELAYED + hashlib.blake2b(f"{life} {producer}".encode(), digest_size=size).hexdigest())
 
 
 def has_epochs(sender_id: str) -> bool:
-    """Return whether this sender's numbers have epochs, which is true of senders of mutations (``relays``)."""
+    """Return whether this sender's numbers have epochs, which is true of senders of mutations (``mutations``)."""
     return sender_id.startswith(RELAYED, -OUTBOX_ID_HEX_DIGITS)
 
 

@@ -1,7 +1,7 @@
 """Invariant checks that also run under ``python -O``.
 
-A broken invariant is a bug in trilogue, never a user error. The process exits (``trilogue.actors.process``), because continuing
-could lose or duplicate a message.
+A broken invariant is a bug in trilogue, never a user error. The process exits (``trilogue.actors.runtime.process``), because
+continuing could lose or duplicate a message.
 """
 
 from __future__ import annotations

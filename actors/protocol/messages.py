@@ -12,8 +12,9 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
     FLOOR [4, upto, stored_at_us]                       a low watermark: removes all messages in frames up to `upto`
     LEAPS [8, [[from_us, to_us] …], stored_at_us]       the log's current list of clock jumps (``log_clock``)
     GONE  [7, session, sender_id, first_n, first_seq, stored_at_us, count, [[k, key, digest] …]]   what remains of a trimmed
-                                                        run, with its unexpired keys; only in compacted frames (``compaction``)
-    REVISED [9, session, Properties, stored_at_us]      the session's new properties (``relays``)
+                                                        run, with its unexpired keys; only in compacted frames
+                                                        (``compacted_frame``)
+    REVISED [9, session, Properties, stored_at_us]      the session's new properties (``mutations``)
     EDIT  [10, session, seq, revision, stored_at_us, body or None]   the message's new body; None erases it permanently
 
 Readers receive a KEYED as a RUN without the keys, and an edited message as a separate run of kind REPLACED or ERASED. In a
@@ -124,7 +125,7 @@ class Alias(NamedTuple):
     n: int
     seq: int
     stored_at_us: int
-    digest: bytes  # of the message body (``keys``)
+    digest: bytes  # of the message body (``idempotency_keys``)
 
 
 class Trim(NamedTuple):

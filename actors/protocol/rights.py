@@ -20,10 +20,10 @@ from functools import lru_cache
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, RESERVED, SESSION_BYTES_MAX, sender_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
-from trilogue.actors.protocol.relays import DELETE, LOOK, REPLACE, Relay, relay_of
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Relay, relay_of
 
 NEEDS_ALL: Final = "use the system's own token (DATA/token)"
 

@@ -23,21 +23,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from trilogue.actors.asking import ask_until, first_answer
-from trilogue.actors.process import spawn
-from trilogue.actors.protocol.backoff import register_after_s
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.requests import ask_until, first_answer
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.format.wire_messages import Code, Say
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.register.charter import (
-    CHARTER_KEY,
-    Charter,
-    Charters,
-    charter_from,
-    decode_charter,
-    encode_charter,
-    following,
-)
 from trilogue.actors.protocol.register.proposal import (
     AskAccept,
     AskPrepare,
@@ -57,9 +48,18 @@ from trilogue.actors.protocol.register.proposal import (
     TryAgain,
     Voted,
 )
+from trilogue.actors.protocol.register.voter_set import (
+    CHARTER_KEY,
+    Charter,
+    Charters,
+    charter_from,
+    decode_charter,
+    encode_charter,
+    following,
+)
 from trilogue.actors.protocol.register.votes import Ballots, Vote, check_key, vote_from_accept, vote_from_prepare
-from trilogue.actors.protocol.vocabulary import Code, Say
-from trilogue.actors.wire import Connection, Refused
+from trilogue.actors.protocol.timing.backoff import register_after_s
+from trilogue.actors.runtime.process import spawn
 
 ConnectionOf = Callable[[str], Connection | None]
 Done = TypeVar("Done")

@@ -1,6 +1,7 @@
 """One partition's replicated log, as its SessionActor uses it.
 
-It performs the I/O for the pure state machine in ``protocol.writer``. An *attempt* is one `PartitionWriter`. Rules:
+It performs the I/O for the pure state machine in ``protocol.replication.partition_writer``. An *attempt* is one
+`PartitionWriter`. Rules:
 
 1. A spare only maintains its store connections and the register's voter set until it is ordered to `take` a partition.
 2. If an attempt fails before it has a log, the process is a spare again. If it fails later, the process exits: a writer never
@@ -8,7 +9,8 @@ It performs the I/O for the pure state machine in ``protocol.writer``. An *attem
 3. A writer sends every store a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
    report another writer or corrupt frames, which are then backfilled from other stores.
 4. The attempt gets a `Tick` every `tick_ms`, or when idle, with each heartbeat and before any other event. Ticks count only the
-   time that this process ran, so a suspended or busy writer does not mistake its stores for slow (``protocol.silence``).
+   time that this process ran, so a suspended or busy writer does not mistake its stores for slow
+   (``protocol.timing.failure_detector``).
 """
 
 from __future__ import annotations
@@ -22,17 +24,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-from trilogue.actors.asking import first_answer
 from trilogue.actors.config import AddressBook, SessionConfig
-from trilogue.actors.logs import about
-from trilogue.actors.process import end_process, guarded, spawn, until_beat_s
-from trilogue.actors.protocol.ensemble import Wish
+from trilogue.actors.net.connection import Connection, Refused, pack
+from trilogue.actors.net.requests import first_answer
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.log import LogWriter
-from trilogue.actors.protocol.log_clock import Reading
-from trilogue.actors.protocol.ranges import Member
-from trilogue.actors.protocol.register.charter import Charter, founders_of
-from trilogue.actors.protocol.replication import (
+from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, Say
+from trilogue.actors.protocol.register.voter_set import Charter, founders_of
+from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.log_writer import LogWriter
+from trilogue.actors.protocol.replication.partition_record import Member
+from trilogue.actors.protocol.replication.partition_writer import PartitionWriter, Recovered
+from trilogue.actors.protocol.replication.writer_events import (
     Committed,
     CompareAndSet,
     Ended,
@@ -45,14 +47,14 @@ from trilogue.actors.protocol.replication import (
     Tick,
     Wished,
 )
-from trilogue.actors.protocol.silence import AwakeTime
-from trilogue.actors.protocol.vocabulary import APPEND, HEARTBEAT, STORED, Code, Say
-from trilogue.actors.protocol.writer import PartitionWriter, Recovered
+from trilogue.actors.protocol.timing.failure_detector import AwakeTime
+from trilogue.actors.protocol.timing.log_clock import Reading
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.actors.replication.store_answers import read_clocks, where
 from trilogue.actors.replication.store_links import StoreLinks
+from trilogue.actors.replication.store_queries import read_clocks, where
 from trilogue.actors.replication.store_requests import StoreRequests, WriterOrder
-from trilogue.actors.wire import Connection, Refused, pack
+from trilogue.actors.runtime.event_log import about
+from trilogue.actors.runtime.process import end_process, guarded, spawn, until_beat_s
 
 logger = logging.getLogger(__name__)
 

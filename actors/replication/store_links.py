@@ -13,11 +13,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
-from trilogue.actors.process import spawn
+from trilogue.actors.net.connection import Connection, OnMessage, Refused, connect
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
-from trilogue.actors.protocol.ranges import Member
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.actors.wire import Connection, OnMessage, Refused, connect
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.replication.partition_record import Member
+from trilogue.actors.runtime.process import spawn
 
 
 class StoreLinks:

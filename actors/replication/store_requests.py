@@ -1,6 +1,7 @@
 """Sends a writer's requests to stores and to the register, and copies frames between stores.
 
-It executes the effects of ``protocol.writer`` that expect a response, for one attempt to own the partition. Rules:
+It executes the effects of ``protocol.replication.partition_writer`` that expect a response, for one attempt to own the
+partition. Rules:
 
 1. Each request produces one event, unless its store is lost, in which case the writer gets `StoreLost` instead.
 2. Register requests are retried until they get a response. A timeout never counts as a rejection.
@@ -20,15 +21,18 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from trilogue.actors.asking import ask_until
-from trilogue.actors.process import spawn
-from trilogue.actors.protocol.compaction import header_of, lost_frame
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.requests import ask_until
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame
+from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, Say, StoreView
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import GONE
-from trilogue.actors.protocol.ranges import decode_record, encode_record, record_key
 from trilogue.actors.protocol.register.proposal import Set
-from trilogue.actors.protocol.replication import (
+from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record, record_key
+from trilogue.actors.protocol.replication.partition_writer import Inspect, Inspected, PartitionWriter
+from trilogue.actors.protocol.replication.takeover import AskHeard, FenceRefused, Fetch, Fetched, Heard, ReadRecord, RecordRead
+from trilogue.actors.protocol.replication.writer_events import (
     AskFence,
     AskJoin,
     Backfill,
@@ -39,12 +43,9 @@ from trilogue.actors.protocol.replication import (
     NotStored,
     Settled,
 )
-from trilogue.actors.protocol.takeover import AskHeard, FenceRefused, Fetch, Fetched, Heard, ReadRecord, RecordRead
-from trilogue.actors.protocol.vocabulary import Code, FenceAnswer, Say, StoreView
-from trilogue.actors.protocol.writer import Inspect, Inspected, PartitionWriter
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.replication.store_links import StoreLinks
-from trilogue.actors.wire import Connection, Refused
+from trilogue.actors.runtime.process import spawn
 
 logger = logging.getLogger(__name__)
 

@@ -1,14 +1,15 @@
 """The SessionActor, which is either the writer of one partition or a spare.
 
-It connects its components: ``protocol.sequencer`` assigns seqs, ``replication.replicated_log`` replicates frames, ``reads``
-serves read requests, ``readers`` serves subscriptions, and ``protocol.feeds`` serves handler workers. Rules:
+It connects its components: ``protocol.sequencing.sequencer`` assigns seqs, ``replication.replicated_log`` replicates frames,
+``reads`` serves read requests, ``readers`` serves subscriptions, and ``protocol.delivery.feeds`` serves handler workers. Rules:
 
 1. If no frame is in flight, records are sent in a frame immediately. Otherwise they accumulate until the next commit or until
    they fill a frame. Frame size therefore adapts to the load without a timer.
 2. Clients submit only after `OPEN`. `WAITING` reports why the partition is not open, and whether it still serves reads.
 3. If more than `waiting_bytes_max` is queued (for a frame or for session lookups), reading from clients is paused until the
    queue has fallen to half of that.
-4. Reads that miss the cache (``protocol.tails``) go to a store, up to the last frame that this writer knows to be committed.
+4. Reads that miss the cache (``protocol.sequencing.message_cache``) go to a store, up to the last frame that this writer knows
+   to be committed.
 5. The actor starts as a spare and takes one partition when ordered to (`TAKE`). If it loses the partition, its process exits.
 """
 
@@ -23,17 +24,32 @@ from dataclasses import replace
 from typing import Any
 
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
-from trilogue.actors.handshake import VERSION
-from trilogue.actors.process import guarded, settle_process, spawn, until_beat_s
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.connection import Refused as RequestRefused
+from trilogue.actors.net.handshake import VERSION
+from trilogue.actors.net.server import Server, answer_later, answer_logs, listen_preferring
+from trilogue.actors.protocol.delivery.feeds import Fed, Feeds, Seat
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.feeds import Fed, Feeds, Seat
+from trilogue.actors.protocol.format.wire_messages import (
+    ACKED,
+    FEED,
+    LARGE_BODIES_SINCE,
+    RELAY,
+    SINCE,
+    SUBMIT,
+    WRITE,
+    Code,
+    Say,
+)
 from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.messages import ERASED, Leaps, Numbered, Run, Unnumbered, pack_records, unpack_record
-from trilogue.actors.protocol.register.charter import charter_from
-from trilogue.actors.protocol.relays import DELETE, LOOK, REPLACE, Outcome, Relay, Relayed, compared, relay_of
-from trilogue.actors.protocol.sequencer import Sequencer
-from trilogue.actors.protocol.submissions import (
+from trilogue.actors.protocol.register.voter_set import charter_from
+from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
+from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
+from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Outcome, Relay, Relayed, compared, relay_of
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.actors.protocol.sequencing.sequencer_events import (
     Acked,
     Changed,
     Decided,
@@ -52,19 +68,14 @@ from trilogue.actors.protocol.submissions import (
     Retry,
     check_runs,
 )
-from trilogue.actors.protocol.tails import LEASE_WAIT_S, Tails
-from trilogue.actors.protocol.vocabulary import ACKED, FEED, LARGE_BODIES_SINCE, RELAY, SINCE, SUBMIT, WRITE, Code, Say
-from trilogue.actors.protocol.writes import PendingWrite
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.server import Server, answer_later, answer_logs, listen_preferring
+from trilogue.actors.runtime.process import guarded, settle_process, spawn, until_beat_s
+from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups
 from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads
 from trilogue.actors.session.retention import Retention
-from trilogue.actors.tasks import Timer
-from trilogue.actors.wire import Connection
-from trilogue.actors.wire import Refused as RequestRefused
 
 logger = logging.getLogger(__name__)
 
@@ -525,7 +536,7 @@ class SessionActor:
         await committed
 
     async def _outlast_lease(self) -> None:
-        """Wait until the previous writer can no longer serve messages from its cache (rule 5 of ``tails``)."""
+        """Wait until the previous writer can no longer serve messages from its cache (rule 5 of ``message_cache``)."""
         if (wait_s := self._lease_ends_s - self._loop.time()) > 0:
             await asyncio.sleep(wait_s)
 

@@ -1,4 +1,4 @@
-"""The clock of a SessionActor: log time, which follows the stores' clocks (``protocol.log_clock``)."""
+"""The clock of a SessionActor: log time, which follows the stores' clocks (``protocol.timing.log_clock``)."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import contextlib
 import math
 from collections.abc import Callable
 
-from trilogue.actors.asking import ask_until
-from trilogue.actors.clocks import boot_us
+from trilogue.actors.net.requests import ask_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.log_clock import LogClock, Reading, Times
 from trilogue.actors.protocol.messages import Leaps
+from trilogue.actors.protocol.timing.log_clock import LogClock, Reading, Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.runtime.clocks import boot_us
 
 
 class LogTime:

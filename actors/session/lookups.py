@@ -17,17 +17,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from trilogue.actors.asking import ask_until
-from trilogue.actors.process import end_process, spawn
+from trilogue.actors.net.requests import ask_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.keys import KnownKey
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.log_clock import Times
 from trilogue.actors.protocol.messages import Properties
-from trilogue.actors.protocol.submissions import LookedUp, LookUp, Question, Told
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.sequencing.sequencer_events import LookedUp, LookUp, Question, Told
+from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.runtime.process import end_process, spawn
 
 
 class Lookups:

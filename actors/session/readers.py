@@ -1,4 +1,4 @@
-"""Delivers committed runs to subscriptions and reads their catch-up pages, as ``protocol.subscriptions`` directs. Rules:
+"""Delivers committed runs to subscriptions and reads their catch-up pages, as ``protocol.delivery.fan_out`` directs. Rules:
 
 1. A page read is retried while no store responds and a subscription still needs the page. After the read, the session's last
    readable seq is loaded again, so that no run committed in the meantime is missed.
@@ -17,12 +17,8 @@ from typing import Any
 
 import msgpack
 
-from trilogue.actors.counts import Counts
-from trilogue.actors.process import spawn
-from trilogue.actors.protocol.errors import InvalidRange, Unavailable
-from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX, Limits
-from trilogue.actors.protocol.messages import Run, unpack_record
-from trilogue.actors.protocol.subscriptions import (
+from trilogue.actors.net.connection import Connection, Refused, pack_item, pack_items
+from trilogue.actors.protocol.delivery.fan_out import (
     Blocked,
     Committed,
     Credited,
@@ -36,9 +32,13 @@ from trilogue.actors.protocol.subscriptions import (
     Subscribed,
     Subscriptions,
 )
-from trilogue.actors.protocol.tails import Tails
-from trilogue.actors.protocol.vocabulary import DELIVER, SINCE, Code, Say
-from trilogue.actors.wire import Connection, Refused, pack_item, pack_items
+from trilogue.actors.protocol.errors import InvalidRange, Unavailable
+from trilogue.actors.protocol.format.wire_messages import DELIVER, SINCE, Code, Say
+from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX, Limits
+from trilogue.actors.protocol.messages import Run, unpack_record
+from trilogue.actors.protocol.sequencing.message_cache import Tails
+from trilogue.actors.runtime.counters import Counts
+from trilogue.actors.runtime.process import spawn
 
 Page = Callable[[str, int, int, int], Awaitable[list[Any] | int]]
 """Reads a page: (session, after, messages, bytes) -> raw records, or the first available seq if the range was trimmed."""

@@ -2,8 +2,8 @@
 
 The sequencer supplies each session's last readable seq (`Wanted`). Rules:
 
-1. Only committed messages are returned, either immediately from the cache (``protocol.tails``) or from a store. A bulk reader
-   queries the stores directly (`HOLDERS`), so that it does not delay the writer.
+1. Only committed messages are returned, either immediately from the cache (``protocol.sequencing.message_cache``) or from a
+   store. A bulk reader queries the stores directly (`HOLDERS`), so that it does not delay the writer.
 2. A subscription starts right after its response, in the loop iteration in which its sessions' last seqs become known, so no
    run is missed. It accepts credit as soon as it is requested, because a client may send credit before the response arrives.
 3. At most `loads_at_once_max` requests wait for cold sessions at a time, each for at most `subscribe_sessions_max` sessions.
@@ -18,18 +18,18 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from trilogue.actors.counts import Counts
-from trilogue.actors.process import spawn
+from trilogue.actors.net.connection import Connection, array_head, pack_item
+from trilogue.actors.net.server import answer_later
 from trilogue.actors.protocol.errors import InvalidRange, InvalidSession, ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.format.wire_messages import Code, Say
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import TRIM, Trim, Unnumbered
-from trilogue.actors.protocol.submissions import Wanted
-from trilogue.actors.protocol.tails import Tail, Tails
-from trilogue.actors.protocol.vocabulary import Code, Say
-from trilogue.actors.server import answer_later
+from trilogue.actors.protocol.sequencing.message_cache import Tail, Tails
+from trilogue.actors.protocol.sequencing.sequencer_events import Wanted
+from trilogue.actors.runtime.counters import Counts
+from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.readers import Page, Readers
-from trilogue.actors.wire import Connection, array_head, pack_item
 
 T = TypeVar("T")
 _NEWEST, _HISTORY = int(Say.NEWEST), int(Say.HISTORY)

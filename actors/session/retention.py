@@ -2,7 +2,7 @@
 
 1. The writer queries a store for the last frame outside the limits and logs it as a low watermark (`Floor`). Like a manual
    trim, the watermark takes effect when committed and never decreases. Stores reclaim the space later (``store.compactor``).
-2. Age is measured in log time (``protocol.log_clock``), so a wrong clock cannot expire a recent message.
+2. Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
 """
 
 from __future__ import annotations

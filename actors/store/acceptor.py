@@ -4,7 +4,7 @@ It serves CHARTER, FOUND, PREPARE and ACCEPT requests. ``protocol.register`` def
 
 1. A response is sent only after its transaction has committed. The write-ahead log is synced per commit (`synchronous=FULL`).
 2. The file and the acceptor's id are created in one transaction. A wiped directory therefore yields a different acceptor, which
-   does not vote in voter sets that name the old one (``protocol.register.charter``, rule 1).
+   does not vote in voter sets that name the old one (``protocol.register.voter_set``, rule 1).
 3. A dedicated thread accesses the file and runs all queued requests in one transaction, so the event loop never blocks.
 4. If a row fails its CRC or SQLite reports corruption, votes may be lost, so the acceptor never votes again (`Corrupt`).
 5. An acceptor that knows of a rescue does not vote in voter sets of an earlier era, but still reports what it accepted there.
@@ -26,11 +26,11 @@ from zlib import crc32
 import msgpack
 
 from trilogue.actors.journal.media.files import sync_directory
-from trilogue.actors.platforms import platform_problem
-from trilogue.actors.process import spawn
+from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError, WrongCluster
+from trilogue.actors.protocol.format.wire_messages import Code, Say
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.register.charter import (
+from trilogue.actors.protocol.register.voter_set import (
     Charter,
     Charters,
     charter_from,
@@ -52,9 +52,9 @@ from trilogue.actors.protocol.register.votes import (
     prepare,
     value_from,
 )
-from trilogue.actors.protocol.vocabulary import Code, Say
-from trilogue.actors.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
-from trilogue.actors.wire import Connection, Refused
+from trilogue.actors.runtime.platforms import platform_problem
+from trilogue.actors.runtime.process import spawn
+from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 
 VOTES: Final = frozenset((int(Say.CHARTER), int(Say.FOUND), int(Say.PREPARE), int(Say.ACCEPT)))
 """The request types that an acceptor serves."""

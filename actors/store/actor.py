@@ -1,6 +1,6 @@
 """A store's process, which writes frames to disk and serves reads.
 
-``protocol.store`` decides how to handle a writer's requests, the journal writes, and ``reader`` reads. Rules:
+``protocol.storage.store_state`` decides how to handle a writer's requests, the journal writes, and ``reader`` reads. Rules:
 
 1. All pending writes share one `append` and one `fdatasync`, after which the responses are sent. This runs on the event loop
    thread, because switching to another thread would cost 84 µs.
@@ -31,11 +31,9 @@ from pathlib import Path
 from time import monotonic
 from typing import Any
 
-from trilogue.actors.checkup import checkup
-from trilogue.actors.clocks import boot_us, wall_us
 from trilogue.actors.config import StoreConfig, trust_of
-from trilogue.actors.handshake import VERSION
-from trilogue.actors.index.keeper import IndexKeeper
+from trilogue.actors.host_checks import checkup
+from trilogue.actors.index.manager import IndexKeeper
 from trilogue.actors.journal import (
     FenceRecord,
     FillRecord,
@@ -44,7 +42,9 @@ from trilogue.actors.journal import (
     JournalFull,
     directory_mark,
 )
-from trilogue.actors.process import end_process, guarded, settle_process, spawn, until_beat_s
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.handshake import VERSION
+from trilogue.actors.net.server import Server, answer_later, answer_logs, listen_preferring
 from trilogue.actors.protocol.errors import (
     Corrupt,
     DataError,
@@ -53,11 +53,10 @@ from trilogue.actors.protocol.errors import (
     ServerUnusable,
     Unavailable,
 )
-from trilogue.actors.protocol.holdings import Interval
+from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, Code, Say
 from trilogue.actors.protocol.ids import HIDDEN
-from trilogue.actors.protocol.log_clock import SteadyClock
-from trilogue.actors.protocol.silence import Silence
-from trilogue.actors.protocol.store import (
+from trilogue.actors.protocol.storage.partition_state import Interval
+from trilogue.actors.protocol.storage.store_state import (
     AppendAsked,
     Event,
     FenceAsked,
@@ -70,14 +69,15 @@ from trilogue.actors.protocol.store import (
     WriteFrame,
     WriteJoin,
 )
-from trilogue.actors.protocol.vocabulary import APPEND, HEARTBEAT, Code, Say
-from trilogue.actors.server import Server, answer_later, answer_logs, listen_preferring
+from trilogue.actors.protocol.timing.failure_detector import Silence
+from trilogue.actors.protocol.timing.log_clock import SteadyClock
+from trilogue.actors.runtime.clocks import boot_us, wall_us
+from trilogue.actors.runtime.process import end_process, guarded, settle_process, spawn, until_beat_s
 from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, refused
 from trilogue.actors.store.reader import READS, StoreReader
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
-from trilogue.actors.wire import Connection
 
 logger = logging.getLogger(__name__)
 

@@ -20,18 +20,18 @@ from collections.abc import Callable, Container, Generator, Iterator
 from time import monotonic
 from typing import Any, Final
 
-from trilogue.actors.clocks import wall_us
-from trilogue.actors.index.keeper import IndexKeeper
+from trilogue.actors.index.manager import IndexKeeper
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.index.recent import News
 from trilogue.actors.journal import Journal, Position
 from trilogue.actors.journal.compaction import LeftOf, Moves
-from trilogue.actors.protocol.compaction import compact_frame, is_compacted
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
+from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.log_clock import surely_ago
+from trilogue.actors.protocol.timing.log_clock import surely_ago
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.places import FramePlaces, MovedFrames
+from trilogue.actors.store.frame_positions import FramePlaces, MovedFrames
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """The contents of one store: the frames that it holds (`state`) and their journal positions (`places`).
 
 1. `state` includes everything submitted to the journal; `places` includes only what is on disk (`stored` follows the sync).
-2. After a replay, both are the same as in the previous process (``protocol.holdings``).
+2. After a replay, both are the same as in the previous process (``protocol.storage.partition_state``).
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from trilogue.actors.journal import (
     JoinRecord,
     Position,
 )
-from trilogue.actors.protocol.holdings import Fence
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.store import StoreState, Write, WriteFill, WriteFrame, WriteJoin
-from trilogue.actors.store.places import FramePlaces
+from trilogue.actors.protocol.storage.partition_state import Fence
+from trilogue.actors.protocol.storage.store_state import StoreState, Write, WriteFill, WriteFrame, WriteJoin
+from trilogue.actors.store.frame_positions import FramePlaces
 
 
 class StoreContents:

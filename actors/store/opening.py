@@ -19,9 +19,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal import FilesMedium, Identity, Journal, open_identity, try_lock
-from trilogue.actors.journal.media.redis_place import parse_place
-from trilogue.actors.locks import DirectoryLock
-from trilogue.actors.platforms import platform_problem
+from trilogue.actors.journal.media.redis_address import parse_place
 from trilogue.actors.protocol.errors import (
     DataError,
     DirectoryInUse,
@@ -29,6 +27,8 @@ from trilogue.actors.protocol.errors import (
     ServerUnusable,
     Unavailable,
 )
+from trilogue.actors.runtime.locks import DirectoryLock
+from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.store.contents import StoreContents
 
 if TYPE_CHECKING:  # The Redis client is slow to import, and a store in files does not need it.

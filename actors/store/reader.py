@@ -31,23 +31,23 @@ from itertools import count
 from time import monotonic
 from typing import Any
 
-from trilogue.actors.index.catalogue import CatalogueDamaged
+from trilogue.actors.index.disk_index import CatalogueDamaged
 from trilogue.actors.index.entries import Place, sender_crc
-from trilogue.actors.index.keeper import IndexKeeper
+from trilogue.actors.index.manager import IndexKeeper
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.journal import Journal
-from trilogue.actors.process import until_beat_s
-from trilogue.actors.protocol.compaction import find_record
+from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.compacted_frame import find_record
+from trilogue.actors.protocol.format.wire_messages import Piece, Say
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.submissions import Question
-from trilogue.actors.protocol.vocabulary import Piece, Say
+from trilogue.actors.protocol.sequencing.sequencer_events import Question
+from trilogue.actors.runtime.process import until_beat_s
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.expired import Expired
+from trilogue.actors.store.frame_positions import FramePlaces
 from trilogue.actors.store.pacing import Pacing, Slice
-from trilogue.actors.store.places import FramePlaces
-from trilogue.actors.wire import Connection
+from trilogue.actors.store.retention_search import Expired
 
 logger = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.journal import FrameKey, Journal, Position
 from trilogue.actors.protocol.errors import Corrupt
-from trilogue.actors.protocol.holdings import PartitionState
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.storage.partition_state import PartitionState
 
 FRAME_COST_BYTES = 48 * 1024
 """The cost of a frame's uncached disk read. At 4 KiB, a log of single messages keeps the reader thread 50% busy."""

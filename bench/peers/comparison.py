@@ -8,9 +8,12 @@ from dataclasses import replace
 from typing import Final
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
-from trilogue.bench.callers import BODY_BYTES, Shape
-from trilogue.bench.floor import measure_floor
-from trilogue.bench.judge import Verdict
+from trilogue.bench.harness.baseline import measure_floor
+from trilogue.bench.harness.system import scratch_directory
+from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
+from trilogue.bench.load.callers import BODY_BYTES, Shape
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.output.report import Outcome
 from trilogue.bench.peers import output
 from trilogue.bench.peers.on_kafka import KAFKA
 from trilogue.bench.peers.on_nats import NATS
@@ -18,10 +21,7 @@ from trilogue.bench.peers.on_redis import REDIS
 from trilogue.bench.peers.on_trilogue import TRILOGUE
 from trilogue.bench.peers.output import SystemResult
 from trilogue.bench.peers.peer import PARTITIONS, Peer
-from trilogue.bench.report import Outcome
-from trilogue.bench.scenarios import Bench
-from trilogue.bench.system import scratch_directory
-from trilogue.bench.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
+from trilogue.bench.scenarios.all import Bench
 
 PEERS: Final = (TRILOGUE, NATS, KAFKA, REDIS)
 PIPELINED: Final = Shape("pipelined", "pipelined, 64 sessions", "pipelined", 1, 64)

@@ -17,10 +17,10 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.endpoint import Connection, Outgoing, Visitor
+from trilogue.bench.harness.redis_process import HOST
+from trilogue.bench.load.endpoint import Connection, Outgoing, Visitor
+from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import PARTITIONS, Deployment, Peer, free_ports, missing_library, server, wait_until
-from trilogue.bench.redis_server import HOST
-from trilogue.bench.report import Progress
 
 TOPIC: Final = "chat"
 # The heap and collector settings of Kafka's own start script. That script would also open a JMX port on every interface.

@@ -14,10 +14,10 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.endpoint import Connection, Outgoing, Visitor
+from trilogue.bench.harness.redis_process import HOST, find_server
+from trilogue.bench.load.endpoint import Connection, Outgoing, Visitor
+from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import Deployment, Peer, free_ports, is_program, missing_library, server, wait_until
-from trilogue.bench.redis_server import HOST, find_server
-from trilogue.bench.report import Progress
 
 STREAM: Final = "chat"
 ATOMIC_BATCHES_SINCE: Final = (2, 12)

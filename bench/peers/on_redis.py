@@ -13,10 +13,10 @@ import redis
 import redis.asyncio
 
 from trilogue.bench import limits
-from trilogue.bench.endpoint import TOO_FEW_COPIES, Connection, Outgoing, Visitor
+from trilogue.bench.harness.redis_process import HOST, RedisServer, find_server
+from trilogue.bench.load.endpoint import TOO_FEW_COPIES, Connection, Outgoing, Visitor
+from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import Deployment, Peer, is_program, wait_until
-from trilogue.bench.redis_server import HOST, RedisServer, find_server
-from trilogue.bench.report import Progress
 
 REPLICAS: Final = limits.COPIES - 1
 CONNECTIONS_MAX: Final = 1_000  # WAIT blocks its connection, so each caller needs its own

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.release import RELEASE
-from trilogue.bench.endpoint import TrilogueEndpoint
+from trilogue.bench.harness.system import Where, running_system
+from trilogue.bench.load.endpoint import TrilogueEndpoint
+from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import PARTITIONS, Deployment, Peer
-from trilogue.bench.report import Progress
-from trilogue.bench.system import Where, running_system
 
 
 @contextmanager

@@ -11,14 +11,14 @@ from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.bench import plots
-from trilogue.bench.callers import Shape
-from trilogue.bench.judge import Verdict
-from trilogue.bench.load import Report
-from trilogue.bench.measure import Run
+from trilogue.bench.harness.measure import Run
+from trilogue.bench.harness.trial import LONE, Measurement
+from trilogue.bench.load.callers import Shape
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.driver import Report
+from trilogue.bench.output import plots
+from trilogue.bench.output.report import Outcome, figure, table_of, verdict_cell
 from trilogue.bench.peers.peer import Peer
-from trilogue.bench.report import Outcome, figure, table_of, verdict_cell
-from trilogue.bench.trial import LONE, Measurement
 
 COLOURS: Final = {"default": "#b4bcc6", "syncing": plots.QUIET}
 

@@ -15,11 +15,11 @@ from typing import Final, TypeVar
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.endpoint import Endpoint
-from trilogue.bench.redis_server import HOST, LOG_TAIL_BYTES, PORTS_TRIED, end_with_the_parent
-from trilogue.bench.report import Progress
+from trilogue.bench.harness.redis_process import HOST, LOG_TAIL_BYTES, PORTS_TRIED, end_with_the_parent
+from trilogue.bench.load.endpoint import Endpoint
+from trilogue.bench.output.report import Progress
 from trilogue.client.extras import install_advice
-from trilogue.cluster.placement import PORTS, free_port
+from trilogue.cluster.config.placement import PORTS, free_port
 
 PARTITIONS: Final = 4
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from time import monotonic, time
 from typing import Any
 
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.client import Client
 from trilogue.client.agents.entries import Entry, Reference
 from trilogue.client.agents.threads import Thread

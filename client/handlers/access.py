@@ -12,16 +12,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import aclosing
 from typing import Any, TypeVar
 
-from trilogue.actors.asking import ask_until
-from trilogue.actors.protocol.compaction import is_compacted, payload_of_records
+from trilogue.actors.net.requests import ask_until
+from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, Unavailable
-from trilogue.actors.protocol.feeds import in_feed
+from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import KEYED, RUN, Run, unpack_items
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.client.bulk import Bulk, Span, Stretch, each
 from trilogue.client.client import Client
 from trilogue.client.handlers.commits import WRITER, Names
+from trilogue.client.reading.bulk import Bulk, Span, Stretch, each
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -25,14 +25,14 @@ from trilogue.actors.protocol.ids import check_writable, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
+from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.handlers.commits import Parked, Timers, check_group, pack
 from trilogue.client.handlers.effects import Cell, Claiming, Handle, Result
 from trilogue.client.handlers.patterns import covers
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy, attempts_allowed_by
 from trilogue.client.handlers.states import StateCodec, check_state_class
-from trilogue.client.handlers.steps import StepLog, in_step
-from trilogue.client.history import LIMIT_MAX, check_count
-from trilogue.client.outbox import as_bytes
+from trilogue.client.handlers.steps.attempt import StepLog, in_step
+from trilogue.client.outbox.outbox import as_bytes
 
 logger = logging.getLogger(__name__)
 

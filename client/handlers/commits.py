@@ -23,10 +23,10 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from trilogue.actors.protocol.delivery.feeds import ALARMS
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.feeds import ALARMS
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
-from trilogue.actors.protocol.writes import SHARED_ID
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 
 COMMITS: Final = f"{RESERVED}commits/"
 CHECKPOINTS: Final = f"{RESERVED}checkpoints/"

@@ -52,12 +52,12 @@ from itertools import takewhile
 from typing import Any, Final
 from zlib import crc32
 
-from trilogue.actors.protocol.backoff import retry_after_s
+from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.vocabulary import Code
-from trilogue.actors.protocol.writes import Written
+from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.client.handlers.commits import (
     AT_ONCE,
     SPAN_US,

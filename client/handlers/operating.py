@@ -12,16 +12,15 @@ from fnmatch import fnmatchcase
 from time import time_ns
 from typing import Any, Final, Literal
 
-from trilogue.actors.asking import ask_until
+from trilogue.actors.net.requests import ask_until
 from trilogue.actors.protocol.errors import (
     HistoryTrimmed,
     SessionParked,
     Unavailable,
     UsageError,
 )
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.client.bulk import Span
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import Access, partitions_of
 from trilogue.client.handlers.calls import Group, state_of
@@ -40,6 +39,7 @@ from trilogue.client.handlers.commits import (
     pack,
 )
 from trilogue.client.handlers.notices import pattern_conflict, read_notices
+from trilogue.client.reading.bulk import Span
 
 Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000

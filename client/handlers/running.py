@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from trilogue.actors.tasks import Tasks, Timer
+from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.handlers.calls import Call, Host
 from trilogue.client.handlers.dispatcher import DEATHS_MAX
 from trilogue.client.handlers.effects import Cell, Claiming, Handle, Result

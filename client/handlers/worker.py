@@ -27,16 +27,15 @@ from operator import itemgetter
 from time import time_ns
 from typing import Any, Final, Generic, TypeVar
 
+from trilogue.actors.protocol.delivery.feeds import Seat, Turn
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavailable
-from trilogue.actors.protocol.feeds import Seat, Turn
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Message, unpack_items
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.actors.protocol.writes import Written
-from trilogue.actors.tasks import Tasks, Timer
-from trilogue.client.bulk import Span
+from trilogue.actors.protocol.sequencing.conditional_writes import Written
+from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.client import Client
 from trilogue.client.handlers.access import Access, insist, partitions_of
 from trilogue.client.handlers.calls import Call, Group
@@ -64,6 +63,7 @@ from trilogue.client.handlers.notices import Notices
 from trilogue.client.handlers.operating import begin_group, has_retention, review_parked
 from trilogue.client.handlers.recovery import recover
 from trilogue.client.handlers.running import Children, Isolation, RunningCalls, TaskWatcher, spawned
+from trilogue.client.reading.bulk import Span
 from trilogue.client.sync import new_loop
 
 logger = logging.getLogger(__name__)

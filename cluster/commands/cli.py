@@ -26,7 +26,7 @@ from trilogue.cluster.commands.options import Address, Data, Json, Session, name
 from trilogue.cluster.commands.options import flag as _flag
 from trilogue.cluster.commands.options import option as _option
 from trilogue.cluster.commands.quantity_options import days_option, seconds_option
-from trilogue.cluster.quantities import UnitWarning
+from trilogue.cluster.config.quantities import UnitWarning
 from trilogue.cluster.terminal import (
     INTERRUPTED,
     Interrupted,
@@ -40,7 +40,7 @@ from trilogue.cluster.terminal import (
 from trilogue.cluster.terminal import run as finish
 
 if TYPE_CHECKING:
-    from trilogue.cluster.commands.rescue import Facts
+    from trilogue.cluster.admin.rescue import Facts
 
 __all__ = ["Address", "Data", "Json", "app", "end_with", "main", "named_by", "named_path", "run"]
 
@@ -145,10 +145,12 @@ def up(
     timeout: Annotated[float, seconds_option("How long to wait for the start, such as 90 (seconds) or 5m.", least=1)] = 90.0,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.commands import gateway, show, up_down
+    from trilogue.cluster.admin import gateway_launcher as gateway
+    from trilogue.cluster.admin import up_down
+    from trilogue.cluster.commands import show
+    from trilogue.cluster.config.settings import settings_of
+    from trilogue.cluster.config.spread import spread_advice
     from trilogue.cluster.files import data_run_file
-    from trilogue.cluster.settings import settings_of
-    from trilogue.cluster.spread import spread_advice
 
     if spread is not None:
         _deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
@@ -178,7 +180,8 @@ app.command(help=gateway_command.HELP)(gateway_command.gateway)
 
 @app.command(help="Stop the system that `up` started. The data is kept. Exit code 0: nothing is running any more.")
 def down(address: Address = None, data: Data = None, json: Json = False) -> None:
-    from trilogue.cluster.commands import show, up_down
+    from trilogue.cluster.admin import up_down
+    from trilogue.cluster.commands import show
 
     with says("stopping the system", "parts may still be running: repeat the command"), show.progress() as progress:
         ended = up_down.down(address, data, progress)
@@ -189,9 +192,9 @@ def down(address: Address = None, data: Data = None, json: Json = False) -> None
 
 @app.command(help="Show the state of every partition and store. Exit code 1 unless all are open and every actor responds.")
 def status(address: Address = None, data: Data = None, json: Json = False) -> None:
-    from trilogue.cluster.asking import locate
     from trilogue.cluster.commands import show
-    from trilogue.cluster.commands.status import gather, healthy
+    from trilogue.cluster.locate import locate
+    from trilogue.cluster.status import gather, healthy
 
     with says("querying the actors' status"):
         found = finish(gather(locate(address, data)))
@@ -204,8 +207,8 @@ def top(
     address: Address = None,
     data: Data = None,
 ) -> None:
-    from trilogue.cluster.asking import locate
-    from trilogue.cluster.watch.top import top as watch
+    from trilogue.cluster.commands.top import top as watch
+    from trilogue.cluster.locate import locate
 
     with contextlib.suppress(KeyboardInterrupt):
         finish(watch(locate(address, data), seconds))
@@ -213,9 +216,9 @@ def top(
 
 @app.command(help="Check clocks, disks, limits, versions, Ray and ports, even before `up`. Exit code 1: a fix is needed.")
 def doctor(address: Address = None, data: Data = None, json: Json = False) -> None:
-    from trilogue.cluster.asking import data_unless_running, locate
+    from trilogue.cluster.admin.doctor import examine_machine, examine_system
     from trilogue.cluster.commands import show
-    from trilogue.cluster.watch.doctor import examine_machine, examine_system
+    from trilogue.cluster.locate import data_unless_running, locate
 
     with says("running the checks"):
         resting = finish(data_unless_running(address, data))
@@ -234,9 +237,9 @@ def logs(
     address: Address = None,
     data: Data = None,
 ) -> None:
-    from trilogue.actors.logs import LEVELS, line_of, read_logs
-    from trilogue.cluster.asking import data_unless_running, locate
-    from trilogue.cluster.watch.logs import events_of
+    from trilogue.actors.runtime.event_log import LEVELS, line_of, read_logs
+    from trilogue.cluster.admin.merged_logs import events_of
+    from trilogue.cluster.locate import data_unless_running, locate
 
     if level.upper() not in LEVELS:
         raise UsageError(f"--level {level}: use info, warning or error")
@@ -261,10 +264,10 @@ def metrics(
     address: Address = None,
     data: Data = None,
 ) -> None:
-    from trilogue.cluster.asking import locate
-    from trilogue.cluster.settings import split_listen
-    from trilogue.cluster.watch.dashboard import write_files
-    from trilogue.cluster.watch.endpoint import SystemCollector
+    from trilogue.cluster.config.settings import split_listen
+    from trilogue.cluster.locate import locate
+    from trilogue.cluster.metrics.dashboard import write_files
+    from trilogue.cluster.metrics.exporter import SystemCollector
 
     if grafana is not None:
         files = write_files(grafana)
@@ -285,7 +288,7 @@ def certs(
     days: Annotated[int, days_option("Validity, such as 90 (days), 2w or 1y.", least=1, most=3_650)] = 365,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.commands.certs import issue
+    from trilogue.cluster.admin.certs import issue
 
     made = issue(directory.absolute(), client, days)
     use = (
@@ -297,9 +300,9 @@ def certs(
 
 @app.command(help="List the system's machines, with the actors and copies on each.")
 def nodes(address: Address = None, data: Data = None, json: Json = False) -> None:
-    from trilogue.cluster.asking import locate
+    from trilogue.cluster.admin.nodes import nodes as find
     from trilogue.cluster.commands import show
-    from trilogue.cluster.commands.nodes import nodes as find
+    from trilogue.cluster.locate import locate
 
     with says("querying the actors' locations"):
         found = finish(find(locate(address, data)))
@@ -315,8 +318,9 @@ def drain(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.asking import locate
-    from trilogue.cluster.commands import nodes, show
+    from trilogue.cluster.admin import nodes
+    from trilogue.cluster.commands import show
+    from trilogue.cluster.locate import locate
 
     state = "the drain continues; `trilogue drain --undo` returns the machine to service"
     with says(f"draining {machine}", state), show.progress() as progress:
@@ -338,8 +342,8 @@ def send(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.asking import locate
-    from trilogue.cluster.commands import talk
+    from trilogue.cluster.commands import session_commands as talk
+    from trilogue.cluster.locate import locate
 
     known = locate(address, data)
     with says("reading standard input", "nothing was sent"):
@@ -361,8 +365,8 @@ def tail(
     address: Address = None,
     data: Data = None,
 ) -> None:
-    from trilogue.cluster.asking import locate
-    from trilogue.cluster.commands import talk
+    from trilogue.cluster.commands import session_commands as talk
+    from trilogue.cluster.locate import locate
 
     with says(f"waiting for messages of {talk.printable(session.encode('utf-8', 'surrogateescape'))}"):
         finish(talk.tail(locate(address, data), session, after, limit, follow=follow, as_json=json))
@@ -376,8 +380,8 @@ def trim(
     address: Address = None,
     data: Data = None,
 ) -> None:
-    from trilogue.cluster.asking import locate
-    from trilogue.cluster.commands import talk
+    from trilogue.cluster.commands import session_commands as talk
+    from trilogue.cluster.locate import locate
 
     with says("waiting for the response", "the trim may have been applied, and is safe to repeat"):
         first = finish(talk.trim(locate(address, data), session, before))
@@ -393,8 +397,8 @@ def erase(
     address: Address = None,
     data: Data = None,
 ) -> None:
-    from trilogue.cluster.asking import locate
-    from trilogue.cluster.commands import talk
+    from trilogue.cluster.commands import session_commands as talk
+    from trilogue.cluster.locate import locate
 
     with says("waiting for the response", "the message may have been erased, and the command is safe to repeat"):
         finish(talk.erase(locate(address, data), session, seq))
@@ -413,9 +417,9 @@ def export(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.asking import locate
     from trilogue.cluster.commands import show
     from trilogue.cluster.export import exporting
+    from trilogue.cluster.locate import locate
 
     if (session is not None) + (partition is not None) + everything > 1:
         raise UsageError("pass only one of --session, --partition and --all")
@@ -433,9 +437,9 @@ def backup(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.asking import locate
+    from trilogue.cluster.admin.backup import backup as copy
     from trilogue.cluster.commands import show
-    from trilogue.cluster.commands.backup import backup as copy
+    from trilogue.cluster.locate import locate
 
     with says("copying", f"the backup in {to} is incomplete: remove it"), show.bars() as bars:
         report = finish(copy(locate(address, data), to.absolute(), bars))
@@ -456,8 +460,8 @@ def verify(
     repair: Annotated[bool, typer.Option("--repair", hidden=True)] = False,
     accept_loss: Annotated[bool, typer.Option("--accept-loss", hidden=True)] = False,
 ) -> None:
+    from trilogue.cluster.admin.verify.stopped_system import verify_up_or_down
     from trilogue.cluster.commands import show
-    from trilogue.cluster.commands.verify_down import verify_up_or_down
 
     if accept_loss and not repair:
         raise UsageError("--accept-loss needs --repair")
@@ -473,8 +477,8 @@ def verify(
 
 
 def _repair(address: str | None, data: Path | None, accept_loss: bool, json: bool) -> NoReturn:
+    from trilogue.cluster.admin.verify.repair import repair
     from trilogue.cluster.commands import show
-    from trilogue.cluster.commands.repair import repair
 
     _deprecated("--repair --accept-loss" if accept_loss else "--repair", "`trilogue up` repairs damaged stores automatically")
     with says("repairing the stores", "the same command continues the repair"), show.bars() as bars:
@@ -483,9 +487,9 @@ def _repair(address: str | None, data: Path | None, accept_loss: bool, json: boo
 
 
 def _verify_export(address: str | None, data: Path | None, export: str, json: bool) -> NoReturn:
-    from trilogue.cluster.asking import locate
+    from trilogue.cluster.admin.verify.export_comparison import compare
     from trilogue.cluster.commands import show
-    from trilogue.cluster.export.comparing import compare
+    from trilogue.cluster.locate import locate
 
     known = locate(address, data)
     with says("comparing the export with the stores", "nothing was changed"), show.bars() as bars:
@@ -509,9 +513,9 @@ def rescue(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.asking import locate
+    from trilogue.cluster.admin.rescue import rescue as bring_back
     from trilogue.cluster.commands import show
-    from trilogue.cluster.commands.rescue import rescue as bring_back
+    from trilogue.cluster.locate import locate
 
     def confirm(facts: Facts) -> bool:
         show.rescue_asked(facts)

@@ -43,8 +43,8 @@ def gateway(
 ) -> None:
     import uvloop
 
-    from trilogue.cluster.asking import locate
-    from trilogue.cluster.commands.gateway import serve, wish_of
+    from trilogue.cluster.admin.gateway_launcher import serve, wish_of
+    from trilogue.cluster.locate import locate
 
     wish, known = wish_of(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
     logging.basicConfig(format="%(asctime)s %(message)s")

@@ -16,14 +16,14 @@ import typer
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError, counted
 from trilogue.client import Client
-from trilogue.client.discovery import own_namespace
+from trilogue.client.connection.discovery import own_namespace
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Group
 from trilogue.cluster.app import App, start_workers
-from trilogue.cluster.asking import Known, check_answers, client_of, locate, stop_workers
 from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by
 from trilogue.cluster.commands.show import PROBLEMS_SHOWN, Named, Paper
-from trilogue.cluster.launcher import join_system
+from trilogue.cluster.locate import Known, check_answers, client_of, locate, stop_workers
+from trilogue.cluster.on_ray.launcher import join_system
 from trilogue.cluster.terminal import run as finish
 from trilogue.cluster.terminal import says, to_paste
 
@@ -153,7 +153,7 @@ def stop(group: GroupName, address: Address = None, data: Data = None, json: Jso
             stopped.update(finish(stop_workers(known, group)))
         with contextlib.suppress(LaunchError):  # Also kill actors that are hung, or that Ray is restarting.
             join_system(known)
-            from trilogue.cluster.worker_actors import actors_of
+            from trilogue.cluster.on_ray.workers import actors_of
 
             for actor in actors_of(own_namespace(), group):
                 actor.kill()

@@ -9,7 +9,7 @@ from typing import Any
 
 import typer
 
-from trilogue.cluster.quantities import SECONDS, parse_duration, parse_size
+from trilogue.cluster.config.quantities import SECONDS, parse_duration, parse_size
 
 
 def seconds_option(help: str, *names: str, least: float = 0, most: float = math.inf, whole: bool = False) -> Any:

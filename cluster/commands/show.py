@@ -16,15 +16,15 @@ from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.cluster.asking import up_again
-from trilogue.cluster.commands.status import leading
-from trilogue.cluster.settings import kept_in_words, option_text
+from trilogue.cluster.config.settings import kept_in_words, option_text
+from trilogue.cluster.locate import up_again
+from trilogue.cluster.metrics.definitions import refilling
+from trilogue.cluster.status import leading
 from trilogue.cluster.terminal import silence, to_paste
-from trilogue.cluster.watch.metrics import refilling
 
 if TYPE_CHECKING:
-    from trilogue.cluster.commands.rescue import Facts
-    from trilogue.cluster.commands.up_down import Outcome
+    from trilogue.cluster.admin.rescue import Facts
+    from trilogue.cluster.admin.up_down import Outcome
 
 WIDTH_WITHOUT_TERMINAL: Final = 200
 PROBLEMS_SHOWN: Final = 20
@@ -435,7 +435,7 @@ def backed_up(report: dict[str, Any]) -> None:
 
 def rescue_asked(facts: Facts) -> None:
     """Print the rescue plan and its risk of data loss, for the operator to confirm."""
-    from trilogue.cluster.commands.rescue import may_lose
+    from trilogue.cluster.admin.rescue import may_lose
 
     console = Paper(stderr=True)
     keepers, votes = ", ".join(facts.charter.acceptors), ", ".join(facts.votes) or "none"

@@ -9,15 +9,15 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from trilogue.actors.net.tokens import Trust, new_token, read_token
 from trilogue.actors.protocol.errors import NotAuthorized, UsageError
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.rights import Rights
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.actors.trust import Trust, new_token, read_token
-from trilogue.cluster.asking import data_unless_running, locate
+from trilogue.cluster.admin.nodes import ask_supervisor
 from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by, named_path
-from trilogue.cluster.commands.nodes import ask_supervisor
+from trilogue.cluster.config.settings import FOREVER, bytes_text, seconds_of, size_of
 from trilogue.cluster.files import write_whole
-from trilogue.cluster.settings import FOREVER, bytes_text, seconds_of, size_of
+from trilogue.cluster.locate import data_unless_running, locate
 from trilogue.cluster.terminal import run as finish
 from trilogue.cluster.terminal import says, to_paste
 

@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from trilogue.client.tables import SCHEMA
+from trilogue.client.reading.tables import SCHEMA
 from trilogue.cluster.export.manifest import DataFile, rows_of
 from trilogue.cluster.export.target import Target
 

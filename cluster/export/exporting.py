@@ -27,14 +27,13 @@ from typing import Any, Final, NamedTuple
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
 from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, UsageError, WrongCluster, counted
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit, Run
-from trilogue.actors.protocol.subscriptions import MESSAGE_COST_BYTES
-from trilogue.client.bulk import PartitionStores, Span
-from trilogue.client.tables import SCHEMA, Columns, Rows, Tables, tables_of
-from trilogue.cluster.asking import Known, client_of
+from trilogue.client.reading.bulk import PartitionStores, Span
+from trilogue.client.reading.tables import SCHEMA, Columns, Rows, Tables, tables_of
 from trilogue.cluster.export.editing import Bodies, edit_file
 from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges_bytes
 from trilogue.cluster.export.manifest import (
@@ -49,6 +48,7 @@ from trilogue.cluster.export.manifest import (
     messages_in,
 )
 from trilogue.cluster.export.target import Target
+from trilogue.cluster.locate import Known, client_of
 from trilogue.cluster.terminal import Progress
 
 TAKEOVER_WAIT_S: Final = 2.0

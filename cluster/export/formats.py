@@ -13,7 +13,7 @@ from typing import Any, Final
 import pyarrow as pa
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.tables import SCHEMA
+from trilogue.client.reading.tables import SCHEMA
 from trilogue.cluster.export.manifest import FORMAT, MANIFEST, DataFile, Manifest, is_ours
 from trilogue.cluster.export.target import Target
 from trilogue.cluster.terminal import Progress

@@ -22,9 +22,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from trilogue.actors.locks import lock_directory
 from trilogue.actors.protocol.errors import DirectoryInUse, UsageError
-from trilogue.client.tables import SCHEMA
+from trilogue.actors.runtime.locks import lock_directory
+from trilogue.client.reading.tables import SCHEMA
 from trilogue.cluster.export.manifest import UNFINISHED, is_ours, is_read
 from trilogue.cluster.files import sync
 

@@ -9,6 +9,6 @@ server    uvicorn, with connection limits and timeouts
 page/     the chat page
 """
 
-from trilogue.cluster.gateway.app import Gateway
+from trilogue.cluster.gateway.routing import Gateway
 
 __all__ = ["Gateway"]

@@ -16,15 +16,15 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import cycle
 
-from trilogue.actors.asking import ask_until
+from trilogue.actors.net.requests import ask_until
+from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.actors.protocol.relays import Relayed
-from trilogue.actors.protocol.subscriptions import MESSAGE_COST_BYTES
-from trilogue.actors.tasks import Tasks
+from trilogue.actors.protocol.sequencing.mutations import Relayed
+from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
-from trilogue.client.relaying import Relays
+from trilogue.client.direct.mutation_requests import Relays
 from trilogue.cluster.gateway.streams import Page, data_event
 
 

@@ -23,12 +23,12 @@ from urllib.parse import unquote_to_bytes
 
 import jwt
 
+from trilogue.actors.net.tokens import check_rights
 from trilogue.actors.protocol.errors import InvalidSettings, UsageError
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, Rights
-from trilogue.actors.trust import check_rights
-from trilogue.cluster.gateway.answers import RETRY_SOON, BadRequest
+from trilogue.cluster.gateway.responses import RETRY_SOON, BadRequest
 from trilogue.cluster.gateway.signing_keys import Key, KeyFiles, read_key
 
 __all__ = ["Account", "Admission", "Members", "Ticket", "TokenPolicy", "read_key"]

@@ -23,12 +23,12 @@ import httptools
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from trilogue.actors.net.connection import join_address
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, ProtocolError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.wire import join_address
-from trilogue.cluster.gateway.answers import problem
-from trilogue.cluster.gateway.app import Gateway
-from trilogue.cluster.settings import LOOPBACK
+from trilogue.cluster.config.settings import LOOPBACK
+from trilogue.cluster.gateway.responses import problem
+from trilogue.cluster.gateway.routing import Gateway
 
 FILES_SPARED = 256  # file descriptors reserved for connections to the system
 

@@ -23,7 +23,7 @@ from urllib.parse import parse_qsl
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, Limits
 from trilogue.actors.protocol.messages import Edit, Message
-from trilogue.actors.protocol.relays import (
+from trilogue.actors.protocol.sequencing.mutations import (
     ANY,
     APPEND,
     CREATE,
@@ -37,7 +37,7 @@ from trilogue.actors.protocol.relays import (
     split_number,
     types_match,
 )
-from trilogue.cluster.gateway.answers import JSON, NO_STORE, Answer, BadRequest, Header, Request, json_of, problem, value_of
+from trilogue.cluster.gateway.responses import JSON, NO_STORE, Answer, BadRequest, Header, Request, json_of, problem, value_of
 
 BYTES: Final = "application/octet-stream"
 FIRST, NOW = -1, -2

@@ -95,9 +95,9 @@ def store(root, port):
 
 def main():
     from make_golden import pack
+    from trilogue.bench.redis_server import RedisServer, find_server
 
     from local_system.system import directory_on_disk
-    from trilogue.bench.redis_server import RedisServer, find_server
 
     scratch = directory_on_disk("trilogue-eventful-")
     code, root = releases.install(RELEASE, scratch / "code"), scratch / "files"

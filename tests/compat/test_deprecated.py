@@ -11,7 +11,7 @@ import sys
 import pytest
 import typer
 
-from trilogue.actors.protocol.backoff import register_after_s
+from trilogue.actors.protocol.timing.backoff import register_after_s
 from trilogue.bench.cli import app as bench
 from trilogue.client import DEFAULT_LIMITS, Ack, HistoryTrimmed, Limits, Message
 from trilogue.cluster.commands.cli import app

@@ -20,10 +20,10 @@ import pytest
 from local_system.waiting import eventually
 from public_surface import check_json
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.cluster.asking import Known, locate
-from trilogue.cluster.commands.status import gather
-from trilogue.cluster.commands.verify import verify
-from trilogue.cluster.ray_head import alive
+from trilogue.cluster.admin.verify.running_system import verify
+from trilogue.cluster.locate import Known, locate
+from trilogue.cluster.on_ray.head import alive
+from trilogue.cluster.status import gather
 
 DEADLINE_S = 900.0
 

@@ -94,7 +94,7 @@ MOMENTS: dict[str, Moment] = {
     "the data directory exists": lambda user: user.data.exists(),
     "Ray's token exists": lambda user: (user.data / "ray_token").exists(),
     "the run file exists": lambda user: (user.data / "run.json").exists(),
-    "`ray start` runs": lambda user: user.runs("trilogue.cluster.ray_start"),
+    "`ray start` runs": lambda user: user.runs("trilogue.cluster.on_ray.ray_start"),
     "the GCS runs": lambda user: user.runs("gcs_server"),
     "the raylet runs": lambda user: user.runs("raylet/raylet"),
     "actors are being created": lambda user: user.has_said("creating "),
@@ -113,7 +113,7 @@ def check_down_finds_everything(user: CutOff, *options: str) -> None:
 def test_down_without_options_stops_a_ray_that_a_killed_up_was_starting(user: CutOff) -> None:
     starting = user.start()
     noted = Path(user.environment["HOME"]) / ".local/state/trilogue/run.json"  # written last, just before Ray starts
-    eventually(lambda: noted.exists() and user.runs("trilogue.cluster.ray_start"), DEADLINE_S, "`ray start` runs")
+    eventually(lambda: noted.exists() and user.runs("trilogue.cluster.on_ray.ray_start"), DEADLINE_S, "`ray start` runs")
     starting.kill()
     starting.wait()
     check_down_finds_everything(user)

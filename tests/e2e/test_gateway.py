@@ -24,8 +24,8 @@ from local_system.gateway import SECRET, LocalGateway, token_of
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue.client import Limits
-from trilogue.cluster.asking import locate
 from trilogue.cluster.gateway import Gateway, server
+from trilogue.cluster.locate import locate
 
 DOCUMENT = (Path(__file__).parents[2] / "docs/http.md").read_text()
 JSON = {"content-type": "application/json"}

@@ -19,7 +19,7 @@ from local_system.proxy import BadHttpNetwork
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 from redis_server import missing
-from trilogue.bench.redis_server import find_server
+from trilogue.bench.harness.redis_process import find_server
 from trilogue.client import SyncClient
 
 DEADLINE_S = 180

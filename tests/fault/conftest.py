@@ -12,7 +12,7 @@ from local_system.campaign import Campaign, seed_of_this_run
 from local_system.redis_system import RedisSystem
 from local_system.system import LocalSystem
 from redis_server import binaries, missing
-from trilogue.bench.redis_server import find_server
+from trilogue.bench.harness.redis_process import find_server
 
 PARTITIONS = 2
 _seed = seed_of_this_run()

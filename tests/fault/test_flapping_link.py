@@ -14,7 +14,7 @@ import pytest
 
 from local_system.bare import TOKEN, BareSystem
 from local_system.proxy import BadNetwork
-from trilogue.actors.protocol.backoff import attempts_max
+from trilogue.actors.protocol.timing.backoff import attempts_max
 from trilogue.client import Client, ClientState
 
 SESSIONS = [f"room-{k}" for k in range(5)]

@@ -14,8 +14,8 @@ import pytest
 from local_system.campaign import ACTOR_BOUND_S, SPARE_BOUND_S, Campaign
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.cluster.asking import connection_to
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.cluster.locate import connection_to
 
 pytestmark = pytest.mark.long
 

@@ -13,15 +13,15 @@ from random import Random
 
 import pytest
 
-from diary import DOINGS, TARGETS, anomalies_of
 from local_system.campaign import seed_of_this_run
-from local_system.diarist import GROUP, LONGEST_S
+from local_system.recording_worker import GROUP, LONGEST_S
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
+from recording_handler import DOINGS, TARGETS, anomalies_of
 from trilogue.client import Client
 from trilogue.client.handlers import operating
 from trilogue.cluster import App
-from trilogue.cluster.asking import locate
+from trilogue.cluster.locate import locate
 
 PARTITIONS = 2
 SEATS = ((0, 2), (1, 2), (0, 0))  # The last worker competes for all partitions.
@@ -35,7 +35,7 @@ class Diarist:
     def __init__(self, system: LocalSystem, place: int, places: int) -> None:
         words = ",".join(locate(None, system.data).addresses), system.data / "token", system.root / "steps", place, places
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "local_system.diarist", *map(str, words)],
+            [sys.executable, "-m", "local_system.recording_worker", *map(str, words)],
             env=system.environment, stdout=subprocess.PIPE, process_group=0,
         )  # fmt: skip
         self._pid = int(self._process.stdout.readline())

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from history_checker import Kind, read_register
-from local_system.bad_weather import pause_owner
 from local_system.campaign import Campaign
+from local_system.compound_faults import pause_owner
 from local_system.damage import Change, Rewriting, bodies_of, with_bodies, without
 from local_system.redis_system import RedisSystem
 

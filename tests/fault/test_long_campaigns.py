@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from local_system.bad_weather import Rival, diverge, kill_newborn, pause_owner, pause_program, pause_store
 from local_system.campaign import ACTOR_BOUND_S, SPARE_BOUND_S, Campaign
+from local_system.compound_faults import Rival, diverge, kill_newborn, pause_owner, pause_program, pause_store
 from local_system.proxy import BadNetwork
 from local_system.waiting import eventually
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from local_system.bare import NO_TIMEOUTS, BareSystem
 from trilogue.client import Client, Overloaded
-from trilogue.client.bulk import Span
-from trilogue.client.tables import tables_of
+from trilogue.client.reading.bulk import Span
+from trilogue.client.reading.tables import tables_of
 
 MESSAGES = 60_000
 DEADLINE_S = 600.0

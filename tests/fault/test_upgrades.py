@@ -13,7 +13,7 @@ import releases
 from local_system.machines import Machines, Sender
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
-from trilogue.actors.handshake import VERSION
+from trilogue.actors.net.handshake import VERSION
 
 pytestmark = pytest.mark.long
 

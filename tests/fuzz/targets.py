@@ -20,29 +20,29 @@ from zlib import crc32
 import msgpack
 
 from asgi import Asked
+from in_process_system import TOKEN, System
 from local_system.gateway import SECRET as KEY
 from local_system.gateway import token_of
-from one_loop import TOKEN, System
 from trilogue.actors.journal import FenceRecord, Journal, open_identity
 from trilogue.actors.journal.media.memory import MemoryDisk, MemoryMedium
 from trilogue.actors.journal.records import FrameFound, decode_control
-from trilogue.actors.logs import line_of, read_logs
-from trilogue.actors.protocol.compaction import header_of
+from trilogue.actors.net.connection import TLS_PREAMBLE, Connection, Refused, connect, pack, split_address
+from trilogue.actors.net.tokens import Trust, rights_in
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.frames import decode_frame, encode_frame
+from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
 from trilogue.actors.protocol.messages import unpack_records
-from trilogue.actors.protocol.ranges import decode_record
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.actors.trust import Trust, rights_in
-from trilogue.actors.wire import TLS_PREAMBLE, Connection, Refused, connect, pack, split_address
+from trilogue.actors.protocol.replication.partition_record import decode_record
+from trilogue.actors.runtime.event_log import line_of, read_logs
 from trilogue.client import Rights, new_token
-from trilogue.client.bulk import runs_in
-from trilogue.client.discovery import split_addresses
-from trilogue.cluster.commands.certs import issue
+from trilogue.client.connection.discovery import split_addresses
+from trilogue.client.reading.bulk import runs_in
+from trilogue.cluster.admin.certs import issue
+from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import ClusterRecord, Places, actor_names, fields_of, read_record, read_run_file
 from trilogue.cluster.gateway import Gateway
-from trilogue.cluster.settings import settings_of
 
 LOOP = asyncio.new_event_loop()
 ROOT = Path(tempfile.mkdtemp())  # This is inside the directory that `fuzz` removes.

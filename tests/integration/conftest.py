@@ -98,7 +98,7 @@ def well(system: Any) -> dict[str, Any]:
     the register has all its voters.
     """
     from trilogue.actors.protocol.errors import TrilogueError
-    from trilogue.cluster.commands.status import healthy
+    from trilogue.cluster.status import healthy
 
     try:
         status: dict[str, Any] = system.status()

@@ -24,10 +24,10 @@ import msgpack
 import pytest
 
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.client import Client, ConflictingRetry, SyncClient, Unavailable, UsageError
 from trilogue.client.agents.openai import TrilogueSession
-from trilogue.client.links import Links
+from trilogue.client.connection.links import Links
 
 PROGRAMS = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs" / "agents.md").read_text(), re.DOTALL)
 LARGE = "x" * 1_300_000

@@ -2,7 +2,7 @@
 
 import uvloop
 
-from trilogue.bench.open_loop import KernelTimer
+from trilogue.bench.load.open_loop import KernelTimer
 
 
 def test_kernel_timer_never_wakes_early_and_accepts_a_past_deadline():

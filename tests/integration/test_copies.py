@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from local_system.bare import NEW, TOKEN, BareSystem
-from trilogue.actors.protocol.frames import decode_frame
+from trilogue.actors.protocol.format.frames import decode_frame
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.cluster.asking import Known
-from trilogue.cluster.commands.status import gather
+from trilogue.cluster.locate import Known
+from trilogue.cluster.status import gather
 
 from .conftest import read, run, say
 

@@ -13,9 +13,9 @@ from pyarrow import fs
 from werkzeug.serving import make_server
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
-from trilogue.cluster.asking import Known
-from trilogue.cluster.export.comparing import compare
+from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export.exporting import Chosen, export
+from trilogue.cluster.locate import Known
 
 PREFIX = "team/export"
 NO_BARS = SimpleNamespace(advance=lambda *_: None)

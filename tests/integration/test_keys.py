@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from local_system.bare import TOKEN, BareSystem, serving
-from trilogue.actors.protocol.frames import decode_frame, payload_of
+from trilogue.actors.net.connection import connect
+from trilogue.actors.protocol.format.frames import decode_frame, payload_of
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import ALIAS, KEYED, unpack_items
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.actors.wire import connect
 from trilogue.client import Ack, ConflictingKey
-from trilogue.cluster.commands.judge import Findings, PartitionJudge
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionJudge
 
 FEW = Limits(session_keys_hot_max=256, keys_hot_max=256, index_recent_bytes_max=64 * 1024, index_resting_bytes_max=64 * 1024)
 REQUESTS = [(f"order-{k % 3}", f"request-{k}", b"pay %d" % k) for k in range(900)]

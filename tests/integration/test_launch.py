@@ -18,8 +18,8 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.client import Client, SyncClient
 from trilogue.cluster import launch
-from trilogue.cluster.commands.status import healthy
-from trilogue.cluster.settings import open_data, settings_of
+from trilogue.cluster.config.settings import open_data, settings_of
+from trilogue.cluster.status import healthy
 
 from .conftest import PARTITIONS, run
 
@@ -91,7 +91,7 @@ def test_ray_address_other_than_the_connected_ray_is_refused(system: Any) -> Non
 
 
 def test_data_in_use_by_a_running_system_is_refused_before_anything_starts(system: Any) -> None:
-    from trilogue.cluster.starting import check_free
+    from trilogue.cluster.on_ray.startup import check_free
 
     with pytest.raises(DirectoryInUse, match="is in use by the running system"):
         check_free(settings_of(data=system.data))
@@ -192,7 +192,7 @@ def test_joining_a_ray_without_its_token_fails_fast_and_names_the_token(system: 
     import subprocess
     import sys
 
-    program = "import sys\nfrom trilogue.cluster.ray_head import check_welcome\ncheck_welcome(sys.argv[1])"
+    program = "import sys\nfrom trilogue.cluster.on_ray.head import check_welcome\ncheck_welcome(sys.argv[1])"
     environment = {"PATH": "/usr/bin", "HOME": "/nonexistent", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
     command = [sys.executable, "-c", program, _ray_address()]
     refused = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300)
@@ -208,7 +208,7 @@ def _ray_address() -> str:
 def test_head_ports_avoid_the_ports_that_ray_reserves_for_its_other_components() -> None:
     from ray._private import ray_constants
 
-    from trilogue.cluster.ray_head import HEAD_PORTS
+    from trilogue.cluster.on_ray.head import HEAD_PORTS
 
     client_server_port, worker_ports = 10_001, range(10_002, 20_000)
     kept = {

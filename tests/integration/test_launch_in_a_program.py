@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from trilogue.actors.locks import holder_of
+from trilogue.actors.runtime.locks import holder_of
 
 from .conftest import eventually
 

@@ -15,9 +15,9 @@ from redis import Redis
 
 from local_system.system import directory_on_disk
 from redis_server import NewServer
-from trilogue.bench.judge import Ledger, Reading, Verdict
-from trilogue.bench.recipe import Entry, Stored, acks_of, connected, parcels_of, rows_in
-from trilogue.bench.workload import at_random
+from trilogue.bench.load.checker import Ledger, Reading, Verdict
+from trilogue.bench.load.workload import at_random
+from trilogue.bench.scenarios.redis_recipe import Entry, Stored, acks_of, connected, parcels_of, rows_in
 from trilogue.cluster.commands.cli import run
 
 KILLS = 8

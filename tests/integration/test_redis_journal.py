@@ -31,15 +31,15 @@ from trilogue.actors.journal import FillRecord, IncarnationRaised, JoinRecord, J
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.media import redis as medium_module
 from trilogue.actors.journal.media.redis import APPEND, read_witness, remove_store, write_witness
-from trilogue.actors.journal.media.redis_place import parse_place
+from trilogue.actors.journal.media.redis_address import parse_place
 from trilogue.actors.journal.media.redis_server import Link
 from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
-from trilogue.actors.protocol.frames import decode_frame
+from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.store.contents import StoreContents
-from trilogue.bench.redis_server import HOST, RedisServer
-from trilogue.cluster.placement import PORTS, free_port
+from trilogue.bench.harness.redis_process import HOST, RedisServer
+from trilogue.cluster.config.placement import PORTS, free_port
 
 IMPATIENT = Limits(hedge_ms=250, member_lag_ms=500, redis_timeout_ms=1_000)
 KEY = f"trilogue:{{{CLUSTER[:12]}/store-1}}"

@@ -15,7 +15,7 @@ from redis.retry import Retry
 from local_system.waiting import eventually
 from redis_server import NewServer, missing
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.bench.redis_server import RedisServer
+from trilogue.bench.harness.redis_process import RedisServer
 
 LOADED_KEYS = 10_000
 DURABLE = {"appendonly": "yes", "appendfsync": "always"}
@@ -43,7 +43,7 @@ def test_an_unknown_setting_gives_a_one_line_error_that_names_the_binary(redis_b
 
 def test_a_server_exits_with_its_parent_process_even_after_kill_9(redis_binary: Path, tmp_path: Path) -> None:
     program = (
-        "import sys, os, signal, pathlib; from trilogue.bench.redis_server import RedisServer\n"
+        "import sys, os, signal, pathlib; from trilogue.bench.harness.redis_process import RedisServer\n"
         "server = RedisServer(pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]))\n"
         "server.start(); print(server.pid, flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )

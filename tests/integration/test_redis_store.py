@@ -12,7 +12,7 @@ from local_system.bare import BareSystem
 from local_system.waiting import eventually
 from redis_server import NewServer
 from redis_store import DURABLE
-from trilogue.bench.redis_server import RedisServer
+from trilogue.bench.harness.redis_process import RedisServer
 
 WAIT_S = 300.0
 

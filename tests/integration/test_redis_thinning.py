@@ -15,11 +15,11 @@ from redis_store import DURABLE
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal import JournalBroken, Medium
 from trilogue.actors.journal.media.redis import REPLACE, RedisMedium
-from trilogue.actors.journal.media.redis_place import parse_place
+from trilogue.actors.journal.media.redis_address import parse_place
 from trilogue.actors.journal.media.redis_server import Link, LinkLost
-from trilogue.actors.protocol.compaction import is_compacted
+from trilogue.actors.protocol.format.compacted_frame import is_compacted
 from trilogue.actors.protocol.messages import FLOOR, TRIM
-from trilogue.bench.redis_server import RedisServer
+from trilogue.bench.harness.redis_process import RedisServer
 from trimmed_store import Store, run, seqs
 
 MESSAGES = 64  # Messages per frame.

@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
+from trilogue.actors.net.connection import Connection, connect
+from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.register.charter import Charter
 from trilogue.actors.protocol.register.proposal import Found, NotInForce, Set
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.register.voter_set import Charter
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.actors.server import Server
 from trilogue.actors.store.acceptor import VOTES, Acceptor
-from trilogue.actors.wire import Connection, connect
 
 TOKEN = "the token"
 STORES = ("store-1", "store-2", "store-3", "store-4")

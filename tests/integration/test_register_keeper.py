@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.register.charter import Charter
 from trilogue.actors.protocol.register.proposal import Found, Set
-from trilogue.cluster.register_keeper import RegisterKeeper
+from trilogue.actors.protocol.register.voter_set import Charter
+from trilogue.cluster.control.register_keeper import RegisterKeeper
 
 from .test_register_client import FOUNDERS, STORES, System, play
 

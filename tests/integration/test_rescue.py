@@ -11,13 +11,13 @@ import pytest
 
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.ranges import decode_record, record_key
-from trilogue.actors.protocol.register.charter import ERA, founders_of
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.register.voter_set import ERA, founders_of
+from trilogue.actors.protocol.replication.partition_record import decode_record, record_key
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.cluster.asking import connection_to
-from trilogue.cluster.commands.rescue import Facts, Layout, Rescue
-from trilogue.cluster.commands.rescue_plan import is_vacant
+from trilogue.cluster.admin.rescue import Facts, Layout, Rescue
+from trilogue.cluster.admin.rescue_plan import is_vacant
+from trilogue.cluster.locate import connection_to
 
 from .conftest import read, run, say
 

@@ -13,9 +13,9 @@ import pytest
 
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import Client
-from trilogue.cluster.asking import Known
-from trilogue.cluster.commands.verify import verify
+from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.files import find_run_file
+from trilogue.cluster.locate import Known
 
 from .conftest import COPIES, PARTITIONS, back, eventually, owner_of, pid_of, run, well
 

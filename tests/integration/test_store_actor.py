@@ -13,15 +13,15 @@ import pytest
 from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal import Journal, JournalFull
 from trilogue.actors.journal.records import HeadRecord, encode_control
+from trilogue.actors.net.connection import Connection, Refused, connect
 from trilogue.actors.protocol.errors import NewerFormat, Unavailable
-from trilogue.actors.protocol.frames import encode_frame
+from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.format.wire_messages import Code, Say
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import RUN, Run, pack_records
-from trilogue.actors.protocol.vocabulary import Code, Say
 from trilogue.actors.store import actor as store_actor
 from trilogue.actors.store import reader as store_reader
 from trilogue.actors.store.actor import StoreActor
-from trilogue.actors.wire import Connection, Refused, connect
 
 TOKEN, LOG_ID, SENDER = "the token", 7, "a/" + "0" * 32
 DEADLINE_S = 300

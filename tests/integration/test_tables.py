@@ -12,12 +12,12 @@ import pytest
 
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
-from trilogue.client.tables import tables_of
+from trilogue.client.reading.tables import tables_of
 from trilogue.cluster import read_sessions
-from trilogue.cluster.asking import Known
-from trilogue.cluster.export.comparing import compare
+from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export.datasets import plan
 from trilogue.cluster.export.exporting import Chosen, export
+from trilogue.cluster.locate import Known
 
 from .conftest import run
 

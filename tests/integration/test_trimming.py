@@ -10,7 +10,7 @@ import pytest
 
 from local_system.bare import NEW, BareSystem, serving
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.tails import LEASE_US
+from trilogue.actors.protocol.sequencing.message_cache import LEASE_US
 from trilogue.client import Ack, Client, HistoryTrimmed, InvalidRange
 
 LOOKS_OFTEN = Limits(retention_look_ms=200)

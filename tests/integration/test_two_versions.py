@@ -19,12 +19,12 @@ import releases
 from asgi import Asked, producer
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.config import SessionConfig, StoreConfig
-from trilogue.actors.handshake import VERSION
+from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import TrilogueError, VersionMismatch
-from trilogue.cluster.asking import Known
-from trilogue.cluster.commands.status import gather
 from trilogue.cluster.files import Desired, Places
 from trilogue.cluster.gateway import Gateway
+from trilogue.cluster.locate import Known
+from trilogue.cluster.status import gather
 
 from .conftest import eventually, read, run, say
 

@@ -6,7 +6,7 @@
 .venv/bin/python tests/simulation/replay.py 0-5000                  print one line per failing seed
 --profile NAME selects the fault profile. --bug NAME first plants a bug from `simulated/bugs.py`.
 --real simulates the real processes (``real_shells``), and takes bugs from `real_shells/bugs.py`.
---handlers simulates handlers (``handled``). These runs are short, so all stored messages are printed.
+--handlers simulates handlers (``handlers``). These runs are short, so all stored messages are printed.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
-from handled import story as handled
+from handled import seeded_run as handled
 from real_shells.bugs import REAL_BUGS
-from real_shells.story import plan_of, play
+from real_shells.seeded_run import plan_of, play
 from simulated.bugs import BUGS, plant
 from simulated.plan import PROFILES
+from simulated.seeded_run import Story
 from simulated.shrink import anomalies_of, kind_of, shrink, shrunk
-from simulated.story import Story
 
 
 def replay(seed: int, profile: str, only: set[int] | None) -> bool:

@@ -2,7 +2,7 @@
 
 .venv/bin/python tests/simulation/soak.py                    run until Ctrl-C; the first seed is derived from the clock
 .venv/bin/python tests/simulation/soak.py --real             simulate the real processes (``real_shells``)
-.venv/bin/python tests/simulation/soak.py --handlers         simulate handlers (``handled``)
+.venv/bin/python tests/simulation/soak.py --handlers         simulate handlers (``handlers``)
 .venv/bin/python tests/simulation/soak.py --seeds 20000      run 20,000 seeds, starting at 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
 The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.
@@ -25,10 +25,10 @@ from typing import NamedTuple
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
-from handled import story as handled
-from real_shells.story import play
+from handled import seeded_run as handled
+from real_shells.seeded_run import play
+from simulated.seeded_run import Story
 from simulated.shrink import anomalies_of
-from simulated.story import Story
 
 CHUNK = 20
 SAY_EVERY_S = 30.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from handled.bugs import BUGS, first_anomaly
-from handled.story import FAULTS, play
+from handled.seeded_run import FAULTS, play
 from soak import play_handlers_chunk
 
 MET = ["Read", "Rest", "Trim", "Resume", "Check", "Cancel", "written: code 20", "written: code 0, duplicate"]

@@ -16,7 +16,7 @@ from real_shells.bugs import A_STORE_IS_GIVEN_UP, REAL_BUGS, first_real_anomaly
 from real_shells.gateways import GATEWAY_BUGS, GatewaysStory, first_anomaly_with
 from real_shells.handlers import HandlersStory
 from real_shells.recent import CACHE_BUGS, RecentStory, first_anomaly_with_cache_bug
-from real_shells.story import FAULTS, play
+from real_shells.seeded_run import FAULTS, play
 from soak import play_real_chunk
 
 CHUNKS, CHUNK_SEEDS = 4, 7

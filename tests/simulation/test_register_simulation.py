@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from simulated.register_bugs import REGISTER_BUGS, first_register_anomaly, plant_in_register
-from simulated.register_judge import Judge
+from simulated.register_checker import Judge
 from simulated.register_world import World
 
 CHUNKS, CHUNK_SEEDS = 4, 500

@@ -19,13 +19,13 @@ from simulated.bugs import ABSENT, BUGS, CAUGHT_BY_THE_JUDGE_ALONE, LOG_MODEL
 from simulated.checker import judge
 from simulated.plan import FAULTS
 from simulated.register_bugs import REGISTER_BUGS, REGISTER_MODEL
+from simulated.seeded_run import Story, play
 from simulated.shrink import anomalies_of, shrunk
-from simulated.story import Story, play
 from soak import play_chunk
 
-from trilogue.actors.protocol.backoff import attempts_max
-from trilogue.actors.protocol.frames import encode_frame
+from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.messages import pack_records
+from trilogue.actors.protocol.timing.backoff import attempts_max
 
 CHUNKS, CHUNK_SEEDS = 20, 30
 REPLAY = Path(__file__).with_name("replay.py")

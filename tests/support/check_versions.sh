@@ -21,7 +21,7 @@ check() {
     $uv pip install --quiet --python "$environment" --constraint "$environment/versions.txt" \
         pytest pytest-timeout pytest-xdist hypothesis ${4:+httpx langgraph-checkpoint-conformance==0.0.2}
     shift 4
-    "$environment/bin/python" -m pytest -q tests/e2e/test_readme.py tests/unit/test_typed_input.py "$@"
+    "$environment/bin/python" -m pytest -q tests/e2e/test_readme.py tests/unit/cluster/test_typed_input.py "$@"
 }
 
 test $# -gt 0 || set -- lowest lowest-extras newest-python
@@ -30,9 +30,9 @@ for name; do
         # Extras raise the minimums of shared packages such as pydantic, so the first environment has none.
         lowest) check "$name" "${OLDEST_PYTHON:-python3.11}" lowest-direct "" -m "not long" ;;
         lowest-extras) check "$name" "${OLDEST_PYTHON:-python3.11}" lowest-direct "[http,agents,data]" \
-            tests/unit/test_gateway.py tests/integration/test_agents.py ;;
+            tests/unit/cluster/gateway/test_gateway.py tests/integration/test_agents.py ;;
         newest-python) check "$name" "${NEWEST_PYTHON:-python3.13}" highest "[http,agents,data]" \
-            tests/unit/test_gateway.py tests/integration/test_agents.py ;;
+            tests/unit/cluster/gateway/test_gateway.py tests/integration/test_agents.py ;;
         *) echo "unknown environment $name: give lowest, lowest-extras or newest-python" >&2; exit 2 ;;
     esac
 done

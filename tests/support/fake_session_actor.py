@@ -15,11 +15,11 @@ from typing import Any
 
 import msgpack
 
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.server import Server
+from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
+from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, Say
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.subscriptions import MESSAGE_COST_BYTES
-from trilogue.actors.protocol.vocabulary import REPEATED_KEY, Code, Say
-from trilogue.actors.server import Server
-from trilogue.actors.wire import Connection
 from trilogue.client import Client, SyncClient
 
 TOKEN = "a token for tests"

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from trilogue.actors.index.entries import Place
-from trilogue.actors.index.keeper import IndexKeeper
+from trilogue.actors.index.manager import IndexKeeper
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.protocol.frames import decode_frame, encode_frame
+from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import KEYED, RUN, SKIP, Message, Run, Skip, messages_of, pack_records
 

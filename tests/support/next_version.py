@@ -12,7 +12,7 @@ from pathlib import Path
 
 import releases
 import trilogue.actors
-from trilogue.actors.handshake import OLDEST, VERSION
+from trilogue.actors.net.handshake import OLDEST, VERSION
 
 NEXT = VERSION + 1
 ROOMS = ("actors", "client", "cluster", "bench")
@@ -20,7 +20,7 @@ FIELD = '    phase: str = "full"\n'
 SHOWN = '"version": VERSION, "phase": [self._config.phase, self._limits.phase_ms],'
 
 CHANGES = (
-    ("actors/handshake.py", f"\nVERSION: Final = {VERSION}\n", f"\nVERSION: Final = {NEXT}\n"),
+    ("actors/net/handshake.py", f"\nVERSION: Final = {VERSION}\n", f"\nVERSION: Final = {NEXT}\n"),
     # Objects passed through Ray.
     ("actors/config.py", "    credentials: Credentials = NOBODY\n", f"    credentials: Credentials = NOBODY\n{FIELD}"),
     ("actors/config.py", "    keep_bytes: int = 0\n", f"    keep_bytes: int = 0\n{FIELD}"),
@@ -31,7 +31,7 @@ CHANGES = (
     ("actors/session/actor.py", '"version": VERSION,', SHOWN),
     ("cluster/actor_classes.py", "            url=server,\n", "            url=server,\n            phase='new',\n"),
     # A new message type from a SessionActor to a client.
-    ("actors/protocol/vocabulary.py", "    ENDED = 16\n", "    ENDED = 16\n    PHASE = 17\n"),
+    ("actors/protocol/format/wire_messages.py", "    ENDED = 16\n", "    ENDED = 16\n    PHASE = 17\n"),
     (
         "actors/session/actor.py",
         "self._log.copies, limits.body_bytes_max])\n",
@@ -39,7 +39,7 @@ CHANGES = (
         f"            if connection.version >= {NEXT}:\n                connection.send([Say.PHASE, 'full'])\n",
     ),
     (
-        "client/links.py",
+        "client/connection/links.py",
         "            case Say.REFUSED:\n",
         "            case Say.PHASE:\n                assert message[1:] == ['full']\n            case Say.REFUSED:\n",
     ),
@@ -69,7 +69,7 @@ def install_today(directory: Path) -> None:
 def install(directory: Path, *, alone: bool = False) -> Path:
     """Install the next version into `directory` and return it. With `alone`, it drops support for the current wire version."""
     install_today(directory)
-    forgets = [("actors/handshake.py", f"\nOLDEST: Final = {OLDEST}\n", f"\nOLDEST: Final = {NEXT}\n")] * alone
+    forgets = [("actors/net/handshake.py", f"\nOLDEST: Final = {OLDEST}\n", f"\nOLDEST: Final = {NEXT}\n")] * alone
     for name, was, becomes in (*CHANGES, *forgets):
         path = directory / "trilogue" / name
         text = path.read_text()

@@ -161,7 +161,7 @@ def _routes() -> Iterator[str]:
 
 
 def _metrics() -> Iterator[str]:
-    from trilogue.cluster.watch.metrics import METRICS, PREFIX
+    from trilogue.cluster.metrics.definitions import METRICS, PREFIX
 
     for metric in METRICS:
         yield f"metric {PREFIX}{metric.name} is a {metric.kind}"
@@ -177,7 +177,7 @@ def _environment() -> Iterator[str]:
 
 def _benchmark_keys() -> Iterator[str]:
     """The keys of `trilogue bench … --json`. They are read from the source, because running every benchmark takes minutes."""
-    from trilogue.bench import report
+    from trilogue.bench.output import report
 
     for cls in (report.Result, report.Latency, report.CpuUs, report.FloorFigures):
         yield from (f"benchmark {cls.__name__} has {field.name}" for field in dataclasses.fields(cls) if field.name != "own")

@@ -23,10 +23,10 @@ from trilogue.actors.journal import (
     open_identity,
 )
 from trilogue.actors.journal.media.redis import RedisMedium
-from trilogue.actors.journal.media.redis_place import parse_place
-from trilogue.actors.protocol.frames import encode_frame
+from trilogue.actors.journal.media.redis_address import parse_place
+from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.bench.redis_server import RedisServer
+from trilogue.bench.harness.redis_process import RedisServer
 
 LOG_ID = 0x1122334455667788
 CLUSTER = "c" * 32

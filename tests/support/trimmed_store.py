@@ -11,17 +11,17 @@ from pathlib import Path
 from typing import Any
 
 from trilogue.actors.index.entries import Place, sender_crc
-from trilogue.actors.index.keeper import IndexKeeper
+from trilogue.actors.index.manager import IndexKeeper
 from trilogue.actors.journal import FilesMedium, Journal, Medium, open_identity
-from trilogue.actors.protocol.compaction import find_record, header_of
-from trilogue.actors.protocol.frames import encode_frame
+from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
+from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.messages import RUN, Gone, Run, pack_records
-from trilogue.actors.protocol.store import FenceAsked, FillAsked
+from trilogue.actors.protocol.storage.store_state import FenceAsked, FillAsked
 from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.places import FramePlaces
+from trilogue.actors.store.frame_positions import FramePlaces
 
 LOG_ID, EPOCH = 7, 1
 FILLER = 2, "w"

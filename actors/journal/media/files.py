@@ -23,9 +23,9 @@ from typing import Any, Final
 
 from trilogue.actors.journal.identity import encode_identity, unusable
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
-from trilogue.actors.platforms import check_platform
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.platforms import check_platform
 
 IDENTITY: Final = "store.json"
 IOVECS_MAX = 1024  # Linux's IOV_MAX

@@ -36,7 +36,7 @@ from trilogue.actors.config import Credentials
 from trilogue.actors.journal.identity import encode_identity, unusable
 from trilogue.actors.journal.media.files import sync_directory
 from trilogue.actors.journal.media.memory import MemoryDraft
-from trilogue.actors.journal.media.redis_place import WITNESS, Node, RedisPlace
+from trilogue.actors.journal.media.redis_address import WITNESS, Node, RedisPlace
 from trilogue.actors.journal.media.redis_server import (
     GET_SYNC_SETTINGS,
     Command,

@@ -25,9 +25,9 @@ from redis.crc import key_slot
 from redis.retry import Retry
 
 from trilogue.actors.config import Credentials
-from trilogue.actors.journal.media.redis_place import Node, RedisPlace
+from trilogue.actors.journal.media.redis_address import Node, RedisPlace
+from trilogue.actors.net.tls import read_pem
 from trilogue.actors.protocol.errors import ServerUnusable
-from trilogue.actors.tls import read_pem
 
 Word = bytes | str | int
 Command = Sequence[Word]

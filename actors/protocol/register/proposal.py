@@ -25,7 +25,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.register.charter import CHARTER_KEY, Charter, Charters, decode_charter, is_first
+from trilogue.actors.protocol.register.voter_set import CHARTER_KEY, Charter, Charters, decode_charter, is_first
 from trilogue.actors.protocol.register.votes import ABSENT, NO_BALLOT, Ballot, Ballots, Value, Vote
 
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from handled.story import play
-from trilogue.actors.protocol.feeds import Feeds
+from handled.seeded_run import play
+from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.client.handlers.access import Access
 from trilogue.client.handlers.calls import Call
 from trilogue.client.handlers.commits import Commit, Names

@@ -14,19 +14,19 @@ from random import Random
 from typing import Any
 
 from indexed_log import Log
-from trilogue.actors.protocol import submissions
-from trilogue.actors.protocol.feeds import Fed, Feeds, Seat, Turn, in_feed
+from trilogue.actors.protocol.delivery.feeds import Fed, Feeds, Seat, Turn, in_feed
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.messages import GONE, RUN, TRIM, Gone, Run, Trim, Unnumbered, unpack_items
-from trilogue.actors.protocol.sequencer import Sequencer
-from trilogue.actors.protocol.writes import PendingWrite, Written
-from trilogue.client.bulk import Span
+from trilogue.actors.protocol.sequencing import sequencer_events as submissions
+from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, Written
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.client.handlers import effects as rules
 from trilogue.client.handlers.access import Access
 from trilogue.client.handlers.calls import Call, Group
 from trilogue.client.handlers.commits import Names
 from trilogue.client.handlers.dispatcher import Dispatcher
+from trilogue.client.reading.bulk import Span
 
 BEGIN_US = 1_766_000_000_000_000
 

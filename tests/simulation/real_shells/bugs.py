@@ -9,7 +9,7 @@ import asyncio
 from functools import partial
 from typing import Any, NamedTuple
 
-from real_shells.story import CLIENTS, Plan, Step, play
+from real_shells.seeded_run import CLIENTS, Plan, Step, play
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.replication.replicated_log import ReplicatedLog
@@ -17,8 +17,8 @@ from trilogue.actors.replication.store_links import StoreLinks
 from trilogue.actors.store.acceptor import Acceptor
 from trilogue.actors.store.actor import StoreActor
 from trilogue.actors.store.reader import StoreReader
-from trilogue.client.outbox_file import OutboxFile, OutboxOnDisk
-from trilogue.client.subscriptions import PartitionReader
+from trilogue.client.outbox.sqlite_file import OutboxFile, OutboxOnDisk
+from trilogue.client.reading.subscriptions import PartitionReader
 
 A_STORE_IS_GIVEN_UP = Plan(3, 2, DEFAULT_LIMITS, [Step(0, 2.0, "vanish", "store-2", 4.0)])
 """A plan that allows two copies. One of three stores is unresponsive for a few seconds, and then its connections close."""

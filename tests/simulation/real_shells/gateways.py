@@ -8,15 +8,18 @@ from functools import partial
 from typing import Any
 
 from asgi import Asked, producer
-from real_shells.story import FAULTS_END_S, PATIENCE_S, Story, play
+from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, Story, play
 from real_shells.system import PORT, TOKEN, System
 from real_shells.world import BEGIN_S, Process
-from trilogue.actors.index.catalogue import Catalogue
-from trilogue.actors.protocol import ids, relays, sequencer
+from trilogue.actors.index.disk_index import Catalogue
+from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.messages import NO_PROPERTIES
+from trilogue.actors.protocol.sequencing import mutations as relays
+from trilogue.actors.protocol.sequencing import sequencer
 from trilogue.actors.session import actor
 from trilogue.actors.session.readers import Readers
-from trilogue.client import Client, Limits, relaying
+from trilogue.client import Client, Limits
+from trilogue.client.direct import mutation_requests as relaying
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.cluster.gateway import Gateway
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from diary import DOINGS, TARGETS, Diary, anomalies_of
-from real_shells.story import CLIENTS, FAULTS_END_S, PATIENCE_S, Story
+from real_shells.seeded_run import CLIENTS, FAULTS_END_S, PATIENCE_S, Story
 from real_shells.system import PORT, SESSIONS, TOKEN, System
 from real_shells.world import Process
-from trilogue.actors.protocol.feeds import Seat
+from recording_handler import DOINGS, TARGETS, Diary, anomalies_of
+from trilogue.actors.protocol.delivery.feeds import Seat
 from trilogue.client import Client, Limits
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Group

@@ -20,7 +20,7 @@ from typing import Any
 import msgpack
 
 from real_shells.world import Process, World
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.format.wire_messages import Say
 
 FULL_BYTES = 256 * 1024
 PIECES = 0.03

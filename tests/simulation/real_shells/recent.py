@@ -8,12 +8,12 @@ import itertools
 from functools import partial
 
 from real_shells.gateways import WithoutPrograms
-from real_shells.story import FAULTS_END_S, PATIENCE_S, Story, play
+from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, Story, play
 from real_shells.system import PORT, TOKEN
 from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.sequencer import Sequencer
-from trilogue.actors.protocol.tails import Tails
+from trilogue.actors.protocol.sequencing.message_cache import Tails
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.client import Client
 from trilogue.cluster.files import SUPERVISOR
 

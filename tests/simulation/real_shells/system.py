@@ -30,8 +30,8 @@ from trilogue.actors.session.actor import SessionActor
 from trilogue.actors.store import opening
 from trilogue.actors.store.actor import StoreActor
 from trilogue.client import Client
+from trilogue.cluster.control.supervisor import Supervisor
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, session_names, store_names
-from trilogue.cluster.supervisor import Supervisor
 
 TOKEN = "the token"
 SEGMENT_BYTES = 64 * 1024

@@ -25,7 +25,7 @@ from types import SimpleNamespace
 from typing import Any, NoReturn
 from zlib import crc32
 
-from trilogue.client import outbox_file
+from trilogue.client.outbox import sqlite_file as outbox_file
 from virtual_time import give_modules
 
 BEGIN_S = 1_000_000.0

@@ -16,39 +16,37 @@ from simulated.serving import Serving
 from simulated.session import SessionProcess
 from simulated.store import StoreProcess
 from trilogue.actors.index import recent
-from trilogue.actors.index.catalogue import Segment, Segments
-from trilogue.actors.index.keeper import IndexKeeper
+from trilogue.actors.index.disk_index import Segment, Segments
+from trilogue.actors.index.manager import IndexKeeper
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.protocol import (
-    compaction,
-    holdings,
-    log,
-    retries,
-    sequencer,
-    session_states,
-    store,
-    subscriptions,
-    takeover,
-    writer,
-)
-from trilogue.actors.protocol.backoff import Pace
-from trilogue.actors.protocol.frames import HEADER_BYTES, decode_frame, encode_frame
-from trilogue.actors.protocol.holdings import Fence, PartitionState
-from trilogue.actors.protocol.log import UNKNOWN, LogWriter
-from trilogue.actors.protocol.log_clock import LogClock, Reading, SteadyClock
+from trilogue.actors.protocol.delivery import fan_out as subscriptions
+from trilogue.actors.protocol.delivery.fan_out import Deliver, Subscriptions
+from trilogue.actors.protocol.format import compacted_frame as compaction
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, decode_frame, encode_frame
+from trilogue.actors.protocol.format.wire_messages import Code, Say
 from trilogue.actors.protocol.messages import ALIAS, GONE, pack_records
-from trilogue.actors.protocol.replication import AskFence, AskJoin, CompareAndSet, Filled, Frame, StoreLost, Tick
-from trilogue.actors.protocol.sequencer import Sequencer
-from trilogue.actors.protocol.session_states import SessionState, SessionStates
-from trilogue.actors.protocol.store import StoreState, Tell, WriteFence
-from trilogue.actors.protocol.submissions import Acked, Readable, Recall, Refusal, Refused
-from trilogue.actors.protocol.subscriptions import Deliver, Subscriptions
-from trilogue.actors.protocol.takeover import Takeover, _Phase
-from trilogue.actors.protocol.vocabulary import Code, Say
-from trilogue.actors.protocol.writer import PartitionWriter
-from trilogue.client.commits import FileOutbox
-from trilogue.client.outbox import Deadlines, Flow
-from trilogue.client.subscriptions import Inbox
+from trilogue.actors.protocol.replication import log_writer as log
+from trilogue.actors.protocol.replication import partition_writer as writer
+from trilogue.actors.protocol.replication import takeover
+from trilogue.actors.protocol.replication.log_writer import UNKNOWN, LogWriter
+from trilogue.actors.protocol.replication.partition_writer import PartitionWriter
+from trilogue.actors.protocol.replication.takeover import Takeover, _Phase
+from trilogue.actors.protocol.replication.writer_events import AskFence, AskJoin, CompareAndSet, Filled, Frame, StoreLost, Tick
+from trilogue.actors.protocol.sequencing import duplicates as retries
+from trilogue.actors.protocol.sequencing import sequencer
+from trilogue.actors.protocol.sequencing import session_cache as session_states
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.actors.protocol.sequencing.sequencer_events import Acked, Readable, Recall, Refusal, Refused
+from trilogue.actors.protocol.sequencing.session_cache import SessionState, SessionStates
+from trilogue.actors.protocol.storage import partition_state as holdings
+from trilogue.actors.protocol.storage import store_state as store
+from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
+from trilogue.actors.protocol.storage.store_state import StoreState, Tell, WriteFence
+from trilogue.actors.protocol.timing.backoff import Pace
+from trilogue.actors.protocol.timing.log_clock import LogClock, Reading, SteadyClock
+from trilogue.client.outbox.durable import FileOutbox
+from trilogue.client.outbox.outbox import Deadlines, Flow
+from trilogue.client.reading.subscriptions import Inbox
 
 Patch = tuple[Any, str, Any]
 

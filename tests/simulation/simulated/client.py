@@ -11,18 +11,18 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from simulated.clockwork import Link, Process
 from simulated.file import OutboxFile
-from trilogue.actors.protocol.backoff import Pace
+from simulated.scheduler import Link, Process
 from trilogue.actors.protocol.errors import ConflictingKey, GivenUp, MessageTooLarge, ProofOfLoss, TrilogueError
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.messages import Message, Run
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.client.commits import Commit, FileOutbox
-from trilogue.client.links import runs_of
-from trilogue.client.outbox import Deadlines, Lane
-from trilogue.client.subscriptions import Inbox
+from trilogue.actors.protocol.timing.backoff import Pace
+from trilogue.client.connection.links import runs_of
+from trilogue.client.outbox.durable import Commit, FileOutbox
+from trilogue.client.outbox.outbox import Deadlines, Lane
+from trilogue.client.reading.subscriptions import Inbox
 
 LOOK_MS = 30
 TICK_MS = 25

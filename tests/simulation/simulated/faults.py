@@ -10,14 +10,14 @@ from random import Random
 from typing import Any
 
 from simulated.client import ClientProcess
-from simulated.clockwork import Clockwork, Process
+from simulated.client_network import Weather
 from simulated.register import Register
+from simulated.scheduler import Clockwork, Process
 from simulated.session import SessionProcess
 from simulated.store import INCARNATION, Disk, StoreProcess
 from simulated.supervisor import SupervisorProcess
-from simulated.weather import Weather
-from trilogue.actors.protocol.ensemble import Wish
 from trilogue.actors.protocol.messages import FLOOR, Floor
+from trilogue.actors.protocol.replication.ensemble import Wish
 
 PROCESSES_MAX = 14
 CLOCK_RIGHT_AGAIN_MS = 250

@@ -1,11 +1,11 @@
-"""A simulated outbox file, which holds the same data as ``client.outbox_file`` without SQLite.
+"""A simulated outbox file, which holds the same data as ``client.outbox.sqlite_file`` without SQLite.
 
 It survives the client's process. A commit is applied atomically, some time after it starts.
 """
 
 from __future__ import annotations
 
-from trilogue.client.commits import Commit, LaneRow, NumberRow, Stored, StoredRun
+from trilogue.client.outbox.durable import Commit, LaneRow, NumberRow, Stored, StoredRun
 
 
 class OutboxFile:

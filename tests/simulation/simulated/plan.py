@@ -1,6 +1,6 @@
 """The plan of a seeded run. It is drawn in advance, so that steps can be removed without changing the others.
 
-Each step has its own random generator. This module must not know how steps are executed (see ``story`` and ``faults``).
+Each step has its own random generator. This module must not know how steps are executed (see ``seeded_run`` and ``faults``).
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from simulated.clockwork import Clockwork, Process
+from simulated.scheduler import Clockwork, Process
 
 OVERDUE_MS = 60
 

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from simulated.register_world import World
-from trilogue.actors.protocol.register import charter as charters
 from trilogue.actors.protocol.register import proposal as proposals
+from trilogue.actors.protocol.register import voter_set as charters
 from trilogue.actors.protocol.register import votes
 from trilogue.actors.protocol.register.proposal import CompareAndSet, NotInForce, Proposal, Settled
 from trilogue.actors.protocol.register.votes import Ballot, Ballots, Cell, Vote

@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from simulated.clockwork import Process
 from simulated.register import Register, Then
-from trilogue.actors.protocol.ranges import decode_record, encode_record
-from trilogue.actors.protocol.register import charter as charters
+from simulated.scheduler import Process
 from trilogue.actors.protocol.register import proposal as proposals
+from trilogue.actors.protocol.register import voter_set as charters
 from trilogue.actors.protocol.register import votes
+from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record
 
 KEY = "partition/0"
 ROUND_MS = 40

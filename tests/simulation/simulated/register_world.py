@@ -9,10 +9,10 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from simulated.register_judge import NEXT, Judge
+from simulated.register_checker import NEXT, Judge
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.register import charter as charters
 from trilogue.actors.protocol.register import proposal as proposals
+from trilogue.actors.protocol.register import voter_set as charters
 from trilogue.actors.protocol.register import votes
 
 STORES = "abcde"

@@ -10,16 +10,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from simulated.clockwork import Link, Process
+from simulated.scheduler import Link, Process
 from simulated.store import PARTITION
-from trilogue.actors.protocol import subscriptions
-from trilogue.actors.protocol.keys import KnownKey
+from trilogue.actors.protocol.delivery import fan_out as subscriptions
+from trilogue.actors.protocol.delivery.fan_out import Credited, Deliver, End, ReadPage, Subscribed, Subscriptions
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.wire_messages import Code, Say
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.log_clock import LogClock, Reading
 from trilogue.actors.protocol.messages import TRIM, Run, Trim, Unnumbered, unpack_record
-from trilogue.actors.protocol.replication import NotStored, Stored
-from trilogue.actors.protocol.sequencer import Sequencer
-from trilogue.actors.protocol.submissions import (
+from trilogue.actors.protocol.replication.writer_events import NotStored, Stored
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.actors.protocol.sequencing.sequencer_events import (
     Acked,
     Done,
     GivenUp,
@@ -37,8 +38,7 @@ from trilogue.actors.protocol.submissions import (
     Wanted,
     check_runs,
 )
-from trilogue.actors.protocol.subscriptions import Credited, Deliver, End, ReadPage, Subscribed, Subscriptions
-from trilogue.actors.protocol.vocabulary import Code, Say
+from trilogue.actors.protocol.timing.log_clock import LogClock, Reading
 
 AGAIN_MS = 20
 TRIES = 3

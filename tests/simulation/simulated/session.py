@@ -8,16 +8,18 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from simulated.clockwork import Link
+from simulated.scheduler import Link
 from simulated.serving import AGAIN_MS, Serving
 from simulated.store import LOG_ID, PARTITION, StoreProcess
 from simulated.witness import crc_of
-from trilogue.actors.protocol.ensemble import Wish
+from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, Say, StoreView, TailEntry
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.log_clock import LogClock, Reading, agreed
 from trilogue.actors.protocol.messages import FLOOR, Floor, pack_records
-from trilogue.actors.protocol.ranges import Member
-from trilogue.actors.protocol.replication import (
+from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.partition_record import Member
+from trilogue.actors.protocol.replication.partition_writer import Inspect, Inspected, PartitionWriter, Recovered
+from trilogue.actors.protocol.replication.takeover import AskHeard, FenceRefused, Fetch, Fetched, Heard, ReadRecord, RecordRead
+from trilogue.actors.protocol.replication.writer_events import (
     AskFence,
     AskJoin,
     Backfill,
@@ -37,11 +39,9 @@ from trilogue.actors.protocol.replication import (
     Tick,
     Wished,
 )
-from trilogue.actors.protocol.sequencer import Sequencer
-from trilogue.actors.protocol.submissions import FrameCommitted
-from trilogue.actors.protocol.takeover import AskHeard, FenceRefused, Fetch, Fetched, Heard, ReadRecord, RecordRead
-from trilogue.actors.protocol.vocabulary import Code, FenceAnswer, Say, StoreView, TailEntry
-from trilogue.actors.protocol.writer import Inspect, Inspected, PartitionWriter, Recovered
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.actors.protocol.sequencing.sequencer_events import FrameCommitted
+from trilogue.actors.protocol.timing.log_clock import LogClock, Reading, agreed
 
 RECONNECT_MS = 20
 HURRY_MS = 5

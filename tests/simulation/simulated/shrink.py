@@ -10,7 +10,7 @@ from collections.abc import Callable
 from traceback import extract_tb
 
 from simulated.plan import Step
-from simulated.story import Story, play
+from simulated.seeded_run import Story, play
 
 PLAYS_MAX = 600
 

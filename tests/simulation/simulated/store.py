@@ -9,17 +9,17 @@ from itertools import count
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from simulated.clockwork import Link, Process
-from trilogue.actors.index.catalogue import Catalogue
+from simulated.scheduler import Link, Process
+from trilogue.actors.index.disk_index import Catalogue
 from trilogue.actors.index.entries import Place, sender_crc
-from trilogue.actors.index.keeper import IndexKeeper
-from trilogue.actors.protocol import compaction
-from trilogue.actors.protocol.compaction import find_record, header_of
-from trilogue.actors.protocol.holdings import Fence, Interval
+from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.protocol.format import compacted_frame as compaction
+from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
+from trilogue.actors.protocol.format.wire_messages import Code, Say
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.log_clock import Reading, SteadyClock, ago
-from trilogue.actors.protocol.silence import Silence
-from trilogue.actors.protocol.store import (
+from trilogue.actors.protocol.sequencing.sequencer_events import Question
+from trilogue.actors.protocol.storage.partition_state import Fence, Interval
+from trilogue.actors.protocol.storage.store_state import (
     AppendAsked,
     Event,
     FenceAsked,
@@ -32,8 +32,8 @@ from trilogue.actors.protocol.store import (
     WriteFrame,
     WriteJoin,
 )
-from trilogue.actors.protocol.submissions import Question
-from trilogue.actors.protocol.vocabulary import Code, Say
+from trilogue.actors.protocol.timing.failure_detector import Silence
+from trilogue.actors.protocol.timing.log_clock import Reading, SteadyClock, ago
 
 PARTITION = 0
 LOG_ID = 7
@@ -66,7 +66,7 @@ Entry = bytes | Fence | Join | Fill | str
 
 
 class Frames:
-    """The frames on a disk by index. This is a simple model of ``store.places``."""
+    """The frames on a disk by index. This is a simple model of ``store.frame_positions``."""
 
     def __init__(self) -> None:
         self.base = 1

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from simulated.clockwork import Link, Process
+from simulated.scheduler import Link, Process
 from simulated.store import PARTITION
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.cluster.assignment import (
+from trilogue.cluster.control.assignment import (
     Answered,
     AskStores,
     Assignment,

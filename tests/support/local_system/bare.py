@@ -24,13 +24,13 @@ import uvloop
 
 from local_system.waiting import eventually
 from trilogue.actors.config import SessionConfig, StoreConfig
+from trilogue.actors.net.connection import Refused, connect
 from trilogue.actors.protocol.errors import DataError, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.vocabulary import Say
-from trilogue.actors.wire import Refused, connect
 from trilogue.client import Ack, Client
+from trilogue.cluster.config.placement import choose_ports
 from trilogue.cluster.files import ClusterRecord
-from trilogue.cluster.placement import choose_ports
 
 TOKEN = "the token"
 NEW = ClusterRecord("c", 7, 1, 3, 0, "now", 0, 3, 1)

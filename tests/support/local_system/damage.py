@@ -14,7 +14,7 @@ from typing import Any
 import msgpack
 
 from history_checker import read_store
-from trilogue.actors.protocol.frames import HEADER_BYTES, Header, decode_header, encode_frame, payload_of
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_header, encode_frame, payload_of
 from trilogue.actors.protocol.messages import pack_records, unpack_items
 
 FRAME_BYTES_MAX = 1 << 30

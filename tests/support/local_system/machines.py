@@ -196,10 +196,10 @@ class Machines:
 
 
 class Sender:
-    """A program on a machine that sends continuously, and finally reads everything back (see ``steady``)."""
+    """A program on a machine that sends continuously, and finally reads everything back (see ``steady_sender``)."""
 
     def __init__(self, machines: Machines, machine: int) -> None:
-        command = [SCRIPT, "run", str(machine), sys.executable, "-m", "local_system.steady", str(machines.data)]
+        command = [SCRIPT, "run", str(machine), sys.executable, "-m", "local_system.steady_sender", str(machines.data)]
         self._log = machines.root / "steady.log"
         self._process = subprocess.Popen(
             command, env=machines.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE,

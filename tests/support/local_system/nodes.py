@@ -16,7 +16,7 @@ import psutil
 
 from local_system.system import COMMAND_TIMEOUT_S, UP_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
-from trilogue.bench.system import simulated_nodes
+from trilogue.bench.harness.system import simulated_nodes
 from trilogue.cluster import launch
 
 UP = "up"

@@ -19,7 +19,7 @@ from zlib import crc32
 
 import msgpack
 
-from trilogue.actors.protocol.vocabulary import ACKED, REPLY
+from trilogue.actors.protocol.format.wire_messages import ACKED, REPLY
 
 PREFIX = struct.Struct("<HBBII")
 CHUNK = 65_536

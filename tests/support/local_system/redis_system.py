@@ -12,7 +12,7 @@ import redis
 from history_checker import StoreContents
 from history_checker.redis_logs import read_redis_store
 from local_system.system import LocalSystem
-from trilogue.bench.redis_server import RedisServer
+from trilogue.bench.harness.redis_process import RedisServer
 
 DURABLE = {"appendonly": "yes", "appendfsync": "always", "maxmemory-policy": "noeviction"}
 PASSWORD = "correct-horse-battery-staple"

@@ -13,10 +13,10 @@ import sys
 from pathlib import Path
 
 from trilogue.actors.config import SessionConfig
+from trilogue.actors.net.connection import connect
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.session.actor import SessionActor
-from trilogue.actors.wire import connect
 
 NAME = "session-rival"
 AGAIN_S = 0.05

@@ -26,8 +26,8 @@ from history_checker import StoreContents, read_store
 from local_system.waiting import eventually
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.cluster.asking import locate
-from trilogue.cluster.commands.status import gather, healthy
+from trilogue.cluster.locate import locate
+from trilogue.cluster.status import gather, healthy
 
 UP_TIMEOUT_S = 900.0
 COMMAND_TIMEOUT_S = 600.0

@@ -12,7 +12,7 @@ import pytest
 
 import fake_session_actor
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.vocabulary import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, Say
 from trilogue.client import (
     Client,
     ClientClosed,
@@ -30,7 +30,7 @@ from trilogue.client import (
     Unsent,
     UsageError,
 )
-from trilogue.client.outbox_file import OutboxFile
+from trilogue.client.outbox.sqlite_file import OutboxFile
 
 SMALL = Limits(outbox_messages_max=4, in_flight_messages_max=2)
 system = partial(fake_session_actor.system, sender="ann")

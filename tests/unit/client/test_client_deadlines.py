@@ -12,7 +12,7 @@ import pytest
 
 import fake_session_actor
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.client import Ack, Client, GivenUp, InvalidRange, SyncClient, TrilogueError, Unsent
 
 SOON_S = 0.02

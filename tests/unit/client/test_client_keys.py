@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, opened, threaded_actor, until
-from lane_bench import Bench, Caller, file_outbox
+from outbox_harness import Bench, Caller, file_outbox
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES
-from trilogue.actors.protocol.vocabulary import Say
 from trilogue.client import DEFAULT_LIMITS, Client, ConflictingKey, InvalidKey, Limits, OutboxDiskFull, Overloaded, SyncClient
-from trilogue.client.commits import Stored
-from trilogue.client.outbox import MESSAGE_OVERHEAD_BYTES
+from trilogue.client.outbox.durable import Stored
+from trilogue.client.outbox.outbox import MESSAGE_OVERHEAD_BYTES
 
 
 def client_of(actor: FakeSessionActor, outbox: Path | None = None, sender: str = "ann") -> Client:

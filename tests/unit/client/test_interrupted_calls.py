@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 import pytest
 
 from fake_session_actor import TOKEN, FakeSessionActor, in_loop, opened, threaded_actor
-from trilogue.actors.protocol.vocabulary import Say
+from trilogue.actors.protocol.format.wire_messages import Say
 from trilogue.client import Client, ClientClosed, Message, SyncClient, Unsent
 
 Result = TypeVar("Result")

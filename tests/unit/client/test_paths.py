@@ -10,7 +10,7 @@ import pytest
 from trilogue.actors.protocol.errors import InvalidSettings
 from trilogue.client import Client
 from trilogue.client.paths import users_directory, whole_path
-from trilogue.cluster.settings import settings_of
+from trilogue.cluster.config.settings import settings_of
 
 
 def test_relative_and_home_paths_become_absolute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

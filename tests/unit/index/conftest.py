@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from trilogue.actors.index import catalogue
+from trilogue.actors.index import disk_index as catalogue
 
 
 @pytest.fixture(autouse=True, scope="session")

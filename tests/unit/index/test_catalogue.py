@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from indexed_log import FOR_EVER, SENDERS, SMALL, Log
-from trilogue.actors.index import catalogue
-from trilogue.actors.index.catalogue import FILE, Catalogue, CatalogueDamaged, Segment, Segments, crc_of
-from trilogue.actors.index.keeper import IndexKeeper
+from trilogue.actors.index import disk_index as catalogue
+from trilogue.actors.index.disk_index import FILE, Catalogue, CatalogueDamaged, Segment, Segments, crc_of
+from trilogue.actors.index.manager import IndexKeeper
 from trilogue.actors.protocol.messages import Run, messages_of
-from trilogue.actors.protocol.submissions import Question
+from trilogue.actors.protocol.sequencing.sequencer_events import Question
 
 STEPS = [(k % 3, k % 2, 1 + k % 3) for k in range(40)]
 LOTS = 1 << 30

@@ -10,9 +10,9 @@ from random import Random
 import pytest
 
 from indexed_log import FOR_EVER, SENDERS, SMALL, Log
-from trilogue.actors.index.keeper import IndexKeeper
+from trilogue.actors.index.manager import IndexKeeper
 from trilogue.actors.protocol.messages import RUN, Run
-from trilogue.actors.protocol.submissions import Question
+from trilogue.actors.protocol.sequencing.sequencer_events import Question
 
 NAMES = [f"s-{k}" for k in range(12)]
 

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from indexed_log import FOR_EVER, SENDERS, SESSIONS, SMALL, Log
 from trilogue.actors.index import partition
-from trilogue.actors.index.catalogue import CatalogueDamaged
+from trilogue.actors.index.disk_index import CatalogueDamaged
 from trilogue.actors.index.partition import PartitionIndex
+from trilogue.actors.protocol.format.wire_messages import Piece
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.messages import FLOOR, TRIM, Floor, Message, Run, Trim, messages_of
-from trilogue.actors.protocol.submissions import Question
-from trilogue.actors.protocol.vocabulary import Piece
-from trilogue.client.bulk import page_in
+from trilogue.actors.protocol.sequencing.sequencer_events import Question
+from trilogue.client.reading.bulk import page_in
 
 LOTS = 1 << 30
 LOGS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1), st.integers(0, 5)), max_size=25).map(Log)
@@ -235,7 +235,8 @@ def test_last_number_of_one_of_many_senders_is_found_in_any_part_of_the_index_G5
 
 
 def test_two_senders_whose_ids_have_the_same_crc_are_distinguished(monkeypatch: pytest.MonkeyPatch) -> None:
-    from trilogue.actors.index import catalogue, recent
+    from trilogue.actors.index import disk_index as catalogue
+    from trilogue.actors.index import recent
 
     monkeypatch.setattr(catalogue, "sender_crc", lambda _: 5)
     monkeypatch.setattr(recent, "sender_crc", lambda _: 5)

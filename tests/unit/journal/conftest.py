@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from log_book import Store
-from log_places import KINDS, FilesPlace, MemoryPlace, Place, RedisPlace
+from journal_backends import KINDS, FilesPlace, MemoryPlace, Place, RedisPlace
+from journal_harness import Store
 from redis_server import missing
-from trilogue.bench.redis_server import RedisServer, find_server
+from trilogue.bench.harness.redis_process import RedisServer, find_server
 
 DURABLE = {"appendonly": "yes", "appendfsync": "always", "maxmemory-policy": "noeviction"}
 

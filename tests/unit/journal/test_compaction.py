@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from log_book import Store, fence, with_bytes, without_s
-from log_places import segment_name
-from trilogue.actors.protocol.compaction import compact_frame, is_compacted, items_of
+from journal_backends import segment_name
+from journal_harness import Store, fence, with_bytes, without_s
 from trilogue.actors.protocol.errors import Corrupt
+from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted, items_of
 from trilogue.actors.protocol.messages import GONE
-from trilogue.actors.protocol.store import FillAsked, JoinAsked
+from trilogue.actors.protocol.storage.store_state import FillAsked, JoinAsked
 
 ON_FILES = pytest.mark.parametrize("kind", ["files"], indirect=True)
 

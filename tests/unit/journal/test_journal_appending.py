@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from log_book import Store
-from log_places import segment_name
+from journal_backends import segment_name
+from journal_harness import Store
 from trilogue.actors.journal import FenceRecord, JournalBroken, JournalFull, Position
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable
 from trilogue.actors.protocol.invariants import InvariantBroken

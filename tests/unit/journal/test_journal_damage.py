@@ -13,13 +13,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from log_book import LOG_ID, Store, fence, with_bytes
-from log_places import Files, number_of, segment_name
+from journal_backends import Files, number_of, segment_name
+from journal_harness import LOG_ID, Store, fence, with_bytes
 from trilogue.actors.journal import scan
 from trilogue.actors.protocol.errors import Corrupt, DataError
-from trilogue.actors.protocol.frames import encode_frame
-from trilogue.actors.protocol.holdings import PartitionState
+from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.actors.protocol.storage.partition_state import PartitionState
 
 ON_FILES = pytest.mark.parametrize("kind", ["files"], indirect=True)
 FILE = segment_name(1)

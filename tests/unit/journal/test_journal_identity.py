@@ -15,8 +15,8 @@ from zlib import crc32
 
 import pytest
 
-from log_book import LOG_ID, STORE, Store, with_bytes
-from log_places import CLUSTER, IDENTITY, segment_name
+from journal_backends import CLUSTER, IDENTITY, segment_name
+from journal_harness import LOG_ID, STORE, Store, with_bytes
 from trilogue.actors.journal import Identity, JournalBroken, identity, open_identity, try_lock
 from trilogue.actors.journal.records import SEGMENT_FORMAT, HeadRecord, encode_control
 from trilogue.actors.protocol.errors import (
@@ -26,7 +26,7 @@ from trilogue.actors.protocol.errors import (
     NewerFormat,
     WrongCluster,
 )
-from trilogue.actors.protocol.frames import HEADER_BYTES
+from trilogue.actors.protocol.format.frames import HEADER_BYTES
 
 
 def reopen(store: Store, cluster: str = CLUSTER, log_id: int = LOG_ID) -> Identity:

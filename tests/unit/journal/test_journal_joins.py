@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
-from log_book import LOG_ID, Store, fence, with_bytes
+from journal_harness import LOG_ID, Store, fence, with_bytes
 from trilogue.actors.journal import FillRecord
 from trilogue.actors.journal.records import encode_control
-from trilogue.actors.protocol.frames import decode_frame
+from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.invariants import InvariantBroken
 
 

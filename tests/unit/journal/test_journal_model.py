@@ -9,8 +9,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-from log_book import Store
-from log_places import Place, segment_name
+from journal_backends import Place, segment_name
+from journal_harness import Store
 from trilogue.actors.journal import FenceRecord
 
 PARTITIONS = 3

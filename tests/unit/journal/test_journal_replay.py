@@ -9,22 +9,15 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from log_places import CLUSTER, Place
+from journal_backends import CLUSTER, Place
 from trilogue.actors.journal import IncarnationRaised, Journal, open_identity
-from trilogue.actors.protocol.frames import Header, decode_frame, encode_frame
-from trilogue.actors.protocol.holdings import PartitionState
+from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.store import (
-    AppendAsked,
-    FenceAsked,
-    FillAsked,
-    JoinAsked,
-    Tell,
-    WriteFrame,
-)
+from trilogue.actors.protocol.storage.partition_state import PartitionState
+from trilogue.actors.protocol.storage.store_state import AppendAsked, FenceAsked, FillAsked, JoinAsked, Tell, WriteFrame
 from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.places import FramePlaces
+from trilogue.actors.store.frame_positions import FramePlaces
 
 LOG_ID, LENGTH, PARTITIONS = 7, 16, 2
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from trilogue.actors.journal import FilesMedium, Journal, open_identity
-from trilogue.actors.protocol.frames import encode_frame
+from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.store import AppendAsked, FenceAsked, FillAsked, JoinAsked, Tell, WriteFrame
+from trilogue.actors.protocol.storage.store_state import AppendAsked, FenceAsked, FillAsked, JoinAsked, Tell, WriteFrame
 from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.contents import StoreContents
 

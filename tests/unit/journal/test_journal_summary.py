@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from log_book import Store
-from log_places import segment_name
+from journal_backends import segment_name
+from journal_harness import Store
 from trilogue.actors.journal import FenceRecord, Journal, open_identity
 from trilogue.actors.journal.medium import SegmentReader
 from trilogue.actors.protocol.errors import Corrupt

@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
-from log_book import Store
-from log_places import CLUSTER
+from journal_backends import CLUSTER
+from journal_harness import Store
 from trilogue.actors.journal import FrameKey, Journal, JournalBroken, JournalFull, open_identity
 from trilogue.actors.journal.media.memory import torn
 from trilogue.actors.protocol.errors import Corrupt
-from trilogue.actors.protocol.frames import decode_frame
+from trilogue.actors.protocol.format.frames import decode_frame
 
 LOG_ID = 0x1122334455667788
 

@@ -18,10 +18,10 @@ from pyarrow import dataset, fs
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, UsageError, WrongCluster
-from trilogue.cluster.asking import Known
-from trilogue.cluster.export.comparing import compare
+from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export.exporting import Chosen, export
 from trilogue.cluster.export.target import Target
+from trilogue.cluster.locate import Known
 
 MANIFEST = "partition=00000/_trilogue.parquet"
 JSON_MANIFEST = "_trilogue/manifest.json"

@@ -16,7 +16,7 @@ import pytest
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
 from trilogue.actors.protocol.errors import OutboxDiskFull, OutboxInUse, OutboxUnusable
 from trilogue.client import Client
-from trilogue.client.outbox_file import OutboxFile
+from trilogue.client.outbox.sqlite_file import OutboxFile
 
 STATES = ["1-closed", "1-crashed", "2-closed", "2-crashed"]
 
@@ -120,7 +120,7 @@ def test_damaged_outbox_is_refused_and_keeps_its_format(old, damage, error):
 
 KILLER = """
 import itertools, os, shutil, signal, sqlite3, sys
-from trilogue.client.outbox_file import OutboxFile
+from trilogue.client.outbox.sqlite_file import OutboxFile
 assert not [name for name in sys.modules if "migrations" in name], "migrations are imported on the hot path"
 import trilogue.actors.migrations.outbox
 

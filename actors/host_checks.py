@@ -1,0 +1,58 @@
+"""Checks this machine and one disk for `trilogue doctor`. Runs in a store or in the command's own process."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import platform
+import resource
+import shutil
+import sqlite3
+import tempfile
+from pathlib import Path
+from time import perf_counter
+from typing import Any, Final
+
+from trilogue.actors.net.tls import CERTIFICATE, read_pem
+
+SYNCS: Final = 30
+SYNCS_S_MAX: Final = 2.0
+
+
+def checkup(directory: str, tls: str = "") -> dict[str, Any]:
+    """Return host and disk diagnostics as plain values. Times syncs of a temporary file in `directory` for up to 2 s."""
+    from importlib.metadata import PackageNotFoundError, version
+
+    found: dict[str, Any] = {
+        "directory": directory,
+        "open_files_max": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        "versions": {"Python": platform.python_version(), "SQLite": sqlite3.sqlite_version},
+    }
+    for name in ("trilogue", "Ray"):
+        with contextlib.suppress(PackageNotFoundError):
+            found["versions"][name] = version(name)
+    if os.environ.get("RAY_RAYLET_PID"):  # Ray sets this for its workers, which inherit their node's settings.
+        found["ray_memory_monitor"] = os.environ.get("RAY_memory_monitor_refresh_ms") != "0"  # noqa: SIM112
+        with contextlib.suppress(OSError, ValueError):
+            own, raylets = (int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in ("self", os.getppid()))
+            found["oom_score_raised_by"] = own - max(raylets, 0)
+    if tls:
+        found["certificate"] = b""
+        with contextlib.suppress(OSError):
+            found["certificate"] = read_pem(Path(tls, CERTIFICATE))
+    try:
+        disk = shutil.disk_usage(directory)
+        return found | {"bytes": disk.total, "bytes_free": disk.free, "syncs_s": sorted(_syncs_s(directory))}
+    except OSError as error:
+        return found | {"disk_problem": str(error.strerror)}
+
+
+def _syncs_s(directory: str) -> list[float]:
+    waits_s: list[float] = []
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        while len(waits_s) < SYNCS and sum(waits_s) < SYNCS_S_MAX:
+            began_s = perf_counter()
+            os.pwrite(file.fileno(), os.urandom(4096), 0)
+            os.fdatasync(file.fileno())
+            waits_s.append(perf_counter() - began_s)
+    return waits_s

@@ -1,0 +1,716 @@
+"""The on-disk index of all but the newest frames: the SQLite file `index.db` in the store's directory. Not thread-safe.
+
+1. The index can be rebuilt from the journal. A file that is unreadable, or belongs to another store, incarnation, log or
+   format, is deleted.
+2. An index *segment* (unrelated to a journal segment) covers a partition's frames from the end of the previous segment to its
+   `upto`. Its rows are written first, in several transactions, and become live when a final transaction adds it to the table
+   `segments`. For a merge, that transaction also removes the old segments from the table.
+3. An interrupted job leaves orphaned rows. They are deleted later, and their segment id is not reused.
+4. `index_merge_segments_max` segments of one level are merged into one of the next level, up to `LEVELS_MAX`, so a row is
+   written only a few times. A merge drops idempotency keys that have expired by log time.
+5. Each row has a CRC. A row that fails its CRC or does not follow the previous row raises `CatalogueDamaged`, and the whole
+   file is deleted.
+6. The write-ahead log is synced before each checkpoint (`synchronous=NORMAL`), so a power failure can lose the newest segments
+   but never part of one.
+7. The last `index_filters_max` segments written by this process keep a Bloom filter of their sessions in memory (``filters``).
+   For an unknown session, SQLite does one lookup per older segment. Once merging has caught up, each level has fewer than
+   `index_merge_segments_max` segments.
+8. Other queries read only the rows that they return; `CROSS JOIN` fixes the join order.
+
+    identity  mark: the value that rule 1 compares
+    segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, floor (low watermark:
+              messages in frames up to it are trimmed), leaps (jumps of the log clock, as msgpack)
+    parts     (segment, session, first_seq, at) -> last_seq, entries: up to `PART_ENTRIES` packed entries (``entries``)
+    senders   (segment, session, sender_id, first_n) -> last_n, and the part that holds these sender numbers
+    keys      (segment, session, key, seq) -> stored_at_us, digest: the idempotency keys of the session's messages
+    trims     (segment, session, before): the session's messages below this seq are trimmed
+    properties (segment, session, revision) -> the session's properties, as msgpack
+    edits     (segment, session, revision) -> seq, and the edit's location (`EditEntry`)
+    counted   one row: the compactor's counts (``manager``)
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sqlite3
+from array import array
+from collections.abc import Generator, Iterable, Iterator
+from heapq import merge
+from itertools import groupby, islice
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgpack
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, EditEntry, Part, Place, sender_crc, seq_at
+from trilogue.actors.index.filters import Filter, OfSegment, perhaps_in
+from trilogue.actors.index.recent import Recent, RecentSession
+from trilogue.actors.protocol.errors import NewerFormat
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import NO_PROPERTIES, Properties
+from trilogue.actors.protocol.timing.log_clock import Times, surely_ago
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.sqlite import FileKind, OtherFile, open_sqlite
+
+FILE: Final = "index.db"
+NO_LEAPS: Final = msgpack.packb([])
+PAGE_BYTES: Final = 8192
+CACHE_KIB: Final = 8192
+PART_ENTRIES: Final = 40
+"""The number of entries that fit in one SQLite page together with their key."""
+
+_SCHEMA: Final = (
+    "CREATE TABLE identity (mark TEXT NOT NULL) STRICT",
+    "CREATE TABLE segments (id INTEGER PRIMARY KEY, partition INTEGER NOT NULL, level INTEGER NOT NULL, upto INTEGER NOT NULL,"
+    " frame_crc INTEGER NOT NULL, last_stored_at_us INTEGER NOT NULL, floor INTEGER NOT NULL, leaps BLOB NOT NULL,"
+    " crc INTEGER NOT NULL) STRICT",
+    "CREATE TABLE parts (segment INTEGER NOT NULL, session TEXT NOT NULL, first_seq INTEGER NOT NULL, at INTEGER NOT NULL,"
+    " last_seq INTEGER NOT NULL, entries BLOB NOT NULL, crc INTEGER NOT NULL,"
+    " PRIMARY KEY (segment, session, first_seq, at)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE senders (segment INTEGER NOT NULL, session TEXT NOT NULL, sender_id TEXT NOT NULL, first_n INTEGER NOT NULL,"
+    " last_n INTEGER NOT NULL, first_seq INTEGER NOT NULL, at INTEGER NOT NULL, crc INTEGER NOT NULL,"
+    " PRIMARY KEY (segment, session, sender_id, first_n)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE keys (segment INTEGER NOT NULL, session TEXT NOT NULL, key TEXT NOT NULL, seq INTEGER NOT NULL,"
+    " stored_at_us INTEGER NOT NULL, digest BLOB NOT NULL, crc INTEGER NOT NULL,"
+    " PRIMARY KEY (segment, session, key, seq)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE trims (segment INTEGER NOT NULL, session TEXT NOT NULL, before INTEGER NOT NULL, crc INTEGER NOT NULL,"
+    " PRIMARY KEY (segment, session, before)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE properties (segment INTEGER NOT NULL, session TEXT NOT NULL, revision INTEGER NOT NULL, says BLOB NOT NULL,"
+    " crc INTEGER NOT NULL, PRIMARY KEY (segment, session, revision)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE edits (segment INTEGER NOT NULL, session TEXT NOT NULL, seq INTEGER NOT NULL, erases INTEGER NOT NULL,"
+    " revision INTEGER NOT NULL, frame INTEGER NOT NULL, start INTEGER NOT NULL, size INTEGER NOT NULL,"
+    " record_crc INTEGER NOT NULL, crc INTEGER NOT NULL, PRIMARY KEY (segment, session, revision)) STRICT, WITHOUT ROWID",
+    "CREATE INDEX edits_by_seq ON edits (segment, session, seq, erases, revision)",
+    "CREATE TABLE counted (id INTEGER PRIMARY KEY CHECK (id = 1), says BLOB NOT NULL, crc INTEGER NOT NULL) STRICT",
+)
+_KIND: Final = FileKind(
+    0x54524C49,  # "TRLI"
+    7,
+    (
+        f"page_size = {PAGE_BYTES}",
+        f"cache_size = -{CACHE_KIB}",
+        "auto_vacuum = INCREMENTAL",
+        "synchronous = NORMAL",
+        f"journal_size_limit = {16 * 1024 * 1024}",
+        "cell_size_check = ON",
+    ),
+    _SCHEMA,
+)
+_SEGMENTS_WITH: Final = (
+    "SELECT id FROM segments WHERE partition = ?1 AND upto <= ?3 AND EXISTS"
+    " (SELECT 1 FROM senders WHERE segment = segments.id AND session = ?2) ORDER BY upto"
+)
+_NEWEST_PART: Final = (
+    "SELECT first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ? AND session = ?"
+    " ORDER BY first_seq DESC, at DESC LIMIT 1"
+)
+_PARTS_FROM: Final = (
+    "SELECT first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ?1 AND session = ?2 AND first_seq >= coalesce("
+    "(SELECT max(first_seq) FROM parts WHERE segment = ?1 AND session = ?2 AND first_seq <= ?3), 0) ORDER BY first_seq, at"
+)
+_ONE_PART: Final = (
+    "SELECT first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ? AND session = ? AND first_seq = ? AND at = ?"
+)
+_SENDER_BELOW: Final = (
+    "SELECT sender_id, first_n, last_n, first_seq, at, crc FROM senders WHERE segment = ? AND session = ? AND sender_id < ?"
+    " ORDER BY sender_id DESC, first_n DESC LIMIT 1"
+)
+_NEWEST_OF_SENDER: Final = (
+    "SELECT sender_id, first_n, last_n, first_seq, at, crc FROM senders WHERE segment = ? AND session = ? AND sender_id = ?"
+    " ORDER BY first_n DESC LIMIT 1"
+)
+_NUMBERS: Final = (
+    "SELECT sender_id, first_n, last_n, first_seq, at, crc FROM senders WHERE segment = ?1 AND session = ?2 AND sender_id = ?3"
+    " AND first_n <= ?5 AND first_n >= coalesce((SELECT max(first_n) FROM senders WHERE segment = ?1 AND session = ?2"
+    " AND sender_id = ?3 AND first_n <= ?4), 0) ORDER BY first_n"
+)
+_NEWEST_OF_KEY: Final = (
+    "SELECT key, seq, stored_at_us, digest, crc FROM keys WHERE segment = ? AND session = ? AND key = ?"
+    " ORDER BY seq DESC LIMIT 1"
+)
+_SOME_KEYS: Final = (
+    "SELECT key, seq, stored_at_us, digest, crc FROM keys WHERE segment = ? AND session = ? ORDER BY key, seq LIMIT ?"
+)
+_TRIMS: Final = (
+    "SELECT before, trims.crc FROM segments CROSS JOIN trims ON segment = id AND session = ?2 WHERE partition = ?1"
+    " ORDER BY before DESC LIMIT 1"
+)
+_TRIMMED_BEHIND: Final = (
+    "SELECT session, max(before) FROM trims WHERE segment = ? AND session > ? GROUP BY session ORDER BY session LIMIT ?"
+)
+_PROPERTIES: Final = "SELECT says, crc FROM properties WHERE segment = ? AND session = ? ORDER BY revision DESC LIMIT 1"
+_EDIT_BELOW: Final = (
+    "SELECT * FROM edits INDEXED BY edits_by_seq WHERE segment = ? AND session = ? AND (seq, erases, revision) < (?, ?, ?)"
+    " ORDER BY seq DESC, erases DESC, revision DESC LIMIT 1"
+)
+_EDITS_BEHIND: Final = (
+    "SELECT * FROM edits WHERE segment = ? AND (session, revision) > (?, ?) AND session <= ? ORDER BY session, revision LIMIT ?"
+)
+_FIRST_BEHIND: Final = (
+    "SELECT first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ?1 AND session = ?2 AND first_seq >= coalesce("
+    "(SELECT max(first_seq) FROM parts WHERE segment = ?1 AND session = ?2 AND at <= ?3), 0) ORDER BY first_seq, at"
+)
+_NAMES: Final = (
+    "WITH RECURSIVE names(name) AS (SELECT min(session) FROM parts WHERE segment = ?1 AND session > ?2 UNION ALL"
+    " SELECT (SELECT min(session) FROM parts WHERE segment = ?1 AND session > names.name) FROM names WHERE name IS NOT NULL"
+    " LIMIT ?3) SELECT name FROM names WHERE name IS NOT NULL"
+)
+LEVELS_MAX: Final = 3
+SLICE_ROWS: Final = 128
+MERGE_ROWS: Final = 1024
+SORTED_AT_ONCE: Final = 1024
+FREE_SHARE: Final = 4
+"""The file is shrunk when more than 1 / FREE_SHARE of its pages are free."""
+FREE_PAGES_MIN: Final = 64
+SHRUNK_PAGES: Final = 16
+_TABLES: Final = {"parts": "session, first_seq, at, last_seq, entries, crc",
+                  "senders": "session, sender_id, first_n, last_n, first_seq, at, crc",
+                  "keys": "session, key, seq, stored_at_us, digest, crc",
+                  "trims": "session, before, crc",
+                  "properties": "session, revision, says, crc",
+                  "edits": "session, seq, erases, revision, frame, start, size, record_crc, crc"}  # fmt: skip
+_INSERTS: Final = {
+    table: f"INSERT INTO {table} VALUES (?{', ?' * (columns.count(',') + 1)})" for table, columns in _TABLES.items()
+}
+
+ABOVE_ALL_NAMES: Final = chr(0x10FFFF) * 64
+
+
+Job = Iterator[None]
+"""Incremental work: the thread can do other things at each `yield`."""
+
+
+class CatalogueDamaged(Exception):
+    """The on-disk index contradicts itself or the journal, and must be discarded. The journal itself may be intact."""
+
+
+class Segment(NamedTuple):
+    """A row of the table `segments`."""
+
+    id: int
+    partition: int
+    level: int
+    upto: int
+    frame_crc: int
+    last_stored_at_us: int
+    floor: int
+    packed_leaps: bytes = NO_LEAPS
+
+    @property
+    def leaps(self) -> Times:
+        """The jumps of the log clock up to the end of this segment."""
+        leaps: Times = msgpack.unpackb(self.packed_leaps)
+        return leaps
+
+    @property
+    def row(self) -> tuple[int | bytes, ...]:
+        """The segment as a table row, including its CRC."""
+        return (*self, crc_of(*self))
+
+
+class Catalogue:
+    """An open on-disk index. Create it with `Catalogue.open`."""
+
+    def __init__(self, path: Path | None, database: sqlite3.Connection) -> None:
+        self.path = path
+        self.database = database
+        self.segments: list[Segment] = []  # The live segments, oldest first.
+        # Oldest first. A partition's filters cover a contiguous range up to its newest segment.
+        self.filters: list[Filter] = []
+        self._filled: dict[tuple[str, int], list[int]] = {}  # (table, partition) -> the segments with rows in that table
+        self._filtered: dict[int, tuple[int, list[OfSegment]]] = {}  # Caches `_filters_of` per partition.
+
+    @classmethod
+    def open(cls, path: Path | None, mark: str) -> Catalogue:
+        """Open the index at `path`, or in memory if `path` is None. Recreate a file that is damaged or has another `mark`."""
+        if path is not None:
+            with contextlib.suppress(sqlite3.Error, CatalogueDamaged, OtherFile, NewerFormat):
+                return cls._opened(path, mark)
+            remove(path)
+        return cls._opened(path, mark)
+
+    @classmethod
+    def _opened(cls, path: Path | None, mark: str) -> Catalogue:
+        catalogue = cls(path, open_sqlite(path, _KIND, ("INSERT INTO identity VALUES (?)", (mark,))))
+        try:
+            if path is not None:
+                os.chmod(path, 0o600)
+            catalogue._load(mark)
+            return catalogue
+        except BaseException:
+            catalogue.database.close()
+            raise
+
+    def _load(self, mark: str) -> None:
+        if self.database.execute("SELECT mark FROM identity").fetchall() != [(mark,)]:
+            raise CatalogueDamaged("it belongs to another store")
+        for row in self.database.execute("SELECT * FROM segments ORDER BY upto"):
+            segment = Segment(*row[:-1])
+            if segment.row != row:
+                raise CatalogueDamaged("a segment fails its CRC")
+            self.segments.append(segment)
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+        self.database.close()
+
+    @property
+    def size_bytes(self) -> int:
+        """The disk space used by the index files, in bytes."""
+        if self.path is None:
+            return 0
+        return sum(path.stat().st_size for path in _files_of(self.path) if path.exists())
+
+    # ------------------------------------------------------------------ reading
+
+    def newest(self, partition: int) -> Segment | None:
+        """Return the partition's newest segment, or None. The index covers all frames up to that segment's `upto`."""
+        return next((segment for segment in reversed(self.segments) if segment.partition == partition), None)
+
+    def segments_with(self, partition: int, session: str) -> list[int]:
+        """Return the ids of the segments that hold the session, oldest first. Rare false positives are possible."""
+        upto, filters = self._filtered.get(partition) or self._filtered.setdefault(partition, self._filters_of(partition))
+        older = [row[0] for row in self.database.execute(_SEGMENTS_WITH, (partition, session, upto))] if upto else []
+        return older + perhaps_in(filters, session)
+
+    def _filters_of(self, partition: int) -> tuple[int, list[OfSegment]]:
+        """Return the last frame index that no filter covers, and the filters of the segments after that frame."""
+        filters = [one for one in self.filters if one.partition == partition]
+        upto, below, found = 0, 0, list[OfSegment]()
+        for segment in (one for one in self.segments if one.partition == partition):
+            if not filters or below < filters[0].after:
+                upto = segment.upto
+            else:
+                found += [OfSegment(segment.id, one.words) for one in filters if below < one.upto <= segment.upto]
+            below = segment.upto
+        return upto, found
+
+    def names(self, partition: int, above: str, count: int) -> list[str]:
+        """Return the first `count` session names after `above` from each segment. The result may contain duplicates."""
+        segments = [segment.id for segment in self.segments if segment.partition == partition]
+        return [row[0] for segment in segments for row in self.database.execute(_NAMES, (segment, above, count))]
+
+    def last_seq(self, segments: list[int], session: str) -> int:
+        """Return the session's last seq in these segments, or 0 if it has none."""
+        for segment in reversed(segments):
+            for row in self.database.execute(_NEWEST_PART, (segment, session)):
+                return self._part(session, row).last_seq
+        return 0
+
+    def parts(self, segments: list[int], session: str, seq: int) -> Iterator[Part]:
+        """Yield the session's parts in these segments, starting at or before the part that contains `seq`."""
+        for segment in segments:
+            for row in self.database.execute(_PARTS_FROM, (segment, session, seq)):
+                yield self._part(session, row)
+
+    def senders(self, segments: list[int], session: str, count: int) -> dict[str, int]:
+        """Return up to `count` of the session's senders, each with its last sender number."""
+        found: dict[str, int] = {}
+        for segment in reversed(segments):
+            below = ABOVE_ALL_NAMES
+            while len(found) < count and (row := self._one(_SENDER_BELOW, segment, session, below)):
+                below = row[0]
+                if below not in found:
+                    found[below] = self._last_n(session, row)
+        return found
+
+    def last_n(self, segments: list[int], session: str, sender_id: str) -> int:
+        """Return the sender's last number in the session, or 0 if it has none."""
+        for segment in reversed(segments):
+            if row := self._one(_NEWEST_OF_SENDER, segment, session, sender_id):
+                return self._last_n(session, row)
+        return 0
+
+    def numbers(self, segments: list[int], session: str, sender_id: str, first_n: int, last_n: int) -> Iterator[Place]:
+        """Yield, in order, the locations of the records with the sender's numbers from `first_n` to `last_n`."""
+        crc = sender_crc(sender_id)
+        for segment in segments:
+            rows = self.database.execute(_NUMBERS, (segment, session, sender_id, first_n, last_n)).fetchall()
+            for row in rows:
+                if self._last_n(session, row) < first_n:
+                    continue
+                part = self._one(_ONE_PART, segment, session, row[3], row[4])
+                if part is None:
+                    raise CatalogueDamaged("a sender's numbers have no part")
+                for place in self._part(session, part).places():
+                    if place.sender == crc and place.first_n <= last_n and place.last_n >= first_n:
+                        yield place
+
+    def trimmed(self, partition: int, session: str) -> int:
+        """Return the seq below which the session's messages are trimmed, or 0 if it was never trimmed."""
+        row = self._one(_TRIMS, partition, session) if self.filled("trims", partition) else None
+        if row is None:
+            return 0
+        before, crc = row
+        if crc_of(session, before) != crc:
+            raise CatalogueDamaged(f"a trim of session {session!r} fails its CRC")
+        return int(before)
+
+    def trimmed_sessions(self, partition: int, after: str, count: int) -> list[tuple[str, int]]:
+        """Return (session, `trimmed` seq) for up to `count` trimmed sessions after `after`, sorted by name."""
+        found: dict[str, int] = {}
+        for segment in self.segments:
+            if segment.partition == partition:
+                for session, before in self.database.execute(_TRIMMED_BEHIND, (segment.id, after, count)):
+                    found[session] = max(before, found.get(session, 0))
+        return sorted(found.items())[:count]
+
+    def filled(self, table: str, partition: int) -> list[int]:
+        """Return the segments that have rows in `table`. Most have no trims, properties or edits, so this saves queries."""
+        if (found := self._filled.get((table, partition))) is None:
+            own = [one.id for one in self.segments if one.partition == partition]
+            query = f"SELECT 1 FROM {table} WHERE segment = ? LIMIT 1"
+            found = self._filled[table, partition] = [segment for segment in own if self._one(query, segment)]
+        return found
+
+    def use(self, segments: list[Segment]) -> None:
+        """Replace the list of live segments."""
+        self.segments, self._filled, self._filtered = sorted(segments, key=lambda one: one.upto), {}, {}
+
+    def add_filter(self, new: Filter, most: int) -> None:
+        """Add the filter of a newly written segment, keeping only the newest `most` filters."""
+        self.filters, self._filtered = [*self.filters, new][-most:], {}
+
+    def properties(self, partition: int, segments: list[int], session: str) -> Properties:
+        """Return the session's newest properties in these segments."""
+        for segment in reversed(self.filled("properties", partition)):
+            if segment in segments and (row := self._one(_PROPERTIES, segment, session)):
+                if crc_of(session, row[0]) != row[1]:
+                    raise CatalogueDamaged(f"the properties of session {session!r} fail their CRC")
+                return Properties(*msgpack.unpackb(row[0]))
+        return NO_PROPERTIES
+
+    def edits_below(self, partition: int, session: str, bound: tuple[int, ...]) -> list[EditEntry]:
+        """From each segment, return the session's greatest edit entry below `bound`, a (seq, erases, revision) tuple."""
+        return [entry for _, entry in self._edits(self.filled("edits", partition), _EDIT_BELOW, session, *bound)]
+
+    def edits_behind(
+        self, partition: int, above: int, after: tuple[str, int], last: str, count: int
+    ) -> list[tuple[str, EditEntry]]:
+        """Return up to `count` edits from each segment ending after frame `above`, from `after` through session `last`."""
+        segments = [one.id for one in self.segments if one.upto > above and one.id in self.filled("edits", partition)]
+        return [*self._edits(segments, _EDITS_BEHIND, *after, last, count)]
+
+    def _edits(self, segments: list[int], query: str, *arguments: Any) -> Iterator[tuple[str, EditEntry]]:
+        for segment in segments:
+            for _, session, *says, crc in self.database.execute(query, (segment, *arguments)):
+                if crc_of(session, *says) != crc:
+                    raise CatalogueDamaged(f"an edit of session {session!r} fails its CRC")
+                yield session, EditEntry(*says)
+
+    def counted(self) -> bytes | None:
+        """Return the compactor's counts stored by `Segments.note_counted`, or None if there are none."""
+        row = self._one("SELECT says, crc FROM counted")
+        if row is not None and crc32(row[0]) != row[1]:
+            raise CatalogueDamaged("the compactor's counts fail their CRC")
+        return row[0] if row is not None else None
+
+    def parts_behind(self, segments: list[int], session: str, at: int) -> Iterator[Part]:
+        """Yield the session's parts in these segments, starting at the part that spans the log location `at`."""
+        for segment in segments:
+            for row in self.database.execute(_FIRST_BEHIND, (segment, session, at)):
+                yield self._part(session, row)
+
+    def key(self, segments: list[int], session: str, key: str) -> KnownKey | None:
+        """Return the session's newest message with this idempotency key, or None if there is none."""
+        for segment in reversed(segments):
+            if row := self._one(_NEWEST_OF_KEY, segment, session, key):
+                return self._known_key(session, row)
+        return None
+
+    def keys(self, segments: list[int], session: str, count: int) -> tuple[dict[str, KnownKey], bool]:
+        """Return the session's idempotency keys, limited by `count` per segment, and True if the result is complete."""
+        found: dict[str, KnownKey] = {}
+        whole = True
+        for segment in segments:
+            rows = self.database.execute(_SOME_KEYS, (segment, session, count + 1)).fetchall()
+            whole = whole and len(rows) <= count
+            found.update((row[0], self._known_key(session, row)) for row in rows)
+        return found, whole
+
+    @staticmethod
+    def _known_key(session: str, row: tuple[Any, ...]) -> KnownKey:
+        key, seq, stored_at_us, digest, crc = row
+        if crc_of(session, key, seq, stored_at_us, digest) != crc:
+            raise CatalogueDamaged(f"a key of session {session!r} fails its CRC")
+        return KnownKey(seq, stored_at_us, digest)
+
+    def written_in(self, partition: int, frame_index: int) -> Iterator[tuple[str, str, list[Place]]]:
+        """Yield (session, sender_id, record locations) for one frame. Scans all rows of the frame's segment."""
+        segment = next((one.id for one in self.segments if one.partition == partition and one.upto >= frame_index), None)
+        rows = "SELECT session, first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ? AND at >> ? <= ?"
+        for session, *row in self.database.execute(rows, (segment, POSITION_BITS, frame_index)).fetchall():
+            places = [place for place in self._part(session, tuple(row)).places() if place.frame_index == frame_index]
+            if not places:
+                continue
+            senders = "SELECT DISTINCT sender_id FROM senders WHERE segment = ? AND session = ?"
+            for (sender_id,) in self.database.execute(senders, (segment, session)).fetchall():
+                if own := [place for place in places if place.sender == sender_crc(sender_id)]:
+                    yield session, sender_id, own
+
+    def _one(self, query: str, *arguments: Any) -> tuple[Any, ...] | None:
+        row: tuple[Any, ...] | None = self.database.execute(query, arguments).fetchone()
+        return row
+
+    @staticmethod
+    def _part(session: str, row: tuple[Any, ...]) -> Part:
+        first_seq, at, last_seq, entries, crc = row
+        if part_crc(session, first_seq, at, last_seq, entries) != crc:
+            raise CatalogueDamaged(f"a part of session {session!r} fails its CRC")
+        return Part(entries, last_seq)
+
+    @staticmethod
+    def _last_n(session: str, row: tuple[Any, ...]) -> int:
+        *says, crc = row
+        if crc_of(session, *says) != crc:
+            raise CatalogueDamaged(f"a sender's numbers in session {session!r} fail their CRC")
+        last_n: int = says[2]
+        return last_n
+
+
+# ---------------------------------------------------------------------- writing
+
+
+class Segments:
+    """Performs all writes to an on-disk index: adds segments, merges them, and deletes orphaned rows."""
+
+    def __init__(self, catalogue: Catalogue, limits: Limits) -> None:
+        self._catalogue = catalogue
+        self._merge_at_once, self._filters_max = limits.index_merge_segments_max, limits.index_filters_max
+        self._key_honoured_us = limits.key_honoured_ms * 1000
+        self._database = catalogue.database
+        there = {id for table in _TABLES for id in self._ids_in(table)}
+        self._garbage = there - {segment.id for segment in catalogue.segments}
+        self._has_swept = True  # Rows were deleted, so the file may have free pages.
+        self._next_id = max((0, *there, *(segment.id for segment in catalogue.segments))) + 1
+
+    def _ids_in(self, table: str) -> Iterator[int]:
+        found = 0
+        while (row := self._database.execute(f"SELECT min(segment) FROM {table} WHERE segment > {found}").fetchone())[0]:
+            found = row[0]
+            yield found
+
+    def _new_id(self) -> int:
+        """Allocate a segment id. Its rows count as garbage until the segment is added to the table `segments`."""
+        self._next_id += 1
+        self._garbage.add(self._next_id - 1)
+        return self._next_id - 1
+
+    # ------------------------------------------------------------------ jobs
+
+    def flush(self, partition: int, recent: Recent) -> Job:
+        """Write `recent` as the partition's newest segment. `recent` must not change until the job has finished."""
+        newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, recent.floor, msgpack.packb(recent.leaps)
+        segment = Segment(self._new_id(), partition, 0, *newest)
+        names = yield from _sorted(recent.sessions)
+        sessions = recent.sessions
+        yield from self._insert("parts", (row for name in names for row in _part_rows(segment.id, name, sessions[name])))
+        yield from self._insert("senders", (row for name in names for row in _sender_rows(segment.id, name, sessions[name])))
+        keyed = [name for name in names if sessions[name].keys]
+        yield from self._insert("keys", (row for name in keyed for row in _key_rows(segment.id, name, sessions[name])))
+        trims = ((segment.id, name, before, crc_of(name, before)) for name, before in sorted(recent.trims.items()))
+        yield from self._insert("trims", trims)
+        packed = ((name, one.revision, msgpack.packb(one)) for name, one in sorted(recent.properties.items()))
+        yield from self._insert("properties", ((segment.id, *row, crc_of(row[0], row[2])) for row in packed))
+        edits = ((name, *entry) for name, entries in sorted(recent.edits.items()) for entry in entries)
+        yield from self._insert("edits", ((segment.id, *row, crc_of(*row)) for row in edits))
+        before = self._catalogue.newest(partition)
+        made = Filter.empty(partition, before.upto if before is not None else 0, segment.upto, len(names))
+        for first in range(0, len(names), SORTED_AT_ONCE):
+            made.add(names[first : first + SORTED_AT_ONCE])
+            yield
+        self._register(segment, [])
+        self._catalogue.add_filter(made, self._filters_max)
+
+    def merge(self) -> Job | None:
+        """Return the job for the next merge, or None if no merge is due."""
+        segments = self._catalogue.segments
+        for partition in {segment.partition for segment in segments}:
+            for level in range(LEVELS_MAX):
+                same = [one for one in segments if (one.partition, one.level) == (partition, level)]
+                if len(same) >= self._merge_at_once:
+                    return self._merge(same[: self._merge_at_once])
+        return None
+
+    def _merge(self, old: list[Segment]) -> Job:
+        new = old[-1]._replace(id=self._new_id(), level=old[0].level + 1)
+        keys_over_us = surely_ago(new.leaps, new.last_stored_at_us, wall_us(), self._key_honoured_us)
+        for table in _TABLES:
+            after: str | None = ""
+            while after is not None:
+                only = f" AND stored_at_us > {keys_over_us}" if table == "keys" else ""
+                after = self._copy(table, [segment.id for segment in old], new.id, after, only)
+                yield
+        self._register(new, old)
+
+    def sweep(self) -> Job | None:
+        """Return a job that deletes orphaned rows, or None if there are none."""
+        return self._sweep(min(self._garbage)) if self._garbage else None
+
+    def _sweep(self, segment: int) -> Job:
+        for table in _TABLES:
+            after: str | None = ""
+            while after is not None:
+                after = self._end_of_slice(table, [segment], "")
+                until, arguments = ("", (segment,)) if after is None else (" AND session <= ?", (segment, after))
+                self._database.execute(f"DELETE FROM {table} WHERE segment = ?{until}", arguments)
+                yield
+        self._garbage.discard(segment)
+        self._has_swept = True
+
+    def shrink(self) -> Job | None:
+        """Return a job that releases free pages to the file system, or None if too few are free."""
+        if self._has_swept and self._is_sparse():
+            return self._shrink()
+        self._has_swept = False
+        return None
+
+    def _is_sparse(self) -> bool:
+        pages, free = (self._database.execute(f"PRAGMA {what}").fetchone()[0] for what in ("page_count", "freelist_count"))
+        return free > FREE_PAGES_MIN and FREE_SHARE * int(free) > int(pages)
+
+    def _shrink(self) -> Job:
+        while self._is_sparse():
+            self._database.execute(f"PRAGMA incremental_vacuum({SHRUNK_PAGES})").fetchall()
+            yield
+
+    def forget(self, partition: int) -> None:
+        """Remove all segments of the partition."""
+        gone = [segment for segment in self._catalogue.segments if segment.partition == partition]
+        self._database.execute("DELETE FROM segments WHERE partition = ?", (partition,))
+        self._take_out(gone)
+
+    def note_counted(self, says: bytes) -> None:
+        """Replace the stored counts of the compactor."""
+        self._database.execute("REPLACE INTO counted VALUES (1, ?, ?)", (says, crc32(says)))
+
+    # ------------------------------------------------------------------ statements
+
+    def _insert(self, table: str, rows: Iterator[tuple[Any, ...]]) -> Job:
+        while some := list(islice(rows, SLICE_ROWS)):
+            with _transaction(self._database):
+                self._database.executemany(_INSERTS[table], some)
+            yield
+
+    def _copy(self, table: str, old: list[int], new: int, after: str, only: str) -> str | None:
+        """Copy the rows of the next batch of sessions after `after`. Return the batch's last name, or None when finished."""
+        end = self._end_of_slice(table, old, after)
+        until = only if end is None else f"{only} AND session <= ?3"
+        columns = _TABLES[table]
+        self._database.execute(
+            f"INSERT OR IGNORE INTO {table} SELECT ?1, {columns} FROM {table}"
+            f" WHERE segment IN ({_list(old)}) AND session > ?2 {until} ORDER BY 2, 3, 4",
+            (new, after) if end is None else (new, after, end),
+        )
+        return end
+
+    def _end_of_slice(self, table: str, segments: list[int], after: str) -> str | None:
+        """Return the session name about `MERGE_ROWS` rows after `after`, or None if fewer rows remain."""
+        ends = [
+            row[0]
+            for segment in segments
+            for row in self._database.execute(
+                f"SELECT session FROM {table} WHERE segment = ? AND session > ? ORDER BY session LIMIT 1 OFFSET ?",
+                (segment, after, MERGE_ROWS // len(segments)),
+            )
+        ]
+        return min(ends, default=None)
+
+    def _register(self, segment: Segment, instead_of: list[Segment]) -> None:
+        with _transaction(self._database):
+            if instead_of:
+                self._database.execute(f"DELETE FROM segments WHERE id IN ({_list(one.id for one in instead_of)})")
+            self._database.execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", segment.row)
+        self._take_out(instead_of)
+        self._garbage.discard(segment.id)
+        self._catalogue.use([*self._catalogue.segments, segment])
+
+    def _take_out(self, gone: list[Segment]) -> None:
+        self._garbage.update(segment.id for segment in gone)
+        self._catalogue.use([segment for segment in self._catalogue.segments if segment not in gone])
+
+
+class _transaction:
+    """`BEGIN` … `COMMIT`, or `ROLLBACK` after an exception."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+
+    def __enter__(self) -> None:
+        self._database.execute("BEGIN")
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if kind is None:
+            self._database.execute("COMMIT")
+        elif self._database.in_transaction:
+            self._database.execute("ROLLBACK")
+
+
+def _sorted(names: Iterable[str]) -> Generator[None, None, list[str]]:
+    """Sort the names in small steps. Inserting in sorted order writes each page of the file only once."""
+    all_names, some = iter(names), list[list[str]]()
+    while part := sorted(islice(all_names, SORTED_AT_ONCE)):
+        some.append(part)
+        yield
+    ordered, merged = list[str](), merge(*some)
+    while part := list(islice(merged, SORTED_AT_ONCE)):
+        ordered += part
+        yield
+    return ordered
+
+
+def _list(ids: Iterable[int]) -> str:
+    return ", ".join(map(str, ids))
+
+
+def _part_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
+    entries, whole = entry.entries, entry.part
+    for first in range(0, len(whole), PART_ENTRIES):
+        start, end = first * ENTRY_BYTES, (first + PART_ENTRIES) * ENTRY_BYTES
+        some = bytes(entries[start:end])
+        last_seq = seq_at(entries, end) - 1 if end < len(entries) else entry.last_seq
+        head = whole.place(first)
+        key = session, head.first_seq, head.at, last_seq
+        yield (segment, *key, some, part_crc(*key, some))
+
+
+def _sender_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
+    whole = entry.part
+    for sender_id, own in entry.senders.items():
+        if len(whole) <= PART_ENTRIES:  # Fast path for most sessions; it takes a third of the time.
+            groups = [(0, own)]
+        else:
+            groups = [(number, array("I", group)) for number, group in groupby(own, lambda k: k // PART_ENTRIES)]
+        for number, numbers in groups:
+            first, head = whole.place(numbers[0]), whole.place(number * PART_ENTRIES)
+            last_n = first.last_n if len(numbers) == 1 else whole.place(numbers[-1]).last_n
+            row = sender_id, first.first_n, last_n, head.first_seq, head.at
+            yield (segment, session, *row, crc_of(session, *row))
+
+
+def _key_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
+    for key, (seq, stored_at_us, digest, _) in sorted((entry.keys or {}).items()):
+        yield (segment, session, key, seq, stored_at_us, digest, crc_of(session, key, seq, stored_at_us, digest))
+
+
+def crc_of(*says: Any) -> int:
+    """Return the CRC of a row with these values."""
+    return crc32(repr(says).encode())
+
+
+def part_crc(session: str, first_seq: int, at: int, last_seq: int, entries: bytes) -> int:
+    """Return the CRC of a row of the table `parts`."""
+    return crc32(entries, crc_of(session, first_seq, at, last_seq))
+
+
+def remove(path: Path) -> None:
+    """Delete the database file and SQLite's auxiliary files."""
+    for file in _files_of(path):
+        file.unlink(missing_ok=True)
+
+
+def _files_of(path: Path) -> list[Path]:
+    return [path, *(path.with_name(path.name + suffix) for suffix in ("-wal", "-shm", "-journal"))]

@@ -1,0 +1,238 @@
+"""Manages the indexes of all partitions of one store and the on-disk index that they share (``disk_index``).
+
+Only `status` is thread-safe. Rules:
+
+1. The in-memory indexes use about `index_recent_bytes_max` in total, and as much again during a flush. At that limit, the
+   largest is flushed, and indexing pauses until memory is available.
+2. A partition's on-disk index is used if its last frame matches the journal's frame at that index. Frames form a chain, so all
+   earlier frames then match too.
+3. A damaged on-disk index is deleted and rebuilt from the journal. If the disk is full, the file is left unchanged, new entries
+   stay in memory, and the flush is retried. If no file can be created, the SQLite database is kept in memory.
+4. Work is done in slices: each call returns soon after its deadline.
+5. A partition's compactor counts are used if they end at a frame that the journal holds and reach at least as far as the
+   on-disk index. The indexes report later trims again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sqlite3
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+import msgpack
+
+from trilogue.actors.index.disk_index import FILE, Catalogue, CatalogueDamaged, Job, Segments, remove
+from trilogue.actors.index.partition import PartitionIndex, ReadFrame
+from trilogue.actors.protocol.limits import Limits
+
+logger = logging.getLogger(__name__)
+
+CrcAt = Callable[[int, int], int | None]
+"""(partition, index) -> the CRC of that frame in the journal, or None if the frame is missing."""
+
+TRY_AGAIN_S = 10.0
+WRITE_LITTLE_S = 60.0
+"""The interval at which an idle store flushes new entries, however few they are."""
+
+
+class IndexKeeper:
+    """The indexes of one store. `directory` is None for tests that need no file."""
+
+    def __init__(
+        self, directory: Path | None, mark: str, crc_at: CrcAt, limits: Limits, clock: Callable[[], float] | None = None
+    ) -> None:
+        self._path = directory / FILE if directory is not None else None
+        self._mark = mark
+        self._crc_at = crc_at
+        self._limits = limits
+        self._clock = clock or monotonic
+        self.indexes: dict[int, PartitionIndex] = {}
+        self.rebuilds = 0
+        self.trouble = ""  # The reason why the on-disk index cannot be written.
+        self.begin_with(self._opened())
+
+    def _opened(self) -> Catalogue:
+        try:
+            return Catalogue.open(self._path, self._mark)
+        except (sqlite3.Error, OSError) as error:
+            self.trouble = f"no {FILE}: {error}"
+            logger.warning("the index is kept only in memory until the store restarts: %s", error)
+            return Catalogue.open(None, self._mark)
+
+    def begin_with(self, catalogue: Catalogue) -> None:
+        """Switch to this on-disk index and discard all in-memory state."""
+        self.catalogue = catalogue
+        self._segments = Segments(catalogue, self._limits)
+        self._writing: PartitionIndex | None = None
+        self._flush: Job | None = None
+        self._tidying: Job | None = None
+        self._tried_at = -TRY_AGAIN_S
+        self._wrote_at = -WRITE_LITTLE_S
+        self.indexes.clear()
+
+    def close(self) -> None:
+        """Close the on-disk index."""
+        self.catalogue.close()
+
+    def of(self, partition: int) -> PartitionIndex:
+        """Return the partition's index. The first call validates the on-disk index against the journal (rule 2)."""
+        index = self.indexes.get(partition)
+        if index is None:
+            newest = self.catalogue.newest(partition)
+            if newest is not None and self._crc_at(partition, newest.upto) != newest.frame_crc:
+                logger.warning("the index of partition %d does not match the journal: it is rebuilt", partition)
+                self._segments.forget(partition)
+                self._tidying = None
+            index = self.indexes[partition] = PartitionIndex(partition, self.catalogue)
+        return index
+
+    def known(self, partition: int) -> PartitionIndex | None:
+        """Return the partition's index even if the journal has holes, or None if the index cannot be trusted."""
+        newest = self.catalogue.newest(partition)
+        if partition not in self.indexes and (newest is None or self._crc_at(partition, newest.upto) != newest.frame_crc):
+            return None
+        return self.of(partition)
+
+    def discard(self, reason: object) -> None:
+        """Discard all indexes, so that they are rebuilt from the journal (rule 3)."""
+        logger.error("the index is rebuilt from the journal: %s", reason)
+        self.rebuilds += 1
+        self.catalogue.close()
+        if self._path is not None:
+            with contextlib.suppress(OSError):
+                remove(self._path)
+        self.begin_with(self._opened())
+
+    # ------------------------------------------------------------------ indexing and flushing
+
+    def advance(self, partition: int, upto: int, read_frame: ReadFrame, deadline: float) -> bool:
+        """Index committed frames up to `upto` until the deadline. Return True if `upto` was reached."""
+        index = self.of(partition)
+        while index.upto < upto:
+            if self._clock() >= deadline:
+                return False
+            if self._is_full():
+                self._write_a_little(deadline)
+                continue
+            self._take_until_full(index, upto, read_frame, deadline)
+        return True
+
+    def _take_until_full(self, index: PartitionIndex, upto: int, read_frame: ReadFrame, deadline: float) -> None:
+        """Index at least one frame, and more while time and memory allow."""
+        recent, clock = index.recent, self._clock
+        full_bytes = self._limits.index_recent_bytes_max - self._recent_bytes() + recent.size_bytes
+        while True:
+            index.catch_up(recent.upto + 1, read_frame)
+            if recent.upto >= upto or recent.size_bytes >= full_bytes or clock() >= deadline:
+                return
+
+    def tidy(self, deadline: float, *, rest: bool) -> bool:
+        """Flush and merge until the deadline; return True if work remains. `rest` (idle store) flushes nearly everything."""
+        while self._clock() < deadline:
+            if self._flush is not None or self._is_full() or (rest and self._is_worth_writing()):
+                if not self._write_a_little(deadline):
+                    return False
+            elif not self._merge_a_little():
+                return False
+        return True
+
+    def _recent_bytes(self) -> int:
+        return sum(index.recent.size_bytes for index in list(self.indexes.values()))
+
+    def _is_full(self) -> bool:
+        """Return True if a flush must precede further indexing. Always False while the disk is full."""
+        return self._recent_bytes() >= self._limits.index_recent_bytes_max and self._may_write()
+
+    def _is_worth_writing(self) -> bool:
+        """Return True if an idle store should flush now. Small flushes matter: they preserve a lost frame's numbering."""
+        size = self._recent_bytes()
+        is_due = size > 0 and self._clock() >= self._wrote_at + WRITE_LITTLE_S
+        return (is_due or size >= self._limits.index_resting_bytes_max) and self._may_write()
+
+    def _may_write(self) -> bool:
+        return self._flush is not None or self._clock() >= self._tried_at + TRY_AGAIN_S
+
+    def _write_a_little(self, deadline: float) -> bool:
+        """Continue the current flush, or start flushing the largest partition. Return False if the disk is full."""
+        try:
+            if self._flush is None:
+                index = self._writing or max(self.indexes.values(), key=lambda one: one.recent.size_bytes)
+                recent = index.leaving or index.leave()
+                self._writing, self._flush = index, self._segments.flush(index.partition, recent)
+            while self._clock() < deadline:
+                if next(self._flush, self) is self:
+                    assert self._writing is not None
+                    self._writing.left()
+                    self._writing = self._flush = None
+                    self._wrote_at = self._clock()
+                    self.trouble = self.trouble if self.catalogue.path is None else ""
+                    break
+        except sqlite3.OperationalError as error:
+            self._not_written(error)
+            return False
+        return True
+
+    def _merge_a_little(self) -> bool:
+        """Do one step of merging or deleting old rows. Return False if there is nothing to do."""
+        try:
+            if self._tidying is None:
+                self._tidying = self._segments.sweep() or self._segments.merge() or self._segments.shrink()
+            if self._tidying is None or not self._may_write():
+                return False
+            if next(self._tidying, self) is self:
+                self._tidying = None
+        except sqlite3.OperationalError as error:
+            self._tidying = None
+            self._not_written(error)
+            return False
+        return True
+
+    def _not_written(self, error: sqlite3.OperationalError) -> None:
+        if not self.trouble:
+            logger.warning("the index cannot be written: %s; will retry", error)
+        self.trouble, self._flush, self._tried_at = str(error), None, self._clock()
+
+    # ------------------------------------------------------------------ the compactor's counts
+
+    def note_counted(self, counted: Mapping[int, tuple[int, int]], gone_bytes: Mapping[int, int]) -> None:
+        """Save the compactor's counts, unless the disk is full. `counted` maps each partition to the (frame index, low
+        watermark) up to which trims were counted. `gone_bytes` maps each journal segment to its reclaimable bytes."""
+        rows = [(partition, upto, self._crc_at(partition, upto) or 0, floor) for partition, (upto, floor) in counted.items()]
+        says: bytes = msgpack.packb([rows, list(gone_bytes.items())])
+        with contextlib.suppress(sqlite3.OperationalError):
+            self._segments.note_counted(says)
+
+    def counted(self) -> tuple[dict[int, tuple[int, int]], dict[int, int]]:
+        """Return the counts saved by `note_counted` that are still valid (rule 5)."""
+        try:
+            says = self.catalogue.counted()
+        except (CatalogueDamaged, sqlite3.Error) as damage:
+            self.discard(damage)
+            says = None
+        rows, gone_bytes = msgpack.unpackb(says) if says is not None else ([], [])
+        counted = {}
+        for partition, upto, crc, floor in rows:
+            newest = self.catalogue.newest(partition)
+            if crc == self._crc_at(partition, upto) and (newest is None or newest.upto <= upto):
+                counted[partition] = upto, floor
+        return counted, dict(gone_bytes)
+
+    # ------------------------------------------------------------------ status
+
+    def status(self) -> dict[str, Any]:
+        """Return the state of the indexes for status output. Thread-safe."""
+        return {
+            "indexed_upto": {partition: index.upto for partition, index in sorted(self.indexes.copy().items())},
+            "memory_bytes": sum(index.size_bytes for index in self.indexes.copy().values()),
+            "catalogue_bytes": self.catalogue.size_bytes,
+            "segments": len(self.catalogue.segments),
+            "rebuilds": self.rebuilds,
+            "trouble": self.trouble,
+        }
+
+
+__all__ = ["CatalogueDamaged", "CrcAt", "IndexKeeper"]

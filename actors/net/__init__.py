@@ -1,0 +1,1 @@
+"""Authenticated connections between processes: framing, handshake, TLS and tokens."""

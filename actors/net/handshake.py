@@ -1,0 +1,179 @@
+"""The handshake that opens every connection: each side proves that it knows the token, and both agree on a version.
+
+Rules:
+
+1. The token is never transmitted. A proof is an HMAC over both nonces and the role of the proving side.
+2. The acceptor sends its proof last, so a connector without the token learns nothing.
+3. Any unexpected message closes the connection.
+4. Each side sends its newest supported version, and both use the lower one. A side that no longer supports that version closes
+   the connection and reports which side to upgrade. These messages are the same in all versions.
+5. A token with rights also sends its grant (``tokens``; since version 4). The acceptor parses it only if the proof is valid.
+6. If the token later expires or is retired, the acceptor resends its challenge (since version 4). The response must prove a
+   valid token with the same rights, and gets no verdict.
+
+    acceptor    [b"TRLG", newest, nonce]                  challenge
+    connector   [b"TRLG", newest, nonce, proof, grant?]   response
+    acceptor    [0, proof, info]  or  [1, text]           verdict
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from collections.abc import Callable, Sequence
+from itertools import product
+from typing import Any, Final
+
+from trilogue.actors.net.tls import HOW
+from trilogue.actors.net.tokens import Trust, rights_in, secret_of, split_token
+from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable, VersionMismatch
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.runtime.clocks import wall_us
+
+VERSION: Final = 6
+"""The newest wire protocol version (``protocol.format.wire_messages``) that this release supports."""
+OLDEST: Final = 4
+"""The oldest wire protocol version that this release supports."""
+NONCE_BYTES: Final = 32
+TLS_ONLY: Final = "this port speaks only TLS"
+WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
+TOO_OLD: Final = "is too old for the one that it talks to"
+"""These words mark a verdict as a version mismatch. They must not change, and a verdict cannot get a third item for a code:
+released connectors accept only `[1, text]`."""
+_CLIENT_IS_OLDER: Final = " (the client is the older side)"
+_SERVER_IS_OLDER: Final = " (the server is the older side)"
+Send = Callable[[list[Any]], None]
+
+
+class Handshake:
+    """One side of a handshake. The acceptor passes `info`, which the connector receives as `peer_info`.
+
+    Afterwards, `version` is the negotiated version, and the acceptor knows the connector's `rights` (None if unrestricted). A
+    connector authenticates with `token`, which defaults to its newest token.
+    """
+
+    def __init__(
+        self, trust: Trust | str, info: dict[str, Any] | None, oldest: int = OLDEST, newest: int = VERSION, token: str = ""
+    ) -> None:
+        self.peer_info: dict[str, Any] = {}
+        self.version = newest
+        self.rights: Rights | None = None
+        self.accepting = info is not None
+        self._oldest = oldest
+        self._trust, self._info = Trust.of(trust), info
+        self._token = token  # on the acceptor: the system token from which the peer's token derives
+        self._nonce = secrets.token_bytes(NONCE_BYTES)
+        self._peer_nonce = b""
+
+    def challenge(self) -> list[Any]:
+        """Return the acceptor's first message."""
+        return [b"TRLG", self.version, self._nonce]
+
+    def take(self, message: list[Any], send: Send, peer: str, why_not: Callable[[], str] = str) -> bool:
+        """Handle the next message from `peer` and send the response. Return True once the peer is authenticated.
+
+        Before its verdict, an acceptor calls `why_not`, which may return a reason to reject an authenticated peer. Raises
+        `ProtocolError`, `NotAuthorized`, `VersionMismatch` (on the connector), or `Unavailable` if a side rejects the
+        connection.
+        """
+        match message:
+            case [Say.GOODBYE, text] if text == TLS_ONLY:
+                raise NotAuthorized(f"{peer} speaks only TLS: name the directory with its authority's ca.crt ({HOW})")
+            case [Say.GOODBYE, str(text)]:
+                raise Unavailable(f"{peer} does not take this connection: {text}")
+        if self.accepting:
+            self._on_answer(message, send, peer, why_not)
+            return True
+        if self._peer_nonce:
+            self._on_verdict(message)
+            return True
+        self._on_challenge(message, send, peer)
+        return False
+
+    def has_ended(self, tokens: Sequence[str]) -> bool:
+        """Return whether the peer's token has expired or derives from none of `tokens`. For the acceptor only."""
+        return self._token not in tokens or _has_expired(self.rights)
+
+    def take_again(self, message: list[Any], send: Send, peer: str) -> None:
+        """Handle a reauthentication message (rule 6). Raises `NotAuthorized` or `ProtocolError`."""
+        if not self.accepting:
+            self._token = ""
+            self._on_challenge(message, send, peer)
+            return
+        token, rights, _ = self._proved(message)
+        if rights != self.rights:
+            raise NotAuthorized("the new token has other rights: connect again")
+        self._token, self.rights = token, rights
+
+    def _on_challenge(self, message: list[Any], send: Send, peer: str) -> None:
+        """Respond to the acceptor's challenge with a proof of the token."""
+        match message:
+            case [b"TRLG", int(newest), bytes(nonce)] if len(nonce) == NONCE_BYTES and self._peer_nonce in (b"", nonce):
+                self._token = self._token or next(iter(self._trust.tokens()), "")
+                grant, secret = split_token(self._token)
+                if newest < self._oldest:
+                    raise VersionMismatch(self._too_old(peer, newest))
+                self._peer_nonce = nonce
+                proof = _proof(secret, b"connector", nonce, self._nonce)
+                send([b"TRLG", self.version, self._nonce, proof, *filter(None, [grant])])
+                self.version = min(newest, self.version)
+            case _:
+                raise ProtocolError("the peer's first frame is not a trilogue challenge")
+
+    def _on_answer(self, message: list[Any], send: Send, peer: str, why_not: Callable[[], str]) -> None:
+        """Verify the connector's proof and send the acceptor's own."""
+        try:
+            self._token, self.rights, own_proof = self._proved(message)
+            if message[1] < self._oldest:
+                raise VersionMismatch(self._too_old(peer, message[1]))
+        except NotAuthorized as error:
+            send([1, str(error)])
+            raise ProtocolError("a connection with a wrong token" if str(error) == WRONG_TOKEN else str(error)) from None
+        if reason := why_not():
+            raise ProtocolError(reason)
+        self.version = min(message[1], self.version)
+        send([0, own_proof, self._info])
+
+    def _proved(self, answer: list[Any]) -> tuple[str, Rights | None, bytes]:
+        """Verify a response, and return the matching system token, the peer's rights and the acceptor's proof."""
+        match answer if len(answer) != 4 else [*answer, ""]:
+            case [b"TRLG", int(), bytes(nonce), bytes(proof), str(grant)] if len(nonce) == NONCE_BYTES:
+                # Earlier releases treat a file's byte order mark as part of the token, and derive tokens with rights from that.
+                for token, mark in product(self._trust.tokens(), ("", "\ufeff")):
+                    secret = secret_of(mark + token, grant)
+                    if hmac.compare_digest(proof, _proof(secret, b"connector", self._nonce, nonce)):
+                        if (rights := rights_in(grant)) is not None and _has_expired(rights):
+                            raise NotAuthorized(f"the token of {rights.name} has expired: ask for a new one")
+                        return token, rights, _proof(secret, b"acceptor", self._nonce, nonce)
+                raise NotAuthorized(WRONG_TOKEN)
+        raise ProtocolError("the response to the challenge has an unknown shape")
+
+    def _on_verdict(self, message: list[Any]) -> None:
+        match message:
+            case [0, bytes(proof), dict(info)]:
+                _, secret = split_token(self._token)
+                if not hmac.compare_digest(proof, _proof(secret, b"acceptor", self._peer_nonce, self._nonce)):
+                    raise ProtocolError("the acceptor does not know the token: it is another system")
+                self.peer_info = info
+            case [1, str(text)] if TOO_OLD in text:
+                raise VersionMismatch(text if text.endswith(_CLIENT_IS_OLDER) else text + _CLIENT_IS_OLDER)
+            case [1, str(text)]:
+                raise NotAuthorized(text)
+            case _:
+                raise ProtocolError("the verdict has an unknown shape")
+
+    def _too_old(self, peer: str, newest: int) -> str:
+        """Return a message asking the user to upgrade `peer`. It names the role too, because both sides may share a host."""
+        host = peer.rpartition(":")[0] or peer
+        need = f"it speaks version {newest}, and {self._oldest} is needed"
+        side = _CLIENT_IS_OLDER if self.accepting else _SERVER_IS_OLDER
+        return f"the trilogue on {host} {TOO_OLD} ({need}): upgrade it there{side}"
+
+
+def _proof(secret: str, role: bytes, acceptor_nonce: bytes, connector_nonce: bytes) -> bytes:
+    return hmac.digest(secret.encode(), b"trilogue 1 " + role + acceptor_nonce + connector_nonce, "sha256")
+
+
+def _has_expired(rights: Rights | None) -> bool:
+    return rights is not None and 0 < rights.expires_s <= wall_us() // 1_000_000

@@ -1,0 +1,95 @@
+"""Request strategies: retry until a deadline, hedge across several stores, or gather responses with a timeout."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from itertools import count, islice
+from typing import Any, TypeVar
+
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.timing.backoff import reconnect_after_s
+
+Answer = TypeVar("Answer")
+Ask = Callable[[], Coroutine[Any, Any, Answer]]
+"""A request to one store. Raises `Unavailable` or `Refused` on failure."""
+
+
+def _wait_s(attempt: int) -> float:
+    return reconnect_after_s(attempt, random.random())
+
+
+async def ask_until(
+    deadline: float,
+    once: Callable[[], Awaitable[Answer]],
+    failed: Callable[[Unavailable], object] = lambda _: None,
+    wait_s: Callable[[int], float] = _wait_s,
+) -> Answer:
+    """Call `once` and return its result, retrying with increasing delays while it raises `Unavailable`.
+
+    `failed` is called with each error. `wait_s` maps the attempt number (from 1) to the delay. After `deadline` (event loop
+    time), the error is raised.
+    """
+    loop = asyncio.get_running_loop()
+    for attempt in count(1):
+        try:
+            return await once()
+        except Unavailable as error:
+            if loop.time() >= deadline:
+                raise
+            failed(error)
+        await asyncio.sleep(wait_s(attempt))
+    raise AssertionError
+
+
+async def first_answer(asks: Iterable[Ask[Answer]], patience_s: float, *, at_once: int = 1, at_once_max: int = 64) -> Answer:
+    """Return the first successful response. Several requests may be executed, so they must be read-only.
+
+    Starts `at_once` requests, then another after each failure and after each `patience_s` without a response (hedged requests:
+    Dean & Barroso, The Tail at Scale, CACM 2013). Raises the last error if all fail.
+    """
+    # `asyncio.staggered` is similar, but it is undocumented and swallows exceptions that indicate bugs.
+    coming = iter(asks)
+    asked: set[asyncio.Task[Answer]] = set()
+    problem: Exception = Unavailable("no store is connected that could serve the request")
+    try:
+        while True:
+            more = [asyncio.ensure_future(ask()) for ask in islice(coming, min(at_once, at_once_max - len(asked)))]
+            asked.update(more)
+            if not asked:
+                raise problem
+            timeout_s = patience_s if more else None
+            done, asked = await asyncio.wait(asked, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            errors = {task: task.exception() for task in done}
+            for task, error in errors.items():
+                if error is None:
+                    return task.result()
+                if not isinstance(error, (Unavailable, Refused)):
+                    raise error
+                problem = error
+            at_once = max(len(done), 1)
+    finally:
+        for task in asked:
+            task.cancel()
+
+
+async def answers_within(asks: Iterable[Ask[Answer]], patience_s: float, enough: int | None = None) -> list[Answer]:
+    """Send all requests concurrently and return the responses received within `patience_s`, or the first `enough` of them."""
+    asked = [asyncio.ensure_future(ask()) for ask in asks]
+    answers: list[Answer] = []
+    try:
+        for answer in asyncio.as_completed(asked, timeout=patience_s):
+            with contextlib.suppress(Unavailable, Refused):
+                answers.append(await answer)
+            if len(answers) == enough:
+                break
+    except TimeoutError:
+        pass
+    finally:
+        for task in asked:
+            task.cancel()
+        await asyncio.gather(*asked, return_exceptions=True)
+    return answers

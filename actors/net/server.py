@@ -1,0 +1,221 @@
+"""Listens on an address and admits only authenticated peers. Rules:
+
+1. Unauthenticated connections (`_strangers`) never displace others: above their limit, the oldest one from the host with the
+   most is closed. TLS handshakes are expensive, so a host whose handshakes fail repeatedly is *suspect*: its new handshakes
+   start one every `suspect_gap_ms`, in a thread. If authenticated peers share its address, a connection waits behind at most
+   `suspects_max` others.
+2. Every message from a principal is authorized here, on every port (``protocol.rights``), and is read only as fast as its rate
+   limits allow. A quarter of all connections is reserved for the system token.
+3. When a peer's token expires or is retired, the peer must prove another one with the same rights or be disconnected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Principal, join_address, split_address
+from trilogue.actors.net.tokens import Trust
+from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError
+from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.rights import Budget, requests_in
+from trilogue.actors.runtime.counters import Counts
+from trilogue.actors.runtime.event_log import read_own_logs
+from trilogue.actors.runtime.process import spawn, until_beat_s
+from trilogue.actors.runtime.tasks import Timer
+
+logger = logging.getLogger(__name__)
+
+
+class Server:
+    """Accepts connections on one address. The callbacks see only authenticated peers and authorized messages."""
+
+    def __init__(
+        self,
+        trust: Trust | str,
+        info: dict[str, Any],
+        on_message: OnMessage,
+        on_opened: Callable[[Connection], None],
+        on_closed: OnClosed,
+        limits: Limits,
+    ) -> None:
+        self.address = ""
+        self.connections: set[Connection] = set()
+        self.counts = Counts()
+        self._strangers: dict[str, dict[Connection, None]] = {}  # unauthenticated connections by host, oldest first
+        self._stranger_count = 0
+        self._failed_upto_s: dict[str, float] = {}  # end of each host's penalty; a failure adds `failure_ms`
+        self._suspects: dict[Connection, None] = {}  # connections from suspect hosts that await their handshake
+        self._aside = ThreadPoolExecutor(1, thread_name_prefix="trilogue-handshakes")
+        self._greeting = Timer(self._greet_suspect)
+        self._principals: dict[str, Principal] = {}
+        self._trust, self._info, self._limits = Trust.of(trust), info, limits
+        self._on_message, self._on_opened, self._on_closed = on_message, on_opened, on_closed
+        self._server: asyncio.Server | None = None
+        self._timer = Timer(self._look_at_tokens)
+
+    async def listen(self, address: str) -> None:
+        """Bind to "host:port" (port 0 selects a free port). Raises `OSError` if the port is in use."""
+
+        def connection() -> Connection:
+            return Connection(self._trust, self._on_message, self._closed, self._limits, self._info, self)
+
+        host, port = split_address(address)
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_server(connection, host, port, backlog=self._limits.strangers_max)
+        self.address = join_address(host, self._server.sockets[0].getsockname()[1])
+
+    async def close(self) -> None:
+        """Stop listening and close every connection."""
+        self._timer.stop()
+        self._greeting.stop()
+        if self._server is not None:
+            self._server.close()
+        for connection in [*self.connections, *(one for some in self._strangers.values() for one in some)]:
+            connection.close("this actor is shutting down")
+
+    def status(self) -> dict[str, Any]:
+        """Return the server's fields of the actor's status."""
+        tls = "mutual" if self._trust.tls and self._trust.mutual else "on" if self._trust.tls else "off"
+        guard = {"tls": tls, "tokens": len(self._trust.tokens()), "strangers": self._stranger_count}
+        return {"address": self.address, "connections": len(self.connections), **guard, "counts": self.counts.status()}
+
+    # ------------------------------------------------------------------ called by its connections (`wire.Door`)
+
+    def came(self, connection: Connection) -> None:
+        """Register a new unauthenticated connection, and start or queue its handshake (rule 1)."""
+        limits = self._limits
+        self._strangers.setdefault(connection.machine, {})[connection] = None
+        self._stranger_count += 1
+        failed_s = self._failed_upto_s.get(connection.machine, 0.0) - asyncio.get_running_loop().time()
+        if not self._trust.tls or failed_s <= limits.suspect_ms / 1000:
+            connection.greet()
+        elif len(self._suspects) >= limits.suspects_max and any(one.machine == connection.machine for one in self.connections):
+            connection.greet(self._aside)
+        else:
+            self._suspects[connection] = None
+            self._greeting.after(limits.suspect_gap_ms / 1000)
+        if self._stranger_count > limits.strangers_max:
+            most = max(self._strangers.values(), key=len)
+            next(iter(most)).close("too many connections have not proved a token")
+
+    def why_not(self, connection: Connection) -> str:
+        """Return the connection limit that this authenticated peer would exceed, as a message, or "" if there is none."""
+        rights, most = connection.rights, self._limits.connections_max
+        if rights is not None:
+            most -= most // 4
+            principal = self._principals.get(rights.name)
+            if principal is not None and len(principal.connections) >= rights.connections_max:
+                return f"{rights.name} has its {rights.connections_max} connections here: close some, or share one client"
+        return f"over {most} connections here" if len(self.connections) >= most else ""
+
+    def let_in(self, connection: Connection) -> OnMessage:
+        """Admit an authenticated connection and return its message handler."""
+        self._forget_stranger(connection)
+        self.connections.add(connection)
+        if (rights := connection.rights) is not None:
+            new = Principal(Budget(self._limits), set(), asyncio.Semaphore(self._limits.principal_turns_max))
+            connection.principal = self._principals.setdefault(rights.name, new)
+            connection.principal.connections.add(connection)
+            connection.answers_max = self._limits.principal_answers_max
+        if rights is not None or self._trust.token_file:
+            self._timer.after(self._limits.tokens_look_ms / 1000)
+        self._on_opened(connection)
+        return self._on_message if rights is None else self._check
+
+    def _closed(self, connection: Connection, reason: str) -> None:
+        if connection in self.connections:
+            self.connections.discard(connection)
+            if connection.principal is not None:
+                connection.principal.connections.discard(connection)
+            self._on_closed(connection, reason)
+        elif connection in self._strangers.get(connection.machine, ()):
+            self._forget_stranger(connection)
+            self._suspects.pop(connection, None)
+            self._count_failure(connection.machine)
+
+    def _count_failure(self, machine: str) -> None:
+        limits, failed, now_s = self._limits, self._failed_upto_s, asyncio.get_running_loop().time()
+        upto_s = max(failed.pop(machine, 0.0), now_s) + limits.failure_ms / 1000
+        failed[machine] = min(upto_s, now_s + 2 * limits.suspect_ms / 1000)
+        if len(failed) > limits.strangers_max:
+            del failed[next(iter(failed))]
+        self.counts.turned_away += 1
+
+    def _greet_suspect(self) -> None:
+        if self._suspects:
+            del self._suspects[connection := next(iter(self._suspects))]
+            self._greeting.after(self._limits.suspect_gap_ms / 1000)
+            connection.greet(self._aside)
+
+    def _forget_stranger(self, connection: Connection) -> None:
+        del self._strangers[connection.machine][connection]
+        self._stranger_count -= 1
+        if not self._strangers[connection.machine]:
+            del self._strangers[connection.machine]
+
+    # ------------------------------------------------------------------ rights and tokens
+
+    def _check(self, connection: Connection, message: list[Any]) -> None:
+        rights, principal, requests = connection.rights, connection.principal, requests_in(message)
+        assert rights is not None
+        assert principal is not None
+        if requests > self._limits.heads_sessions_max:
+            raise ProtocolError(f"the message has {requests} items, and {self._limits.heads_sessions_max} at most are allowed")
+        principal.budget.spend(rights, asyncio.get_running_loop().time(), requests=requests)
+        if not (refusal := rights.refusal(message)):
+            self._on_message(connection, message)
+        elif len(message) > 1 and type(message[1]) is int:
+            logger.warning("%s is refused: %s", connection.peer, refusal)
+            connection.refuse(message[1], Code.FORBIDDEN, refusal)
+        else:
+            raise ProtocolError(refusal)
+
+    def _look_at_tokens(self) -> None:
+        tokens, now_s = self._trust.tokens(), asyncio.get_running_loop().time()
+        for connection in [*self.connections]:
+            connection.check_token(tokens)
+        self._principals = {name: one for name, one in self._principals.items() if one.connections or one.budget.owed_s(now_s)}
+        if self.connections:
+            self._timer.after(until_beat_s(self._limits.tokens_look_ms / 1000))
+
+
+async def listen_preferring(server: Server, address: str) -> None:
+    """Listen on `address`, or on any free port of the same host if its port is in use."""
+    try:
+        await server.listen(address)
+    except OSError:
+        await server.listen(address.rpartition(":")[0] + ":0")
+    logger.info("listening on %s", server.address)
+
+
+def answer_later(connection: Connection, request: int, work: Callable[[], Any]) -> None:
+    """Run `work` in the background and respond with its result, or with a refusal if it raises a `TrilogueError`."""
+
+    async def answer() -> None:
+        try:
+            async with connection.turn():
+                connection.reply(request, await work())
+        except UsageError as error:
+            connection.refuse(request, Code.INVALID_RANGE, str(error))
+        except Corrupt as error:
+            connection.refuse(request, Code.CORRUPT, str(error))
+        except TrilogueError as error:
+            connection.refuse(request, Code.UNAVAILABLE, str(error))
+        connection.owes(-1)
+
+    connection.owes(1)
+    spawn(answer(), "answer")
+
+
+def answer_logs(connection: Connection, request: int, arguments: list[Any]) -> None:
+    """Handle a LOGS request, which every actor supports."""
+    match arguments:
+        case [str(after), int(level), int(last)] if last > 0:
+            answer_later(connection, request, lambda: asyncio.to_thread(read_own_logs, after, level, last))
+        case _:
+            raise ProtocolError("a request for logs has an unknown shape")

@@ -1,0 +1,1 @@
+"""Decides which committed messages go to which subscribers and workers."""

@@ -1,0 +1,188 @@
+"""*Compacted* frames: frames without the bodies of trimmed and erased messages.
+
+1. A compacted frame contains the original frame's header byte for byte, so the CRC chain that stores compare does not change.
+   It has its own CRCs for the remaining content.
+2. Live records are kept byte for byte and in order. A trimmed run keeps its numbers (`Gone`), so ordering, deduplication and
+   responses to retries are still derived from the log. Only its bodies become unreadable.
+3. Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
+4. Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
+5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from an index (`lost_frame`).
+
+A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Like the journal's own records (``journal.records``),
+it states its own location. Its payload is the original 64-byte header followed by the records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, Final
+
+import msgpack
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, Header, decode_frame, decode_header, encode_frame
+from trilogue.actors.protocol.format.idempotency_keys import digest_of
+from trilogue.actors.protocol.messages import EDIT, GONE, KEYED, RUN, keys_of, pack_records, unpack_record
+
+FLAG_COMPACTED: Final = 32
+NO_SENDER: Final = -1
+_FLAGS_AT: Final = 6
+_ANY_BYTES: Final = 1 << 33
+
+
+def is_compacted(frame: bytes | memoryview) -> bool:
+    """Return whether an intact frame is compacted."""
+    return frame[_FLAGS_AT] == FLAG_COMPACTED
+
+
+def records_at(frame: bytes | memoryview) -> int:
+    """Return the byte offset of a frame's records, compacted or not. The original header ends at this offset."""
+    return 2 * HEADER_BYTES if frame[_FLAGS_AT] == FLAG_COMPACTED else HEADER_BYTES
+
+
+def header_of(frame: bytes | memoryview, frame_bytes_max: int) -> Header:
+    """Return a frame's original header, after the checks of `decode_frame`. Raises `ProtocolError`."""
+    outer = decode_frame(frame, frame_bytes_max)
+    if outer.flags != FLAG_COMPACTED:
+        return outer
+    return inner_of(outer, memoryview(frame)[HEADER_BYTES:])
+
+
+def inner_of(outer: Header, payload: memoryview) -> Header:
+    """Return the original header from a compacted frame's payload. Raises `ProtocolError` if it does not match `outer`."""
+    inner = decode_header(payload[:HEADER_BYTES], 0, _ANY_BYTES)
+    if inner.flags or (inner.log_id, inner.partition, inner.epoch) != (outer.log_id, outer.partition, outer.epoch):
+        raise ProtocolError("a compacted frame holds another frame's header")
+    return inner
+
+
+def payload_of_records(frame: bytes | memoryview) -> memoryview:
+    """Return a zero-copy view of the packed records of an intact frame, compacted or not."""
+    at = records_at(frame)
+    size = int.from_bytes(frame[44:48], "little") - (at - HEADER_BYTES)
+    return memoryview(frame)[at : at + size]
+
+
+def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
+    """Yield (record as an array, byte offset in the frame, size in bytes) for each record of an intact frame."""
+    payload = payload_of_records(frame)
+    unpacker = msgpack.Unpacker(raw=False, max_buffer_size=max(len(payload), 1), read_size=max(len(payload), 1))
+    unpacker.feed(payload)
+    at = records_at(frame)
+    try:
+        count = unpacker.read_array_header()
+        end = unpacker.tell()
+        for _ in range(count):
+            item, start, end = unpacker.unpack(), end, unpacker.tell()
+            yield item, at + start, end - start
+    except (ValueError, msgpack.exceptions.UnpackException) as error:
+        raise ProtocolError(f"a frame's payload is not records: {error}") from None
+
+
+def last_stored(frame: bytes | memoryview) -> int | None:
+    """Return the `stored_at_us` of an intact frame's last record, or None if the frame has no records."""
+    stored_at_us: int | None = None
+    for item, _, _ in items_of(frame):
+        stored_at_us = unpack_record(item).stored_at_us
+    return stored_at_us
+
+
+def holds_messages(frame: bytes | memoryview) -> bool:
+    """Return whether an intact frame contains message bodies that compaction could remove."""
+    return any(item[0] in (RUN, KEYED, EDIT) for item, _, _ in items_of(frame))
+
+
+def compact_frame(
+    frame: bytes,
+    is_gone: Callable[[list[Any]], bool],
+    keys_from_us: int,
+    erased: Callable[[list[Any]], Collection[int]] = lambda _: (),
+) -> bytes:
+    """Return the frame without trimmed and erased bodies, or the same frame if nothing is gained. Write it with `placed`.
+
+    `is_gone` is called with each run, as an array. `erased` is called with each run and edit, and returns the seqs whose bodies
+    must be removed from it. Idempotency keys stored since `keys_from_us` are kept.
+    """
+    parts: list[bytes | memoryview] = []
+    view, saved, erases = memoryview(frame), 0, False
+    for item, offset, size in items_of(frame):
+        left = item
+        if item[0] in (RUN, KEYED):
+            keys = keys_of(item) if item[5] >= keys_from_us else []
+            if some := [seq - item[4] for seq in erased(item) if type(item[7][seq - item[4]]) is bytes]:
+                left, erases = [*item], True
+                for k in some:
+                    left[7][k] = digest_of(item[7][k]).hex() if keys and keys[k] is not None else ""
+            if is_gone(item):
+                keyed = [[k, key, digest_of(item[7][k])] for k, key in enumerate(keys) if key is not None]
+                left = [GONE, *item[1:6], len(item[7]), keyed]
+        elif item[0] == EDIT and type(item[5]) is bytes and erased(item):
+            left, erases = [*item[:5], ""], True
+        parts.append(view[offset : offset + size] if left is item else pack_records(left))
+        saved += size - len(parts[-1])
+    if not saved and not erases:
+        return frame
+    at = records_at(frame)
+    header = bytes(view[at - HEADER_BYTES : at])
+    compacted = _encode(header, b"".join((header, msgpack.Packer().pack_array_header(len(parts)), *parts)), 0, 0)
+    return compacted if len(compacted) < len(frame) or erases else frame
+
+
+def placed(frame: bytes, segment: int, offset: int) -> bytes:
+    """Re-encode a compacted frame for the given location in a journal."""
+    at = records_at(frame)
+    return _encode(
+        bytes(frame[HEADER_BYTES:at]), bytes(frame[HEADER_BYTES:at]) + bytes(payload_of_records(frame)), segment, offset
+    )
+
+
+def _encode(header: bytes, payload: bytes, segment: int, offset: int) -> bytes:
+    inner = decode_header(header, 0, _ANY_BYTES)
+    data, _ = encode_frame(
+        log_id=inner.log_id, partition=inner.partition, epoch=inner.epoch, index=offset, prev_crc=0, count=segment,
+        committed_upto=0, payload=payload, flags=FLAG_COMPACTED,
+    )  # fmt: skip
+    return data
+
+
+def lost_frame(above: Header, crc: int, prev_crc: int, records: list[list[Any]]) -> bytes:
+    """Build a substitute for the lost frame that precedes the frame `above`. `crc` is the lost frame's header CRC.
+
+    The original header is lost, but a header with the same CRC can be constructed: CRC-32 is linear, so the last field (the CRC
+    of the lost payload) can be chosen to produce it.
+    """
+    header, _ = encode_frame(
+        log_id=above.log_id, partition=above.partition, epoch=above.epoch, index=above.index - 1, prev_crc=prev_crc,
+        count=len(records), committed_upto=0, payload=b"",
+    )  # fmt: skip
+    fields = header[: HEADER_BYTES - 8]
+    wanted = crc ^ 0xFFFFFFFF
+    for _ in range(4):  # Run the CRC backwards over four zero bytes.
+        entry = _BY_TOP_BYTE[wanted >> 24]
+        wanted = (wanted ^ _CRC_TABLE[entry]) << 8 & 0xFFFFFFFF | entry
+    payload_crc = wanted ^ crc32(fields) ^ 0xFFFFFFFF
+    header = fields + payload_crc.to_bytes(4, "little") + crc.to_bytes(4, "little")
+    return _encode(header, header + pack_records(records), 0, 0)
+
+
+def _crc_entry(byte: int) -> int:
+    for _ in range(8):
+        byte = byte >> 1 ^ (0xEDB88320 if byte & 1 else 0)
+    return byte
+
+
+_CRC_TABLE: Final = [_crc_entry(byte) for byte in range(256)]
+_BY_TOP_BYTE: Final = {entry >> 24: byte for byte, entry in enumerate(_CRC_TABLE)}
+
+
+def find_record(frame: bytes, session: str, sender_crc: int, first_n: int, crc_of_id: Callable[[str], int]) -> bytes | None:
+    """Return the packed record of this session and sender that starts at number `first_n`, or None if the frame has none.
+
+    If `sender_crc` is `NO_SENDER`, return the edit with revision `first_n` instead.
+    """
+    for item, offset, size in items_of(frame):
+        is_near = len(item) > 4 and item[1] == session and item[3] == first_n
+        if is_near and sender_crc == (NO_SENDER if item[0] == EDIT else crc_of_id(item[2])):
+            return frame[offset : offset + size]
+    return None

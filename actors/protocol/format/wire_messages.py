@@ -1,0 +1,368 @@
+"""All messages exchanged between processes.
+
+A message is a msgpack array whose first item is a `Say` value. The comments below show the remaining items. A message that
+starts with `id` is a *request*: the sender chooses the id and gets exactly one `REPLY` with that id, whose value is shown after
+the arrow. All other messages are one-way. `Run`, `Skip`, `Alias` and `Gone` are records (``protocol.messages``).
+
+Two adjacent versions of trilogue interoperate. A later version may add messages, or items at the end of a message, but sends
+them only on connections whose `version` is high enough. An unknown message or item is therefore an error and closes the
+connection. Only the maps in WHERE, STATUS, WRITTEN and GATEWAY may gain keys at any time; unknown keys are ignored.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import (
+    ConflictingKey,
+    ConflictingRetry,
+    Corrupt,
+    Forbidden,
+    InvalidRange,
+    InvalidSender,
+    InvalidSession,
+    MessageTooLarge,
+    Overloaded,
+    ProofOfLoss,
+    ProtocolError,
+    SessionClosed,
+    TrilogueError,
+    Unavailable,
+)
+
+
+class Say(IntEnum):
+    """The message type, which is the first item of every message. A number is never reused with a different meaning."""
+
+    # ---------------------------------------------------------------- anyone to anyone
+
+    # [id, 0, value] or [id, code, text]: the response to a request
+    REPLY = 1
+    # [id] -> [role, name]
+    PING = 2
+    # [id] -> {cluster, partitions, addresses, actors, writers}: other actors to query, and each partition's writer. `writers`
+    # is omitted if it is currently unknown. A Supervisor adds {name: address} of all actors, for a store to forward
+    WHERE = 3
+    # [id] -> a map for status output
+    STATUS = 4
+    # [text]: the reason why this connection is being closed
+    GOODBYE = 5
+    # [id, after, level, last] -> [event …]: the latest events since the time `after`, from all actors on the receiver's machine
+    LOGS = 6
+
+    # ---------------------------------------------------------------- a SessionActor to a client
+
+    # [partition, epoch, copies, body_bytes_max]: the partition now accepts submissions in this epoch
+    OPEN = 11
+    # [partition, text, readable]: do not submit yet. `text` gives the reason, and `readable` is true if reads are served
+    WAITING = 12
+    # [epoch, copies, [[session, sender_id, first_n, count, first_seq, duplicate] …], machines]
+    ACKED = 13
+    # [epoch, [[session, sender_id, first_n, count, code, text, expected_n] …]]
+    REFUSED = 14
+    # [[subscription …], [Run …]]: committed runs of one session, in seq order, for all these subscriptions of the connection
+    DELIVER = 15
+    # [subscription, code, text]: the subscription has ended. The code TRIMMED adds [… session, first_available]: the trimmed
+    # session and its first remaining seq
+    ENDED = 16
+    # [subscription, session]: the session has a new revision. Since version 5
+    CHANGED = 17
+
+    # ---------------------------------------------------------------- a client to a SessionActor
+
+    # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: runs. A run with keys has a sixth item, [key or None …]
+    SUBMIT = 21
+    # [[session, sender_id, n] …]: these numbers were abandoned. The log skips them, and each is ACKED with seq 0
+    GIVE_UP = 22
+    # [id, session, after, limit] -> [[Run …], last_seq], or [first_available, last_seq] if the first message was trimmed. Since
+    # version 5, an approximate size limit in bytes may follow
+    HISTORY = 23
+    # [id, session, last] -> [[Run …], last_seq]: the newest `last` messages
+    NEWEST = 24
+    # [id, [session …]] -> [last_seq …]
+    HEADS = 25
+    # [id, subscription, [[session, after or None] …], messages, bytes] -> [after …]: add these sessions to the subscription,
+    # which the first request creates. `messages` and `bytes` are added to its credit
+    SUBSCRIBE = 26
+    # [subscription, messages, bytes]: grant more credit
+    CREDIT = 27
+    # [subscription]
+    UNSUBSCRIBE = 28
+    # [id, session, before] -> first_available: all messages below this seq are trimmed on all stores
+    TRIM = 29
+    # [id, partition] -> [committed, [address …]]: the last committed frame, and the stores that hold the whole log
+    HOLDERS = 30
+
+    # ---------------------------------------------------------------- a worker or gateway to a SessionActor
+
+    # [id, [run …]] -> [epoch, copies, machines, [[code, first_seq or expected_n, duplicate] …]]: like SUBMIT, but without keys
+    # and with a single response for all runs (``conditional_writes``)
+    WRITE = 91
+    # [id, above or None, group, worker, place, places] -> [turn, upto, [packed [Run …] …] or None]: the runs committed after
+    # the frame `above`, if this worker owns the partition (``feeds``)
+    FEED = 92
+    # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
+    DISMISS = 93
+    # [id, Relay] -> Relayed, both as arrays (``mutations``). Since version 5
+    RELAY = 94
+
+    # ---------------------------------------------------------------- a SessionActor to a store: writing
+
+    # [id, partition] -> a StoreView as an array
+    INSPECT = 31
+    # [id, partition] -> [epoch, silent_ms, patience_ms]: the time since the writer's last heartbeat (-1 if it is disconnected),
+    # and the writer's heartbeat timeout
+    HEARD = 32
+    # [id, partition, epoch, writer, address] -> a FenceAnswer as an array
+    FENCE = 33
+    # [partition, epoch, writer, warm]: the writer is alive. If `warm`, keep the index current, because the next writer would
+    # query this store first. The store responds only if there is another writer (NOT_STORED) or corruption (BAD_FRAMES)
+    HEARTBEAT = 34
+    # [partition, epoch, writer, [frame …]]: the store responds with STORED or NOT_STORED
+    APPEND = 35
+    # [id, partition, epoch, writer, address, number, first, prev_crc, [[from, to] …]] -> a FenceAnswer: become a replica from
+    # the frame `first` onward. According to the record, the store holds the frames in the given intervals
+    JOIN = 36
+    # [id, partition] -> [base, index, crc]: the start of the store's chain, and the next missing frame (index 0 if none)
+    LACKS = 37
+    # [id, partition, epoch, writer, [frame …]] -> the same as LACKS: backfill frames that the store is missing
+    FILL = 38
+    # [id, partition, index, crc] -> [prev_crc, certain, [Gone or Skip …] or None]: what the store knows about a frame that is
+    # lost on every store: its predecessor's CRC and, from the index, the numbers that it contained
+    OUTLINE = 39
+    # [id] -> a Reading as an array
+    CLOCK = 40
+
+    # ---------------------------------------------------------------- a store to a SessionActor
+
+    # [partition, epoch, index, crc]: the store has persisted all frames up to `index`
+    STORED = 41
+    # [partition, epoch, code, text]: there is another writer, the disk is full, or the frame does not continue the store's log
+    NOT_STORED = 42
+    # [partition]: some frames are corrupted. LACKS identifies them
+    BAD_FRAMES = 43
+
+    # ------------------------------------------------ a SessionActor to a store: reading. `upto` is the last committed frame
+
+    # [id, partition, first, last] -> [frame …]: as many frames as fit in one response
+    FRAMES = 51
+    # [id, partition, upto, before_us, bytes] -> the last frame older than `before_us` or followed by more than `bytes` of
+    # frames
+    OLD = 52
+    # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
+    RUNS = 53
+    # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or Gone …], ordered by n. The list ends
+    # with the run that brings the total body size to `history_bytes_max`
+    RECALL = 54
+    # [id] -> [partition …]: the partitions for which the store has frames
+    PARTITIONS = 55
+    # [id, partition, upto, [[session, [sender_id …], [key …]] …]]
+    # -> [last_stored_at_us, covered_upto, [state …], [[from_us, to_us] …]], with the states of as many sessions as fit, in
+    # order. A state is [last_seq, {sender_id: last_n}, whole, {key: [seq, stored_at_us, digest]}, keys_whole]. If `whole`, the
+    # map has all senders of the session, otherwise only the requested ones. `keys_whole` is the equivalent for keys, which are
+    # returned only if any was requested. Since version 5, the session's properties follow if it has any
+    STATES = 56
+
+    # ---------------------------------------------------------------- a client to a store
+
+    # [id, partition, upto, [[session, after, last, inside] …]] -> [bytes, None or [session, first_available]]: packed runs as
+    # stored in frames, for each `Piece` in order. The response stops at the size limit or at the first trimmed piece
+    RECORDS = 61
+    # [id, partition, upto, above] -> [[[session, first_seq, last_seq] …], above]: the non-empty sessions whose names sort after
+    # `above`, in order, and the `above` for the next request ("" on the last page)
+    SESSIONS = 62
+    # [id] -> a map for `trilogue doctor` (``host_checks``)
+    CHECKUP = 63
+    # [id, partition, upto, session, revision, above] -> [[Edit …], None or [session, revision] for the next request]: the
+    # session's current edits after `revision`. If `above` is not None, edits of later sessions by name follow, and only edits
+    # in frames after `above` are returned. Since version 5
+    EDITS = 64
+
+    # ---------------------------------------------------------------- anyone to a store, for the register
+
+    # [id] or [id, number] -> [acceptor, number, {name: acceptor}]: the newest voter set that the store knows, or the one with
+    # the given number. The returned number is 0 if the store knows none
+    CHARTER = 71
+    # [id, number, {name: acceptor}] -> None: learn this voter set
+    FOUND = 72
+    # [id, voter set number, key, n, proposer] -> [ok, [n, proposer] promised, [n, proposer] accepted, value or None]. A value
+    # is [version, data, moved]
+    PREPARE = 73
+    # [id, voter set number, key, n, proposer, value] -> [ok, [n, proposer] promised]
+    ACCEPT = 74
+
+    # ---------------------------------------------------------------- the Supervisor to a SessionActor
+
+    # [id, partition, epoch] -> None: take over the partition from the writer of `epoch` (0 if it has no writer)
+    TAKE = 81
+    # [changes, address, voter set number, {name: acceptor}, stores, leaving, copies, min_copies, keep_s, keep_bytes]: the
+    # Supervisor's address, the voter set (number 0 if unknown) and the current `SessionConfig`. The highest `changes` wins
+    PLAN = 82
+
+    # ---------------------------------------------------------------- a command to the Supervisor
+
+    # [id, {setting: value}] -> {setting: [before, now]}: change these settings. The response lists those that changed
+    CHANGE = 83
+    # [id, machine, empty] -> the same as CHANGE: drain this machine or, if `empty` is false, return it to service
+    DRAIN = 84
+    # [id, new] -> None: create a second token or, if `new` is false, retire the older token
+    ROTATE = 86
+
+    # ---------------------------------------------------------------- a gateway to each Supervisor
+
+    # [id, {name: value}] -> None: the gateway's status, for `trilogue status` and the metrics. Since version 6
+    GATEWAY = 87
+
+    # ---------------------------------------------------------------- one Supervisor to the other one
+
+    # [id, the fields of a ClusterRecord] -> None: this record has been persisted on the machines
+    WRITTEN = 85
+
+
+# Hot-path message types as plain ints. An enum member lookup takes 106 ns in Python 3.11, which is a tenth of the time that a
+# store spends on a single message.
+SUBMIT: Final = int(Say.SUBMIT)
+ACKED: Final = int(Say.ACKED)
+APPEND: Final = int(Say.APPEND)
+STORED: Final = int(Say.STORED)
+HEARTBEAT: Final = int(Say.HEARTBEAT)
+REPLY: Final = int(Say.REPLY)
+GOODBYE: Final = int(Say.GOODBYE)
+WRITE: Final = int(Say.WRITE)
+RELAY: Final = int(Say.RELAY)
+FEED: Final = int(Say.FEED)
+DELIVER: Final = int(Say.DELIVER)
+
+SINCE: Final = {Say.RELAY: 5, Say.EDITS: 5, Say.GATEWAY: 6}
+"""Requests that older peers do not support, with the wire version that introduced each."""
+
+LARGE_BODIES_SINCE: Final = 6
+"""The first wire version that accepts bodies above `SMALL_BODY_BYTES_MAX`. Earlier versions store, copy and read such bodies,
+since run and frame limits are equal, but their SessionActors refuse such a run and close the connection on such a mutation."""
+
+REPEATED_KEY: Final = 2
+"""The `duplicate` value of an ACKED run whose key was used before. True means a retried number, and False a new run."""
+
+
+class Code(IntEnum):
+    """The reason for a refusal. A refusal means that nothing was stored (G8)."""
+
+    OK = 0
+    # Temporary codes: the same request may succeed later.
+    OUT_OF_ORDER = 1  # `expected_n` is the next valid number.
+    NOT_HERE = 2  # Another SessionActor owns the session's partition; locate it with WHERE.
+    UNAVAILABLE = 3
+    OVERLOADED = 4
+    FULL = 5  # A store's disk is full.
+    DEPOSED = 6  # A writer with a higher epoch has taken over.
+    NOT_CHAINED = 7  # The request does not continue the store's log.
+    CANNOT_TELL = 8
+    # Final codes: the same request can never succeed.
+    CONFLICTING_RETRY = 20
+    INVALID_SESSION = 21
+    INVALID_SENDER = 22
+    INVALID_RANGE = 23
+    MESSAGE_TOO_LARGE = 24
+    MALFORMED = 25
+    CORRUPT = 26
+    PROOF_OF_LOSS = 27
+    CONFLICTING_KEY = 28
+    TRIMMED = 29
+    FORBIDDEN = 30
+    CLOSED = 31
+
+    @property
+    def final(self) -> bool:
+        """True if the same request can never succeed."""
+        return self >= Code.CONFLICTING_RETRY
+
+
+_ERRORS: Final[dict[int, type[TrilogueError]]] = {
+    Code.OVERLOADED: Overloaded,
+    Code.CONFLICTING_RETRY: ConflictingRetry,
+    Code.CONFLICTING_KEY: ConflictingKey,
+    Code.INVALID_SESSION: InvalidSession,
+    Code.INVALID_SENDER: InvalidSender,
+    Code.INVALID_RANGE: InvalidRange,
+    Code.MESSAGE_TOO_LARGE: MessageTooLarge,
+    Code.MALFORMED: ProtocolError,
+    Code.CORRUPT: Corrupt,
+    Code.PROOF_OF_LOSS: ProofOfLoss,
+    Code.FORBIDDEN: Forbidden,
+    Code.CLOSED: SessionClosed,
+}
+
+
+def error_of(code: int, text: str) -> TrilogueError:
+    """Return the user-facing error for a refusal."""
+    return _ERRORS.get(code, Unavailable)(text)
+
+
+def is_final(code: int) -> bool:
+    """Like `Code.final`, but also for codes that this version does not know."""
+    return code >= Code.CONFLICTING_RETRY
+
+
+def has_moved(code: int) -> bool:
+    """Return whether the code means that another SessionActor now owns the partition."""
+    return code in (Code.NOT_HERE, Code.DEPOSED)
+
+
+class TailEntry(NamedTuple):
+    """Identifies one frame of a store's tail, for comparison with other stores."""
+
+    frame_index: int
+    epoch: int
+    crc: int
+
+
+class StoreView(NamedTuple):
+    """The highest epoch and the last frame that a store has seen of a partition."""
+
+    epoch: int  # from either a fence or a frame
+    last_index: int
+
+
+class FenceAnswer(NamedTuple):
+    """A store's frames of a partition, including every append that it has confirmed or will confirm to the old writer.
+
+    `base` is the first index of its contiguous chain, or 1 if it has the whole log. `tail` lists the frames from
+    `committed_upto`, or from the base if that is higher, to the last frame. If the tail starts at a base above 1, it is
+    preceded by an entry (base - 1, 0, CRC). `certain` is false if the store may have lost data and has not been joined since,
+    in which case an absent frame proves nothing. The response counts as a *replica's* only if the record names this
+    incarnation.
+    """
+
+    committed_upto: int
+    certain: bool
+    base: int
+    tail: list[TailEntry]
+
+    @classmethod
+    def of(cls, fields: Any) -> FenceAnswer:
+        """Parse a response to FENCE or JOIN from message fields. Raises `ProtocolError`."""
+        match fields:
+            case [int(committed_upto), bool(certain), int(base), [*tail]]:
+                return cls(committed_upto, certain, base, [TailEntry(*entry) for entry in tail])
+        raise ProtocolError("a response to a fence has an unknown shape")
+
+
+class Piece(NamedTuple):
+    """The part of a session's history that RECORDS requests: the runs whose first seq is in (`after`, `last`].
+
+    If `inside` is true, the run that contains seq `after` + 1 is included too, wherever it starts. For consecutive pieces, set
+    it only on the first, so that each run is returned once.
+    """
+
+    session: str
+    after: int
+    last: int
+    inside: bool
+
+    @classmethod
+    def of(cls, item: Any) -> Piece:
+        """Parse a piece from an array. Raises `ProtocolError` for an unknown shape."""
+        if type(item) is list and [*map(type, item)] == [str, int, int, bool] and 0 <= item[1] <= item[2] and item[1] < 1 << 62:
+            return cls(*item)
+        raise ProtocolError("a piece of a session has an unknown shape")

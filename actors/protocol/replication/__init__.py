@@ -1,0 +1,1 @@
+"""Writes a partition's log to its replicas, and takes a partition over."""

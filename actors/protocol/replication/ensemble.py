@@ -1,0 +1,181 @@
+"""Chooses a partition's replicas (`members` in the code): the stores to which its frames are written.
+
+The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it. Rules:
+
+1. A spare store replaces a replica that is lost, full or persistently slow. A replica that has not connected yet is awaited.
+2. A writer that cannot reach two of three replicas (or a majority of more) is probably isolated itself, and changes nothing.
+   Replicas that can never return, because another store has taken their name, are not counted.
+3. Without a spare store, the partition waits. If `min_copies` is below `copies`, it continues with fewer replicas until a spare
+   store is available.
+4. A new range starts at the first frame not known to be committed. It replaces a last range that starts there or later.
+5. Two ranges are merged when every replica of the newer range holds the log from the older range's first frame onward.
+6. A draining store is replaced by any spare store, and never becomes a replica.
+7. Replicas are on different machines if possible, so a spare store on a machine without a replica is preferred. Once such a
+   store has been connected for a while, it replaces a replica that shares a machine with another replica.
+8. If there are more replicas than `copies`, the least useful are removed: first those that are disconnected, slow or draining,
+   then those that share a machine.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from typing import NamedTuple
+
+from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
+
+
+class Wish(NamedTuple):
+    """The desired replication: target and minimum number of copies, preferred order of stores, and stores to drain (by
+    name)."""
+
+    copies: int
+    min_copies: int
+    order: tuple[str, ...]
+    leaving: frozenset[str] = frozenset()
+
+
+class Change:
+    """An ensemble change in progress: new stores join and catch up, then a compare-and-set records them as replicas."""
+
+    __slots__ = ("began_ms", "first", "fresh", "members", "number", "prev_crc", "record")
+
+    def __init__(
+        self, number: int, members: tuple[Member, ...], fresh: frozenset[str], first: int, prev_crc: int, began_ms: int
+    ) -> None:
+        self.number = number  # the join's number within the epoch; a store refuses it after it has seen a higher number
+        self.members = members
+        self.fresh = fresh  # keys of the stores that must join
+        self.first, self.prev_crc = first, prev_crc  # the first frame that the new stores receive, and its predecessor's CRC
+        self.began_ms = began_ms
+        self.record: PartitionRecord | None = None  # the new record, set when the compare-and-set is sent
+
+
+class Pace:
+    """Detects stores that are too slow to be replicas. The marks expire, because otherwise no spare would remain eventually."""
+
+    def __init__(self, patience_ms: int, forgiven_after_ms: int, silent: Iterable[tuple[str, int]]) -> None:
+        self.slow: dict[str, int] = {}  # {store key: time in ms at which it was marked slow}
+        self._patience_ms, self._forgiven_after_ms = patience_ms, forgiven_after_ms
+        self._lagging: tuple[frozenset[str], int] = (frozenset(), 0)
+        self._silent = dict(silent)  # connected replicas that have not responded to the fence: {key: since when, in ms}
+
+    def mark(self, stores: Iterable[str], now_ms: int) -> None:
+        """Mark these stores as slow."""
+        self.slow |= dict.fromkeys(stores, now_ms)
+
+    def forgive(self, store: str) -> None:
+        """Clear the slow mark of a store that has reconnected."""
+        self.slow.pop(store, None)
+
+    def look(self, now_ms: int, silent: Iterable[str], stored: Mapping[str, int]) -> None:
+        """Mark replicas that are slow at `now_ms`. `silent` lists connected replicas that have not responded to the fence, and
+        `stored` maps each replica to the last frame that it has confirmed."""
+        self.slow = {key: since for key, since in self.slow.items() if now_ms - since < self._forgiven_after_ms}
+        self._silent = {key: self._silent.get(key, now_ms) for key in silent}
+        self.mark((key for key, since in self._silent.items() if now_ms - since >= self._patience_ms), now_ms)
+        stores = laggards(stored)
+        since = self._lagging[1] if stores and stores == self._lagging[0] else now_ms
+        self._lagging = (stores, since)
+        if stores and now_ms - since >= self._patience_ms:
+            self.mark(stores, now_ms)
+            self._lagging = (frozenset(), now_ms)
+
+
+def replacement(
+    wish: Wish,
+    members: Sequence[Member],
+    up: Mapping[str, Member],
+    failed: Collection[str],
+    slow: Collection[str],
+    machines: Mapping[str, str],
+    settled: Collection[str],
+) -> tuple[Member, ...] | None:
+    """Return the new set of replicas, or None if nothing should change.
+
+    `up` maps keys to connected stores. `failed` lists stores that are lost, full or damaged. A `slow` replica is replaced only
+    by a store that is not slow, and a slow store is chosen only as a last resort. `machines` maps stores to machines, where
+    known. `settled` stores have been connected long enough to receive a copy merely to spread copies across machines. Replicas
+    that have all lost their data can still be chosen, because the writer itself holds what they had confirmed.
+    """
+    if sum(member.key not in up and not is_replaced(member, up) for member in members) > may_miss(len(members)):
+        return None
+    inside = {member.key for member in members}
+    known = {member.store for member in members}
+    spares = [one for key, one in up.items() if key not in inside and key not in failed and one.name not in wish.leaving]
+    out = {key for key in inside if key in failed}
+    if not out:  # Slow and draining replicas are removed only if a store that is not slow can replace them.
+        good = sum(member.key not in slow for member in spares) - max(0, wish.copies - len(members))
+        unwanted = [member.key for member in members if member.key in slow or member.name in wish.leaving]
+        out = set(unwanted[: max(0, good)])
+    if not out and len(members) >= wish.copies:
+        free = {machines.get(one.key, one.key) for one in spares if one.key in settled and one.key not in slow}
+        out = _too_close(members, machines, free)
+    wanted = [member for member in members if member.key not in out]
+
+    def use(member: Member) -> tuple[bool, int, int]:
+        is_good = member.key in up and member.key not in slow and member.name not in wish.leaving
+        at = machines.get(member.key, member.key)
+        return is_good, -sum(machines.get(one.key, one.key) == at for one in wanted), -_preference(wish, member)
+
+    while len(wanted) > wish.copies:
+        wanted.remove(min(wanted, key=use))
+    if any(member.key not in up for member in wanted):
+        return None
+
+    silent = {machines.get(key, key) for key in out if key in slow}  # These machines may have lost power.
+
+    def rank(spare: Member) -> tuple[bool, bool, int, bool, int]:
+        machine = machines.get(spare.key, spare.key)
+        neighbours = sum(machines.get(one.key, one.key) == machine for one in wanted)
+        # A former replica that truncated a damaged tail still has most of the log, so it ranks before other spares.
+        return spare.key in slow, machine in silent, neighbours, spare.store not in known, _preference(wish, spare)
+
+    while spares and len(wanted) < wish.copies:
+        best = min(spares, key=rank)
+        spares.remove(best)
+        wanted.append(best)
+    if len(wanted) < wish.min_copies or {member.key for member in wanted} == inside:
+        return None
+    return tuple(wanted)
+
+
+def _too_close(members: Sequence[Member], machines: Mapping[str, str], free: Set[str]) -> set[str]:
+    """Return the key of one replica that shares its machine with another, provided that `free` has a machine without any."""
+    at = {member.key: machines.get(member.key, member.key) for member in members}
+    count = Counter(at.values())
+    return set([key for key in at if count[at[key]] > 1][-1:]) if free - count.keys() else set()
+
+
+def _preference(wish: Wish, member: Member) -> int:
+    return wish.order.index(member.name) if member.name in wish.order else len(wish.order)
+
+
+def is_replaced(member: Member, up: Mapping[str, Member]) -> bool:
+    """Return whether another store or incarnation now has this replica's name, in which case the replica never returns."""
+    return any(other.name == member.name and key != member.key for key, other in up.items())
+
+
+def with_range(ranges: tuple[Range, ...], first: int, members: tuple[Member, ...]) -> tuple[Range, ...]:
+    """Return the ranges after an ensemble change in which `members` hold the log from frame `first` onward (rule 4)."""
+    last = ranges[-1]
+    if last.first >= first:
+        return (*ranges[:-1], Range(last.first, members))
+    return (*ranges, Range(first, members))
+
+
+def merged(ranges: tuple[Range, ...]) -> tuple[Range, ...]:
+    """Return the ranges with the last two merged, under the replicas of the last range (rule 5)."""
+    return (*ranges[:-2], Range(ranges[-2].first, ranges[-1].members))
+
+
+def may_miss(members: int) -> int:
+    """Return how many replicas may be unreachable at once before the writer suspects its own connections (rule 2)."""
+    return max(1, members // 2)
+
+
+def laggards(stored: Mapping[str, int]) -> frozenset[str]:
+    """Return the replicas that all others are waiting for, if any: usually a single one, or those on the same machine."""
+    order = sorted(stored, key=stored.__getitem__)
+    behind = (k for k in range(1, min(may_miss(len(order)) + 1, len(order))) if stored[order[k - 1]] < stored[order[k]])
+    return frozenset(order[: next(behind, 0)])

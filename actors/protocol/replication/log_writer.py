@@ -1,0 +1,473 @@
+"""The writer of a partition's log: sends each frame to all replicas, commits frames in order, and changes the ensemble.
+
+Pure. A `LogWriter` lives for one epoch and starts where ``takeover`` ends. Stores are identified by key. Rules:
+
+1. A frame is committed when every replica has confirmed (this epoch, its index, its CRC). Commits happen in order. While a
+   compare-and-set is in flight, both the old and the new replicas must confirm (BookKeeper #1591).
+2. A frame's bytes never change and a frame is never withdrawn: a replica that reconnects is sent the same frame again.
+3. At most `frames_in_flight_max` frames are uncommitted.
+4. A store becomes a replica in steps (``ensemble`` chooses the store). It joins and receives every new frame. Once it holds all
+   that an earlier epoch may have committed (`open_at`), commits wait for it too. Once it holds all committed frames, a
+   compare-and-set declares the new ensemble. It thus has every frame since its join, and a takeover can rely on it alone.
+5. A writer that learns of a newer writer stops and never resumes (one process, one epoch).
+6. Inherited frames are committed only together with a first, empty frame of this epoch (`open_at`), and nothing new is accepted
+   until then. The highest (epoch, index) therefore shows what was committed, even if no store is certain. Otherwise a frame
+   that an older frame had superseded could reappear (`tests/model`).
+7. When the log is idle, one empty frame notifies the stores of the last commit (`committed_upto`), so that they can serve it.
+
+The per-frame steps `propose` and `stored` are separate methods with plain arguments and results. Going through the events and
+effects of `handle` would cost 6.6 µs per frame instead of 3.0.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+
+from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer
+from trilogue.actors.protocol.invariants import require, violated
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import pack_records
+from trilogue.actors.protocol.replication.ensemble import Change, Pace, Wish, is_replaced, merged, replacement, with_range
+from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, vouched
+from trilogue.actors.protocol.replication.writer_events import (
+    AskFence,
+    AskJoin,
+    Backfill,
+    Committed,
+    CompareAndSet,
+    Effect,
+    Ended,
+    Fenced,
+    Filled,
+    Frame,
+    Idle,
+    Joined,
+    NotStored,
+    Proposed,
+    SendFrames,
+    Settled,
+    Stored,
+    StoreLost,
+    StoreUp,
+    Tick,
+    Wished,
+)
+
+_new = tuple.__new__
+UNKNOWN = -1
+"""The last confirmed frame of a replica that has not been fenced in this epoch yet."""
+
+
+class LogWriter:
+    """Writes one partition's log during one epoch."""
+
+    def __init__(
+        self,
+        *,
+        log_id: int,
+        partition: int,
+        version: int,
+        record: PartitionRecord,
+        committed: int,
+        committed_crc: int,
+        tail: Sequence[Frame],
+        wish: Wish,
+        limits: Limits,
+        silent: Iterable[tuple[str, int]] = (),
+    ) -> None:
+        """`record` is stored in the register at `version` and names this writer. `tail` follows the frame `committed`, whose
+        CRC is `committed_crc`. `silent` lists (key, since when in ms) for connected replicas that did not respond to the
+        takeover."""
+        self.epoch = record.epoch
+        self.record = record
+        self.version = version
+        self.committed = committed
+        self.last_index = tail[-1].frame_index if tail else committed
+        self.open_at = self.last_index
+        self.has_room = len(tail) < limits.frames_in_flight_max  # True if another frame may be proposed now.
+        self.connected: tuple[str, ...] = ()  # the stores that receive frames: fenced replicas and joined stores
+        self.changing = False  # True while an ensemble change waits for responses from stores.
+        self._log_id, self._partition, self._limits, self._wish = log_id, partition, limits, wish
+        self._last_crc = tail[-1].crc if tail else committed_crc
+        self._committed_crc = committed_crc
+        self._told_upto = UNKNOWN  # the last `committed_upto` sent; starting at UNKNOWN makes each epoch send a frame
+        self._frames: deque[Frame] = deque(tail)
+        self._votes = {member.key: UNKNOWN for member in self.members}  # the last confirmed frame of each store in the quorum
+        self._joining: dict[str, int] = {}  # the last confirmed frame of joined stores that commits do not wait for yet
+        self._up: dict[str, Member] = {}  # connected stores
+        self._machines: dict[str, str] = {}  # the machine of each connected store
+        self._up_since_ms: dict[str, int] = {}
+        self._bases: dict[str, int] = {}  # the first frame of each fenced store's chain
+        self._change: Change | None = None
+        self._merge: PartitionRecord | None = None
+        self._filling = ""  # the replica that is being backfilled
+        self._fills = self._joins = 0
+        self._bad: dict[str, str] = {}  # {store that currently cannot be a replica: reason}
+        self._pace = Pace(limits.member_lag_ms, limits.member_grace_ms, silent)
+        self._met: set[str] = set()  # stores that this writer has fenced, joined or lost
+        self._now_ms = 0
+        self._progress: tuple[int, int] = (committed, 0)  # (last committed frame, since when the next commit is awaited)
+        if tail:
+            self.has_room = True
+            self.propose(pack_records([]), 0)
+            self.open_at = self.last_index
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The current replicas."""
+        return self.record.ranges[-1].members
+
+    @property
+    def copies(self) -> int:
+        """The minimum number of copies of any committed frame. Older ranges count too, because a retry may refer to them."""
+        return min([len(one.members) for one in self.record.ranges])
+
+    @property
+    def machines(self) -> int:
+        """The number of distinct machines that the replicas are on, as far as is known."""
+        return len({self._machines.get(member.key, member.key) for member in self.members})
+
+    @property
+    def missing(self) -> list[str]:
+        """The names of the replicas that are disconnected or not fenced yet."""
+        return [member.name for member in self.members if member.key not in self.connected]
+
+    @property
+    def is_at_rest(self) -> bool:
+        """True if all frames are committed and all replicas are connected and complete, so that `Tick` may be less frequent."""
+        is_settled = self._change is None and self._merge is None and not self._filling
+        return self.last_index == self.committed and is_settled and not self.missing
+
+    @property
+    def holding_up(self) -> list[str]:
+        """The names of the replicas that have blocked a commit for at least `member_lag_ms`."""
+        if self._now_ms - self._progress[1] < self._limits.member_lag_ms:
+            return []
+        return [member.name for member in self.members if self._votes.get(member.key, UNKNOWN) <= self.committed]
+
+    @property
+    def whole(self) -> list[str]:
+        """The keys of the fenced replicas that hold the whole log."""
+        return [m.key for m in self.members if m.key in self.connected and self._bases.get(m.key) == 1]
+
+    @property
+    def troubles(self) -> dict[str, str]:
+        """{store key: description} for connected stores that are slow or unusable."""
+        return {**dict.fromkeys(self._pace.slow, "it is slower than the others"), **self._bad}
+
+    @property
+    def spares(self) -> list[str]:
+        """The names of the stores that could become replicas."""
+        inside = {member.key for member in self.members}
+        return [member.name for key, member in self._up.items() if key not in inside and key not in self._bad]
+
+    def handle(self, event: object) -> list[Effect]:
+        """Process one event and return the resulting effects."""
+        match event:
+            case Stored():
+                upto = self.stored(*event)
+                return ([Committed(upto)] if upto else []) + self.go_on()
+            case Proposed(payload, records):
+                return [SendFrames(self.connected, [self.propose(payload, records)])]
+            case StoreUp(member, machine):
+                return self._on_up(member, machine)
+            case StoreLost(store):
+                return self._on_lost(store)
+            case Wished(wish):
+                self._wish = wish
+                return self._consider()
+            case Fenced(store, answer):
+                return self._on_fenced(store, answer)
+            case Joined():
+                return self._on_joined(event)
+            case Settled():
+                return self._on_settled(event)
+            case Filled(number, store, base):
+                if store != self._filling or number != self._fills:
+                    return []  # This backfill is obsolete: the store has disconnected since, and may hold less now.
+                self._bases[store] = base
+                self._filling = ""
+                return self._consider()
+            case NotStored():
+                return self._on_not_stored(event)
+            case Idle():
+                return self._on_idle()
+            case Tick(now_ms):
+                return self._on_tick(now_ms)
+            case _:
+                return []  # The event is meant for an earlier stage.
+
+    # ------------------------------------------------------------------ frames
+
+    def propose(self, payload: bytes, count: int) -> bytes:
+        """Return the next frame, built from `payload` with `count` records. The caller sends it to all `connected` stores."""
+        if not self.has_room:
+            violated("a frame was proposed beyond the window")
+        index = self.last_index + 1
+        frame, crc = encode_frame(
+            log_id=self._log_id,
+            partition=self._partition,
+            epoch=self.epoch,
+            index=index,
+            prev_crc=self._last_crc,
+            count=count,
+            committed_upto=self.committed,
+            payload=payload,
+        )
+        if len(frame) > self._limits.frame_bytes_max:
+            violated("a frame of {} bytes was made", len(frame))
+        self.last_index = index
+        self._last_crc = crc
+        self._told_upto = self.committed
+        self._frames.append(_new(Frame, (index, crc, frame)))
+        self.has_room = index - self.committed < self._limits.frames_in_flight_max
+        return frame
+
+    def stored(self, store: str, epoch: int, upto: int, crc: int) -> int:
+        """Record that a store has confirmed all frames up to `upto`. Return the last committed frame, or 0 if it is unchanged.
+
+        While `changing` is true, call `go_on` afterwards.
+        """
+        votes = self._votes
+        held = votes.get(store)
+        if held is None:
+            votes = self._joining
+            held = votes.get(store)
+        if held is None or epoch != self.epoch or upto <= held:
+            return 0
+        if upto > self.last_index:
+            violated("{} confirms frame {}, which was never sent", store, upto)
+        frames = self._frames
+        first = frames[0].frame_index if frames else self.last_index + 1
+        if upto >= first and frames[upto - first].crc != crc:
+            violated("{} confirms another frame at {}", store, upto)
+        votes[store] = upto
+        upto = min(self._votes.values())
+        return self._commit(upto) if upto > self.committed and upto >= self.open_at else 0
+
+    def _commit(self, upto: int) -> int:
+        frames = self._frames
+        frame = frames[upto - frames[0].frame_index]
+        if frame.frame_index != upto:
+            violated("commits are out of order")
+        self._committed_crc = frame.crc
+        self.committed = upto
+        kept = upto if self._change is None else min(upto, self._change.first - 1)
+        while frames and frames[0].frame_index <= kept:
+            frames.popleft()
+        self.has_room = self.last_index - upto < self._limits.frames_in_flight_max
+        return upto
+
+    def _commit_if_all(self) -> list[Effect]:
+        upto = min(self._votes.values())
+        return [Committed(self._commit(upto))] if upto > self.committed and upto >= self.open_at else []
+
+    def _on_idle(self) -> list[Effect]:
+        if self.last_index != self.committed or self.committed == self._told_upto:
+            return []
+        effect = SendFrames(self.connected, [self.propose(pack_records([]), 0)])
+        self._told_upto = self.last_index  # The empty frame does not need an announcement of its own.
+        return [effect]
+
+    # ------------------------------------------------------------------ store connections
+
+    def note_lost(self, stores: Iterable[str]) -> None:
+        """Record that these stores were connected and then lost, so they get no grace period for starting up."""
+        self._met.update(stores)
+
+    def _on_up(self, member: Member, machine: str) -> list[Effect]:
+        key = member.key
+        self._up[key], self._machines[key], self._up_since_ms[key] = member, machine or key, self._now_ms
+        self._bad.pop(key, None)
+        self._pace.forgive(key)
+        if key in self._votes:
+            return [AskFence(key, self.epoch)]
+        return self._consider()
+
+    def _on_lost(self, store: str) -> list[Effect]:
+        for known in (self._up, self._machines, self._up_since_ms, self._joining):
+            known.pop(store, None)
+        self._disconnect(store)
+        change = self._change
+        if change is not None and change.record is None and any(member.key == store for member in change.members):
+            self._drop_change()
+        return [*self._commit_if_all(), *self._consider()]
+
+    def _disconnect(self, store: str) -> None:
+        self.connected = tuple(key for key in self.connected if key != store)
+        if self._filling == store:
+            self._filling = ""
+
+    def _on_fenced(self, store: str, answer: FenceAnswer) -> list[Effect]:
+        """Handle a replica's response to the fence by sending it the frames that it lacks."""
+        if store not in self._votes or store not in self._up:
+            return []
+        held = {entry.frame_index: entry.crc for entry in answer.tail}
+        last = max(held, default=answer.base - 1)
+        if last < self.committed or held.get(self.committed, self._committed_crc) != self._committed_crc:
+            self._bad[store] = f"it lacks frame {self.committed}, which it had confirmed"
+            return self._consider()
+        match = self._matching(self.committed, held)
+        self._bases[store] = answer.base
+        self._met.add(store)
+        self._votes[store] = max(match, self._votes[store])
+        return [*self._send_from(store, match), *self._commit_if_all(), *self._consider()]
+
+    def _matching(self, match: int, held: dict[int, int]) -> int:
+        """Return the last frame that a store has in common with this log, given that they agree up to `match`."""
+        for frame in self._frames:
+            if frame.frame_index > match:
+                if held.get(frame.frame_index) != frame.crc:
+                    break
+                match = frame.frame_index
+        return match
+
+    def _send_from(self, store: str, match: int) -> list[Effect]:
+        """Send the store the frames after `match`, and add it to the recipients of new frames."""
+        self.connected = (*(key for key in self.connected if key != store), store)
+        rest = [frame.data for frame in self._frames if frame.frame_index > match]
+        return [SendFrames((store,), rest)] if rest else []
+
+    def _on_not_stored(self, event: NotStored) -> list[Effect]:
+        if event.epoch != self.epoch:
+            return []
+        if event.code != Code.FULL:
+            return [Ended(f"{event.store} refuses epoch {self.epoch}: {event.text}")]
+        self._bad[event.store] = event.text
+        change = self._change
+        if change is not None and change.record is None and event.store in change.fresh:
+            self._drop_change()
+        return [*self._commit_if_all(), *self._consider()]
+
+    # ------------------------------------------------------------------ changes of the ensemble
+
+    def _consider(self) -> list[Effect]:
+        """Start the next ensemble change if one is needed. Only one change runs at a time."""
+        if self._change is not None or self._merge is not None:
+            return []
+        failed = {member.key for member in self.members if self._is_gone(member)} | self._bad.keys()
+        settled = [key for key, ms in self._up_since_ms.items() if self._now_ms - ms >= self._limits.spread_after_ms]
+        wanted = replacement(self._wish, self.members, self._up, failed, self._pace.slow, self._machines, settled)
+        if wanted is None:
+            return self._fill_or_merge()
+        fresh = frozenset(member.key for member in wanted) - self._votes.keys()
+        if any(member.key not in self.connected for member in wanted if member.key not in fresh):
+            return []
+        self._joins += 1
+        first = self.committed + 1
+        self.changing = True
+        change = self._change = Change(self._joins, wanted, fresh, first, self._committed_crc, self._now_ms)
+        ranges = self.record.ranges
+        asks: list[Effect] = [
+            AskJoin(m.key, change.number, first, change.prev_crc, vouched(ranges, m.store, m.incarnation))
+            for m in wanted
+            if m.key in fresh
+        ]
+        return asks or self.go_on()
+
+    def _is_gone(self, member: Member) -> bool:
+        """Return whether a replica is lost. A replica that has never connected gets a grace period, as it may be starting."""
+        if member.key in self._up:
+            return False
+        return member.key in self._met or is_replaced(member, self._up) or self._now_ms >= self._limits.member_grace_ms
+
+    def _on_joined(self, event: Joined) -> list[Effect]:
+        change, store = self._change, event.store
+        if change is None or change.number != event.number or store not in change.fresh or store not in self._up:
+            return []
+        held = {entry.frame_index: entry.crc for entry in event.answer.tail}
+        match = self._matching(change.first - 1, held)
+        self._joining[store] = match
+        self._bases[store] = event.answer.base
+        self._met.add(store)
+        return [*self._send_from(store, match), *self.go_on()]
+
+    def go_on(self) -> list[Effect]:
+        """Advance the ensemble change if the joined stores have caught up far enough (rule 4)."""
+        change = self._change
+        if change is None or change.record is not None:
+            return []
+        votes, joining = self._votes, self._joining
+        if any(key not in votes for key in change.fresh):
+            if any(joining.get(key, UNKNOWN) < self.open_at for key in change.fresh):
+                if self.last_index - change.first >= self._limits.join_frames_max:
+                    self._drop_change()  # The store cannot keep up, so too many frames would have to be kept for it.
+                return []
+            for key in change.fresh:  # Commits wait for the new stores from now on, or they would never catch up.
+                votes[key] = joining.pop(key)
+        if any(votes[key] < self.committed for key in change.fresh):
+            return []
+        first = max(self.record.ranges[-1].first, self.committed + 1)
+        require(change.first <= first, "a store joined at {} for a range from {}", change.first, first)
+        record = self.record._replace(ranges=with_range(self.record.ranges, first, change.members))
+        change.record = record
+        return [CompareAndSet(self.version, record)]
+
+    def _drop_change(self) -> None:
+        change, self._change = self._change, None
+        self.changing = False
+        assert change is not None
+        for key in change.fresh:
+            self._joining.pop(key, None)
+            self._votes.pop(key, None)
+            self._disconnect(key)
+
+    def _on_settled(self, event: Settled) -> list[Effect]:
+        if event.text:
+            return [Ended(event.text)]
+        change, self._change = self._change, None
+        self.changing = False
+        merge, self._merge = self._merge, None
+        record = merge if merge is not None else change.record if change is not None else None
+        require(record is not None, "a compare-and-set is settled that was never asked for")
+        assert record is not None
+        self.record, self.version = record, event.version
+        inside = {member.key for member in self.members}
+        for key in [key for key in self._votes if key not in inside]:
+            del self._votes[key]
+            self._disconnect(key)
+        return [*self._commit_if_all(), *self._consider()]
+
+    def _fill_or_merge(self) -> list[Effect]:
+        """Backfill older frames to one replica at a time. When all replicas have them, merge the last two ranges."""
+        ranges = self.record.ranges
+        if len(ranges) < 2 or self._filling or self.committed < self.open_at:
+            return []
+        older = ranges[-2]
+        for key in (member.key for member in self.members):
+            if key not in self.connected:
+                return []
+            base = self._bases.get(key, ranges[-1].first)
+            if base > older.first:
+                holders, exact = {m.store for m in older.members}, {m.key for m in older.members}
+                # A source that lost its tail may lack frames or hold superseded ones, so the receiver checks the CRCs.
+                sources = tuple(
+                    sorted((k for k, m in self._up.items() if m.store in holders and k != key), key=lambda k: k not in exact)
+                )
+                if not sources:
+                    continue
+                self._filling = key
+                self._fills += 1
+                return [Backfill(self._fills, key, older.first, base - 1, sources)]
+        if any(self._bases.get(member.key, ranges[-1].first) > older.first for member in self.members):
+            return []
+        self._merge = self.record._replace(ranges=merged(ranges))
+        return [CompareAndSet(self.version, self._merge)]
+
+    # ------------------------------------------------------------------ time
+
+    def _on_tick(self, now_ms: int) -> list[Effect]:
+        self._now_ms = now_ms
+        if self._progress[0] != self.committed or self.committed == self.last_index:
+            self._progress = (self.committed, now_ms)
+        change = self._change
+        silent = [key for key in self._votes if key in self._up and key not in self.connected]
+        self._pace.look(now_ms, silent, self._votes if change is None and not self.missing else {})
+        if change is not None and change.record is None and now_ms - change.began_ms >= self._limits.member_lag_ms:
+            held = {**self._joining, **self._votes}
+            behind = [key for key in change.fresh if held.get(key, UNKNOWN) < max(self.open_at, self.committed)]
+            self._pace.mark(behind, now_ms)
+            self._drop_change()
+        return [*self._commit_if_all(), *self._consider()]

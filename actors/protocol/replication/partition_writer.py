@@ -1,0 +1,227 @@
+"""The life cycle of one partition writer, from the order to take the partition until the writer stops.
+
+A `PartitionWriter` is a single attempt with two stages. It first takes the partition over (`Takeover`) or creates it
+(`Founding`), and then writes the log (`LogWriter`). After `Ended` it does nothing. A partition without a record in the register
+is new, and is created as follows:
+
+1. The writer queries the partition's initial stores for what they have seen of it, and waits for all responses.
+2. If any store has frames, a record existed: another writer was faster, or the register lost it. The attempt fails.
+3. The writer creates the record with an epoch above any that the stores have seen. This fails if another writer was faster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from trilogue.actors.protocol.format.wire_messages import StoreView
+from trilogue.actors.protocol.invariants import require
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication import takeover, writer_events
+from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.log_writer import LogWriter
+from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
+from trilogue.actors.protocol.replication.takeover import NoRecord, Takeover, TookOver
+from trilogue.actors.protocol.replication.writer_events import (
+    AskFence,
+    CompareAndSet,
+    Ended,
+    Fenced,
+    Settled,
+    StoreLost,
+    StoreUp,
+    Tick,
+    Wished,
+)
+
+
+class Inspect(NamedTuple):
+    """Query the store for what it has seen of the partition. The response is `Inspected`."""
+
+    store: str
+
+
+class Inspected(NamedTuple):
+    """The store has reported what it has seen of the partition."""
+
+    store: str
+    view: StoreView
+
+
+class Recovered(NamedTuple):
+    """The partition can open: all that earlier epochs may have committed is committed, and a replica holds the whole log."""
+
+    upto: int
+
+
+Event = takeover.Event | Inspected | writer_events.Event
+Effect = takeover.Effect | Inspect | writer_events.Effect | Recovered
+
+
+class PartitionWriter:
+    """One writer's attempt to own a partition. Call `begin`, then `handle` for every event. The second stage sets `log`."""
+
+    def __init__(
+        self, *, log_id: int, partition: int, writer: str, address: str, stores: tuple[str, ...], wish: Wish, limits: Limits
+    ) -> None:
+        """`stores` names the initial replicas in case the partition is new."""
+        self.writer = writer
+        self.log: LogWriter | None = None
+        self.recovered = False
+        self.ended = ""
+        self._taking = Takeover(log_id=log_id, partition=partition, writer=writer, address=address, wish=wish, limits=limits)
+        self._founding = Founding(
+            log_id=log_id, partition=partition, writer=writer, address=address, stores=stores, wish=wish, limits=limits
+        )
+        self._stage: Takeover | Founding | LogWriter = self._taking
+        self._up: dict[str, StoreUp] = {}
+        self._lost: set[str] = set()  # stores lost before the log exists; the log replaces them without a grace period
+        self._wished: tuple[Wished, ...] = ()
+        self._now_ms = 0
+
+    @property
+    def epoch(self) -> int:
+        """The writer's epoch, or 0 if it has none yet."""
+        return self._stage.epoch
+
+    @property
+    def why_waiting(self) -> tuple[str, list[str]]:
+        """(current activity, names of the stores being awaited). Both are empty if nothing blocks the writer."""
+        stage = self._stage
+        if not isinstance(stage, LogWriter):
+            return stage.phase, stage.waiting_for
+        if stage.missing:
+            return "waiting for a store to take a lost one's place", stage.missing
+        if stage.holding_up:
+            return "waiting for a store that does not answer", stage.holding_up
+        if not self.recovered:
+            return "copying what its stores lack", []
+        return "", []
+
+    def begin(self, up: Iterable[StoreUp], lost: Iterable[str] = ()) -> list[Effect]:
+        """Return the initial effects. `up` lists the connected stores, and `lost` the keys of stores that have disconnected."""
+        self._lost.update(lost)
+        effects: list[Effect] = list(self._taking.begin())
+        for event in up:
+            effects += self.handle(event)
+        return effects
+
+    def handle(self, event: Event) -> list[Effect]:
+        """Process one event and return the resulting effects."""
+        if self.ended:
+            return []
+        match event:
+            case StoreUp(member):
+                self._up[member.key] = event
+            case StoreLost(store):
+                self._up.pop(store, None)
+                if self.log is None:
+                    self._lost.add(store)
+            case Wished():
+                self._wished = (event,)
+            case Tick(now_ms):
+                self._now_ms = now_ms
+        effects: list[Effect] = []
+        stage = self._stage
+        for effect in stage.handle(event):  # A stage ignores responses meant for the previous stage.
+            match effect:
+                case NoRecord():
+                    effects += self._go_over_to(self._founding)
+                case TookOver(writer, answers):
+                    self.log = writer
+                    effects += self._go_over_to(writer)
+                    for store, answer in answers.items():
+                        effects += self.handle(Fenced(store, answer))
+                    writer.note_lost(self._lost)
+                    effects += self.handle(Tick(self._now_ms))
+                case Ended(text):
+                    self.ended = text
+                    return [effect]
+                case _:
+                    effects.append(effect)
+        return effects + self.check_recovered()
+
+    def check_recovered(self) -> list[Effect]:
+        """Return `Recovered` exactly once, as soon as the partition can open."""
+        writer = self.log
+        if self.recovered or writer is None or writer.committed < writer.open_at or not writer.whole or self.ended:
+            return []
+        self.recovered = True
+        return [Recovered(writer.committed)]
+
+    def _go_over_to(self, stage: Founding | LogWriter) -> list[Effect]:
+        self._stage = stage
+        effects: list[Effect] = []
+        for event in (*self._wished, *self._up.values()):
+            found = stage.handle(event)
+            answered = isinstance(stage, LogWriter) and isinstance(event, StoreUp) and self._taking.has_fenced(event.member.key)
+            effects += [effect for effect in found if not (answered and isinstance(effect, AskFence))]
+        require(not any(isinstance(effect, Ended) for effect in effects), "a stage ended before it began")
+        return effects
+
+
+class Founding:
+    """Creates a new partition on the stores named in `stores`."""
+
+    def __init__(
+        self, *, log_id: int, partition: int, writer: str, address: str, stores: tuple[str, ...], wish: Wish, limits: Limits
+    ) -> None:
+        self.epoch = 0
+        self._log_id, self._partition, self._writer, self._address = log_id, partition, writer, address
+        self._stores, self._wish, self._limits = stores, wish, limits
+        self._up: dict[str, Member] = {}  # by store name
+        self._views: dict[str, StoreView] = {}  # by store key
+        self._record: PartitionRecord | None = None  # set when the record is sent to the register
+
+    @property
+    def phase(self) -> str:
+        """The current activity, for status output."""
+        return "asking the stores" if self._record is None else "writing its record"
+
+    @property
+    def waiting_for(self) -> list[str]:
+        """The names of the stores whose responses are still needed."""
+        if self._record is not None:
+            return []
+        return [name for name in self._stores if name not in self._up or self._up[name].key not in self._views]
+
+    def handle(self, event: object) -> list[Effect]:
+        """Process one event and return the resulting effects."""
+        match event:
+            case StoreUp(member) if member.name in self._stores and self._record is None:
+                self._up[member.name] = member
+                return [Inspect(member.key)]
+            case StoreLost(store):
+                self._views.pop(store, None)
+            case Inspected(store, view) if self._record is None:
+                self._views[store] = view
+                return [] if self.waiting_for else self._set_record()
+            case Settled(version, text) if self._record is not None:
+                return [Ended(text)] if text else [TookOver(self._log(version, self._record), {})]
+        return []
+
+    def _set_record(self) -> list[Effect]:
+        members = tuple(self._up[name] for name in self._stores)
+        if holders := [member.name for member in members if self._views[member.key].last_index]:
+            return [
+                Ended(
+                    f"{', '.join(holders)} had frames of this partition, but the metadata quorum had no record of it: either "
+                    "another writer has just created it, or the quorum's files were lost: restore `register.db` in the stores"
+                )
+            ]
+        self.epoch = max(self._views[member.key].epoch for member in members) + 1
+        self._record = PartitionRecord(self.epoch, self._writer, self._address, (Range(1, members),))
+        return [CompareAndSet(0, self._record)]
+
+    def _log(self, version: int, record: PartitionRecord) -> LogWriter:
+        return LogWriter(
+            log_id=self._log_id,
+            partition=self._partition,
+            version=version,
+            record=record,
+            committed=0,
+            committed_crc=0,
+            tail=(),
+            wish=self._wish,
+            limits=self._limits,
+        )

@@ -1,0 +1,381 @@
+"""The protocol by which a new writer takes over a partition from its predecessor.
+
+The *tail* is the frames at the end of the log that may or may not be committed. Rules:
+
+1. Each attempt has a new writer UUID and an epoch above any that the record and the stores have seen. It is never resumed.
+2. It proceeds only if no reachable store has had a recent heartbeat from the current writer, so a spare never replaces a live
+   writer. Each store reports the writer's timeout, which exceeds `writer_silent_ms` if heartbeats were late
+   (``failure_detector``). It waits equally long for an unresponsive store, because a machine that loses power closes no
+   connections. If that store is on the writer's machine, the wait is counted from the writer's last heartbeat.
+3. It first writes its epoch to the register by compare-and-set, and then fences the replicas of the last range.
+4. It takes the tail of the *certain* replica whose last frame has the highest (epoch, index); one certain response suffices. A
+   replica is certain if it responds with the incarnation in the record; one that has since raised its incarnation may have lost
+   data. Uncertain responses are used only if all replicas have responded and none is certain. The replicas then first backfill
+   each other's frames after the last committed frame. The tail is chosen only once per epoch.
+5. It then becomes an ordinary writer: the tail is its uncommitted frames, which it sends to all replicas unchanged.
+6. If the compare-and-set fails or a store refuses the fence, the attempt fails.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.frames import decode_frame
+from trilogue.actors.protocol.format.wire_messages import FenceAnswer
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.log_writer import LogWriter
+from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
+from trilogue.actors.protocol.replication.writer_events import (
+    AskFence,
+    Backfill,
+    CompareAndSet,
+    Ended,
+    Fenced,
+    Filled,
+    Frame,
+    Settled,
+    StoreLost,
+    StoreUp,
+    Tick,
+)
+
+
+class RecordRead(NamedTuple):
+    """The partition's record was read from the register. `record` is None if it does not exist yet."""
+
+    version: int
+    record: PartitionRecord | None
+
+
+class Heard(NamedTuple):
+    """A store's report that its last heartbeat from the writer of `epoch` was `silent_ms` ago (-1 if the writer is
+    disconnected). `patience_ms` is that writer's heartbeat timeout."""
+
+    store: str
+    epoch: int
+    silent_ms: int
+    patience_ms: int = 0
+
+
+class FenceRefused(NamedTuple):
+    """A store has refused the fence because it has seen a higher epoch."""
+
+    store: str
+    text: str
+
+
+class Fetched(NamedTuple):
+    """The frames requested by `Fetch`, or a prefix of them. The list is empty if they cannot be read."""
+
+    frames: list[bytes]
+
+
+class ReadRecord(NamedTuple):
+    """Read the partition's record. The response is `RecordRead`, with no timeout."""
+
+
+class AskHeard(NamedTuple):
+    """Query the store for the time since the current writer's last heartbeat. The response is `Heard`."""
+
+    store: str
+
+
+class Fetch(NamedTuple):
+    """Read frames `first` … `last` from the store, or as long a prefix as fits in one response."""
+
+    store: str
+    first: int
+    last: int
+
+
+class TookOver(NamedTuple):
+    """The takeover is complete and `log` is now the writer. The caller must pass it the stores' fence responses, `answers`."""
+
+    log: LogWriter
+    answers: dict[str, FenceAnswer]
+
+
+class NoRecord(NamedTuple):
+    """The partition has no record yet, so it must be created (``partition_writer``)."""
+
+
+Event = StoreUp | StoreLost | RecordRead | Heard | Settled | Fenced | FenceRefused | Filled | Fetched | Tick
+Effect = ReadRecord | AskHeard | CompareAndSet | AskFence | Backfill | Fetch | TookOver | NoRecord | Ended
+
+
+class _Phase(Enum):
+    READ = "reading its record"
+    LISTEN = "asking the stores whether its writer is gone"
+    CLAIM = "claiming it in the register"
+    FENCE = "fencing its stores"
+    FETCH = "reading the newest frames"
+    DONE = "done"
+
+
+class Takeover:
+    """One writer's attempt to take over a partition. Call `begin` first."""
+
+    def __init__(self, *, log_id: int, partition: int, writer: str, address: str, wish: Wish, limits: Limits) -> None:
+        self.epoch = 0
+        self._log_id, self._partition, self._writer, self._address = log_id, partition, writer, address
+        self._wish, self._limits = wish, limits
+        self._phase = _Phase.READ
+        self._up: dict[str, Member] = {}
+        self._machines: dict[str, str] = {}  # the machine of each connected store
+        self._version = 0
+        self._record: PartitionRecord | None = None
+        self._heard: dict[str, Heard] = {}
+        self._answers: dict[str, FenceAnswer] = {}
+        self._filled: set[str] = set()  # stores that were backfilled with tail frames from other stores (rule 4)
+        self._now_ms = self._since_ms = 0
+        self._source = ""  # the store whose tail was chosen
+        self._silent: dict[str, int] = {}  # connected but unresponsive replicas: {key: since when, in ms}
+        self._unable: set[str] = set()  # stores that hold the tail but cannot read it
+        self._committed = self._committed_crc = self._last_index = 0
+        self._chosen: dict[int, int] = {}  # the CRCs of the chosen tail, by index
+        self._frames: list[Frame] = []
+
+    @property
+    def phase(self) -> str:
+        """The current activity, for status output."""
+        return self._phase.value
+
+    @property
+    def waiting_for(self) -> list[str]:
+        """The names of the disconnected replicas that the takeover is waiting for."""
+        if self._phase not in (_Phase.LISTEN, _Phase.FENCE):
+            return []
+        return [member.name for member in self._members if member.key not in self._up]
+
+    @property
+    def _members(self) -> tuple[Member, ...]:
+        return self._last.members
+
+    @property
+    def _last(self) -> Range:
+        assert self._record is not None
+        return self._record.ranges[-1]
+
+    def has_fenced(self, store: str) -> bool:
+        """Return whether the store has responded to the fence."""
+        return store in self._answers
+
+    def begin(self) -> list[Effect]:
+        """Return the initial effects."""
+        return [ReadRecord()]
+
+    def handle(self, event: object) -> list[Effect]:
+        """Process one event and return the resulting effects."""
+        match event:
+            case StoreUp(member, machine):
+                self._up[member.key], self._machines[member.key] = member, machine
+                return self._on_up(member)
+            case StoreLost(store):
+                self._up.pop(store, None)
+                self._heard.pop(store, None)
+                if self._phase is _Phase.FETCH and store == self._source:
+                    return self._end("the store whose tail was chosen is lost")
+                return self._decide_if_enough()
+            case RecordRead(version, record):
+                return self._on_record(version, record)
+            case Heard(store):
+                self._heard[store] = event
+                return self._claim_if_silent()
+            case Settled(version, text):
+                return self._on_settled(version, text)
+            case Fenced(store, answer):
+                if self._phase is _Phase.FENCE:
+                    self._answers[store] = answer
+                return self._decide_if_enough()
+            case Filled(_, store) if self._phase is _Phase.FENCE and store in self._up:
+                return [AskFence(store, self.epoch)]  # Fence the store again to learn what it holds after the backfill.
+            case FenceRefused(store, text):
+                return self._end(f"{store} refuses the fence: {text}")
+            case Fetched(frames):
+                return self._on_fetched(frames)
+            case Tick(now_ms):
+                return self._on_tick(now_ms)
+            case _:
+                return []  # The event is meant for a different phase.
+
+    def _enter(self, phase: _Phase) -> None:
+        self._phase, self._since_ms = phase, self._now_ms
+
+    def _end(self, text: str) -> list[Effect]:
+        self._phase = _Phase.DONE
+        return [Ended(text)]
+
+    def _on_up(self, member: Member) -> list[Effect]:
+        if self._phase is _Phase.LISTEN and self._is_last_member(member):
+            return [AskHeard(member.key)]
+        if self._phase is _Phase.FENCE and self._is_last_member(member):
+            return [AskFence(member.key, self.epoch)]
+        return []
+
+    def _is_last_member(self, member: Member) -> bool:
+        """Return whether the store is a replica of the last range, under any incarnation."""
+        return any(member.store == one.store for one in self._members)
+
+    def _reachable(self) -> list[Member]:
+        return [member for member in self._up.values() if self._is_last_member(member)]
+
+    # ------------------------------------------------------------------ checking that the writer is dead
+
+    def _on_record(self, version: int, record: PartitionRecord | None) -> list[Effect]:
+        if self._phase is not _Phase.READ:
+            return []
+        if record is None:
+            self._phase = _Phase.DONE
+            return [NoRecord()]
+        self._version, self._record = version, record
+        self._enter(_Phase.LISTEN)
+        return [AskHeard(member.key) for member in self._reachable()]
+
+    def _on_tick(self, now_ms: int) -> list[Effect]:
+        self._now_ms = now_ms
+        if self._phase is _Phase.LISTEN:
+            if now_ms - self._since_ms > 2 * self._limits.writer_silent_ms and any(map(self._hears, self._heard.values())):
+                return self._end("its writer is alive")
+            return [*self._claim_if_silent(), *self._ask_again()]
+        return self._decide_if_enough()
+
+    def _ask_again(self) -> list[Effect]:
+        if self._phase is not _Phase.LISTEN:
+            return []
+        return [AskHeard(member.key) for member in self._reachable()]
+
+    def _hears(self, heard: Heard) -> bool:
+        return 0 <= heard.silent_ms < max(self._limits.writer_silent_ms, heard.patience_ms) and heard.epoch > 0
+
+    def _claim_if_silent(self) -> list[Effect]:
+        """Claim the partition if no replica has a recent heartbeat from the current writer (rule 2). Two of three conditions
+        must hold: a majority of replicas has responded; all reachable ones have; the wait for the others has expired."""
+        if self._phase is not _Phase.LISTEN or self._record is None:
+            return []
+        reachable = [member.key for member in self._reachable()]
+        heard = [self._heard[key] for key in reachable if key in self._heard]
+        if not heard or any(map(self._hears, heard)):
+            return []
+        silent, since_ms = [key for key in reachable if key not in self._heard], self._since_ms
+        machine = self._record.address.rpartition(":")[0].strip("[]")
+        if machine and silent == [key for key in reachable if self._machines[key] == machine]:
+            since_ms = min(since_ms, self._now_ms - min(one.silent_ms for one in heard))
+        waited = self._now_ms - since_ms >= self._limits.writer_silent_ms
+        if sum((2 * len(heard) > len(self._members), len(heard) == len(reachable), waited)) < 2:
+            return []
+        self._silent = dict.fromkeys(silent, since_ms)
+        self.epoch = max(self._record.epoch, *(heard.epoch for heard in self._heard.values())) + 1
+        self._enter(_Phase.CLAIM)
+        claim = PartitionRecord(self.epoch, self._writer, self._address, self._record.ranges)
+        self._record = claim
+        return [CompareAndSet(self._version, claim)]
+
+    def _on_settled(self, version: int, text: str) -> list[Effect]:
+        if self._phase is not _Phase.CLAIM:
+            return []
+        if text:
+            return self._end(text)
+        self._version = version
+        self._enter(_Phase.FENCE)
+        return [AskFence(member.key, self.epoch) for member in self._reachable()]
+
+    # ------------------------------------------------------------------ choosing the tail, once
+
+    def _decide_if_enough(self) -> list[Effect]:
+        """Choose the tail once all reachable replicas have responded, or after `fence_wait_ms` without the slow ones."""
+        if self._phase is not _Phase.FENCE or not self._answers:
+            return []
+        keys = {member.key for member in self._members}
+        sure = {store: answer for store, answer in self._answers.items() if store in keys}
+        if not sure:
+            answered = {self._up[store].store for store in self._answers if store in self._up}
+            if any(member.store not in answered for member in self._members):
+                return []
+            if fills := self._fill_each_other():
+                return fills
+            sure = self._answers
+        waited = self._now_ms - self._since_ms >= self._limits.fence_wait_ms
+        if not waited and any(member.key not in self._answers for member in self._reachable()):
+            return []
+        return self._decide(sure)
+
+    def _fill_each_other(self) -> list[Effect]:
+        """Backfill each store's missing frames after the last committed frame. Each such store is fenced again afterwards."""
+        committed = max(answer.committed_upto for answer in self._answers.values())
+        lacking = {store: one.base for store, one in self._answers.items() if one.base > committed + 1 and store in self._up}
+        fills: list[Effect] = []
+        for store in sorted(lacking.keys() - self._filled):
+            self._filled.add(store)
+            del self._answers[store]
+            others = tuple(key for key in self._up if key != store)
+            fills.append(Backfill(len(self._filled), store, committed + 1, lacking[store] - 1, others))
+        return fills
+
+    def _decide(self, sure: dict[str, FenceAnswer]) -> list[Effect]:
+        self._committed = max(self._last.first - 1, *(answer.committed_upto for answer in sure.values()))
+        # A hole that no store could backfill is a torn write on all of them, so the log ends below it.
+        reaching = {store: answer for store, answer in sure.items() if answer.base <= self._committed + 1} or sure
+        self._source = max(reaching, key=lambda store: _end_of(sure[store]))
+        best = sure[self._source]
+        _, self._last_index, _ = _end_of(best)
+        if self._last_index < self._committed:
+            return self._end(
+                f"the log ends at frame {self._last_index} but {self._committed} was committed: proof of loss; "
+                "keep all store directories as they are and run `trilogue verify`"
+            )
+        crcs = {entry.frame_index: entry.crc for entry in best.tail}
+        self._committed_crc = crcs.get(self._committed, 0)
+        self._chosen = crcs
+        self._enter(_Phase.FETCH)
+        return self._fetch_or_finish()
+
+    def _fetch_or_finish(self) -> list[Effect]:
+        after = self._frames[-1].frame_index if self._frames else self._committed
+        if after < self._last_index:
+            return [Fetch(self._source, after + 1, self._last_index)]
+        self._phase = _Phase.DONE
+        assert self._record is not None
+        log = LogWriter(
+            log_id=self._log_id,
+            partition=self._partition,
+            version=self._version,
+            record=self._record,
+            committed=self._committed,
+            committed_crc=self._committed_crc,
+            tail=self._frames,
+            wish=self._wish,
+            limits=self._limits,
+            silent=self._silent.items(),
+        )
+        return [TookOver(log, self._answers)]
+
+    def _on_fetched(self, frames: list[bytes]) -> list[Effect]:
+        if self._phase is not _Phase.FETCH:
+            return []
+        if not frames:
+            self._unable.add(self._source)
+            end = (self._last_index, self._chosen[self._last_index])
+            for store, answer in self._answers.items():
+                if store not in self._unable and any((one.frame_index, one.crc) == end for one in answer.tail):
+                    self._source = store
+                    return self._fetch_or_finish()
+            return self._end("the newest frames cannot be read from any store that has them")
+        for data in frames:
+            header = decode_frame(data, self._limits.frame_bytes_max)
+            index, crc = (self._frames[-1][:2]) if self._frames else (self._committed, self._committed_crc)
+            here = (header.log_id, header.partition) == (self._log_id, self._partition)
+            if not here or header.index != index + 1 or header.prev_crc != crc or self._chosen[index + 1] != header.header_crc:
+                raise ProtocolError(f"frame {header.index} was returned where {index + 1} of the chosen tail was requested")
+            self._frames.append(Frame(header.index, header.header_crc, data))
+        return self._fetch_or_finish()
+
+
+def _end_of(answer: FenceAnswer) -> tuple[int, int, int]:
+    """Return (epoch, index, CRC) of the last frame, which is the key for comparing tails."""
+    if not answer.tail:
+        return (0, 0, 0)
+    last = answer.tail[-1]
+    return (last.epoch, last.frame_index, last.crc)

@@ -1,0 +1,168 @@
+"""The events and effects of a partition's writer, shared by ``partition_writer``, ``takeover`` and ``log_writer``.
+
+A store is identified by its key, a string that combines its UUID and incarnation.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer
+from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord
+
+# ---------------------------------------------------------------------- events
+
+
+class Proposed(NamedTuple):
+    """A payload of `records` records is ready to become a frame. This is allowed only while `LogWriter.has_room`."""
+
+    payload: bytes
+    records: int
+
+
+class Stored(NamedTuple):
+    """A store has persisted all frames up to `upto`, sent by the writer of `epoch`. `crc` is the CRC of frame `upto`."""
+
+    store: str
+    epoch: int
+    upto: int
+    crc: int
+
+
+class NotStored(NamedTuple):
+    """A store has refused frames."""
+
+    store: str
+    epoch: int
+    code: Code
+    text: str
+
+
+class StoreUp(NamedTuple):
+    """A replica or spare store has connected. Stores on the same `machine` ("" if unknown) can fail together."""
+
+    member: Member
+    machine: str = ""
+
+
+class StoreLost(NamedTuple):
+    """The connection to a store was lost."""
+
+    store: str
+
+
+class Wished(NamedTuple):
+    """The desired replication settings have changed."""
+
+    wish: Wish
+
+
+class Fenced(NamedTuple):
+    """A replica has accepted this writer's fence. `answer` describes the frames that it holds."""
+
+    store: str
+    answer: FenceAnswer
+
+
+class Joined(NamedTuple):
+    """A store has completed the join with this `number`. `answer` describes the frames that it holds."""
+
+    store: str
+    number: int
+    answer: FenceAnswer
+
+
+class Settled(NamedTuple):
+    """The compare-and-set has finished: it succeeded with `version` if `text` is empty, and otherwise `text` gives the
+    reason."""
+
+    version: int
+    text: str = ""
+
+
+class Filled(NamedTuple):
+    """The copy requested by `Backfill` has finished: the store holds all frames from `base` onward."""
+
+    number: int
+    store: str
+    base: int
+
+
+class Idle(NamedTuple):
+    """No records have been waiting to be written for a while."""
+
+
+class Tick(NamedTuple):
+    """A timer event, sent every `tick_ms`. While the log is idle, it is sent every `writer_rest_ping_ms` and before any other
+    event. `now_ms` is the time since this process started connecting to its stores."""
+
+    now_ms: int
+
+
+# ---------------------------------------------------------------------- effects
+
+
+class SendFrames(NamedTuple):
+    """Send these frames to these stores, in this order."""
+
+    stores: tuple[str, ...]
+    frames: list[bytes]
+
+
+class Committed(NamedTuple):
+    """All frames up to `upto` are persisted on every replica."""
+
+    upto: int
+
+
+class AskFence(NamedTuple):
+    """Request the replica to obey this writer's epoch. The response is `Fenced`."""
+
+    store: str
+    epoch: int
+
+
+class AskJoin(NamedTuple):
+    """Request the store to join at frame `first`; the response is `Joined`. The record credits it with `intervals`."""
+
+    store: str
+    number: int
+    first: int
+    prev_crc: int
+    intervals: list[tuple[int, int]]
+
+
+class CompareAndSet(NamedTuple):
+    """Write `record` to the register if its current version is `version`. The response is `Settled`, with no timeout."""
+
+    version: int
+    record: PartitionRecord
+
+
+class Backfill(NamedTuple):
+    """Copy frames `first` … `last` to the store, newest first, from the first source with them. The response is `Filled`."""
+
+    number: int
+    store: str
+    first: int
+    last: int
+    sources: tuple[str, ...]
+
+
+class Ended(NamedTuple):
+    """The writer has stopped for the reason in `text`. If it has a log, its process must exit."""
+
+    text: str
+
+
+Event = Proposed | Stored | NotStored | StoreUp | StoreLost | Wished | Fenced | Joined | Settled | Filled | Idle | Tick
+Effect = SendFrames | Committed | AskFence | AskJoin | CompareAndSet | Backfill | Ended
+
+
+class Frame(NamedTuple):
+    """A frame that the writer keeps because it may still have to send it."""
+
+    frame_index: int
+    crc: int
+    data: bytes

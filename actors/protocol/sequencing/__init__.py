@@ -1,0 +1,1 @@
+"""Assigns seqs, and stores each message exactly once."""

@@ -1,0 +1,66 @@
+"""Conditional writes: runs with numbers chosen by the writer, under an identity that several writers may share.
+
+The sequencer treats them like any other runs: each number is stored once, permanently (G5). If two writers use the same number,
+one is refused. Rules:
+
+1. Each WRITE is a separate source, so the responses to two writers on one connection are never mixed up.
+2. A WRITE has at most one run per sender and session, and gets its response when all its messages have an outcome.
+3. A run counts as refused if any of its messages is refused, and as a duplicate if any was stored before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
+from trilogue.actors.protocol.sequencing.sequencer_events import Acked, Refusal, Refused
+
+SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
+"""Replaces the outbox id in the sender_id of all writers that share one name."""
+
+
+class Written(NamedTuple):
+    """The outcome of a run. If `code` is 0, the run is stored and `number` is its first seq. For OUT_OF_ORDER, `number` is the
+    expected n. If the original of a `duplicate` was trimmed, its body may have been different."""
+
+    code: int
+    number: int
+    duplicate: bool
+
+
+class PendingWrite:
+    """Collects the sequencer's responses to one WRITE. Raises `ProtocolError` if the runs violate rule 2."""
+
+    __slots__ = ("_left", "_places", "asker", "outcomes", "request")
+
+    def __init__(self, asker: Any, request: int, runs: list[list[Any]]) -> None:
+        self.asker, self.request = asker, request
+        self.outcomes: list[Any] = [None] * len(runs)  # each has the shape of `Written`
+        self._places = {(run[0], run[1]): k for k, run in enumerate(runs)}
+        self._left = sum([len(run[4]) for run in runs])
+        if not 0 < len(self._places) == len(runs):
+            raise ProtocolError("a WRITE has no run, or two of one sender in one session")
+
+    def take(self, answer: Acked | Refused) -> bool:
+        """Record a response, and return whether all runs now have an outcome."""
+        self._acked(answer.acks) if isinstance(answer, Acked) else self._refused(answer.refusals)
+        return not self._left
+
+    def _acked(self, acks: Iterable[tuple[str, str, int, int, int, int]]) -> None:
+        outcomes = self.outcomes
+        for session, sender_id, _, messages, first_seq, duplicate in acks:
+            self._left -= messages
+            before = outcomes[at := self._places[session, sender_id]]
+            if before is None:
+                outcomes[at] = 0, first_seq, duplicate
+            elif not before[0]:
+                outcomes[at] = 0, min(first_seq, before[1]), duplicate or before[2]
+
+    def _refused(self, refusals: Iterable[Refusal]) -> None:
+        for one in refusals:
+            self._left -= one.messages
+            before = self.outcomes[at := self._places[one.session, one.sender_id]]
+            if before is None or not before[0]:
+                self.outcomes[at] = one.code, one.expected_n, False

@@ -1,0 +1,69 @@
+"""Builds refusals of submitted runs: for invalid names, oversized bodies, or unreachable stores.
+
+Each refusal carries the next expected number, so that the sender can continue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.ids import check_sender_id, check_session, partition_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, SMALL_BODY_BYTES_MAX
+from trilogue.actors.protocol.sequencing.sequencer_events import Refusal
+
+SENDERS_CHECKED_MAX = 1_024
+_check_sender_id = lru_cache(SENDERS_CHECKED_MAX)(check_sender_id)  # One sender often opens many sessions.
+
+
+def stranger(
+    session: str, sender_id: str, first_n: int, count: int, owns: Callable[[str], bool], partitions: int
+) -> Refusal | None:
+    """Validate the names of a session and sender on first use. Return a refusal, or None if they are valid."""
+    try:
+        check_session(session)
+    except UsageError as error:
+        return Refusal(session, sender_id, first_n, count, Code.INVALID_SESSION, str(error), first_n)
+    try:
+        _check_sender_id(sender_id)
+    except UsageError as error:
+        return Refusal(session, sender_id, first_n, count, Code.INVALID_SENDER, str(error), first_n)
+    if not owns(session):
+        text = f"session {session!r} belongs to partition {partition_of(session, partitions)}"
+        return Refusal(session, sender_id, first_n, count, Code.NOT_HERE, text, first_n)
+    return None
+
+
+def too_large_text(size_bytes: int, body_bytes_max: int) -> str:
+    """Explain why a body of this size is refused."""
+    is_temporary = body_bytes_max == SMALL_BODY_BYTES_MAX < size_bytes <= DEFAULT_LIMITS.body_bytes_max
+    until = " until trilogue is upgraded on all machines" if is_temporary else ""
+    return f"a body of {size_bytes} bytes: {body_bytes_max} at most{until}; send it in parts or keep it elsewhere"
+
+
+def too_large(
+    session: str, sender_id: str, first_n: int, bodies: list[bytes], body_bytes_max: int
+) -> tuple[int, list[Refusal]]:
+    """Return the number of messages before the first oversized one, and refusals for that message and all later ones."""
+    at = next(k for k, body in enumerate(bodies) if len(body) > body_bytes_max)
+    text = too_large_text(len(bodies[at]), body_bytes_max)
+    refusals = [Refusal(session, sender_id, first_n + at, 1, Code.MESSAGE_TOO_LARGE, text, first_n + at)]
+    if rest := len(bodies) - at - 1:
+        text = f"number {first_n + at} was refused and must be given up first"
+        refusals.append(Refusal(session, sender_id, first_n + at + 1, rest, Code.OUT_OF_ORDER, text, first_n + at))
+    return at, refusals
+
+
+def unavailable(session: str, sender_id: str, n: int, count: int) -> Refusal:
+    """Refuse a run temporarily, because no store has reported the state of its session."""
+    text = "no store reported the session's state: the request will be retried"
+    return Refusal(session, sender_id, n, count, Code.UNAVAILABLE, text, n)
+
+
+def not_next(session: str, sender_id: str, n: int, count: int, expected: int) -> Refusal:
+    """Refuse a run that would leave a gap or, if it has the expected number, because the session is closed."""
+    if n != expected:
+        return Refusal(session, sender_id, n, count, Code.OUT_OF_ORDER, f"number {n} came where {expected} is next", expected)
+    return Refusal(session, sender_id, n, count, Code.CLOSED, f"session {session!r} is closed: send to another one", n)

@@ -1,0 +1,585 @@
+"""Assigns seqs to messages, detects retries and produces acks, for all sessions of one partition.
+
+Pure. It tracks each session's last seq and each sender's last number, `last_n`; ``session_cache`` decides which of these stay
+in memory. Rules, in the order in which they are applied:
+
+0. If the state of a session or sender is not in memory, it is requested from a store (`LookUp`). The submission and all later
+   ones for that session wait for the result. If no store responds, they are refused temporarily, with nothing numbered.
+1. A run that starts at or below `last_n` is a retry; this check precedes all refusals. Once everything numbered before the
+   retry is committed, it is compared with the stored messages: the same body gets the original's seq, and a different body
+   `CONFLICTING_RETRY`. The part of the run above `last_n` is new. If the same source resubmits a run before it is committed,
+   one ack covers both and no store is queried.
+2. For a sender that is new to the session, the names and the session's partition are checked first. A run that starts above
+   `last_n + 1` is refused with the expected number, and nothing of it is stored.
+3. A run that starts at `last_n + 1` is checked against the limits *before* it gets the session's next seqs.
+4. An abandoned number becomes a *skip*, which consumes its n but no seq. A message that repeats an idempotency key becomes an
+   *alias* of the original's seq or is refused permanently (``idempotency_keys``). If the key's state is not in memory, rule 0
+   applies.
+5. An ack is sent when the frame that contains the run is committed, never earlier (G1).
+6. Readers see a session up to its last committed seq (G7).
+7. Trims, low watermarks and clock jumps are records without a sender number. `Done` reports their commit.
+8. A closed session accepts no new runs. Mutations are decided by ``mutations``, after rule 0.
+9. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
+
+`submit` and `committed` run for every frame, so they take plain arguments. Going through the events of `handle` would cost 4.4
+µs for a single message instead of 2.7.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate, groupby
+from typing import Any
+
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, new_upto
+from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
+from trilogue.actors.protocol.ids import has_epochs, partition_of
+from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.limits import KIB, SMALL_BODY_BYTES_MAX, Limits
+from trilogue.actors.protocol.messages import ALIAS, FLOOR, KEYED, LEAPS, REVISED, RUN, SKIP, TRIM, Leaps, Run, Unnumbered
+from trilogue.actors.protocol.sequencing.duplicates import answers_of
+from trilogue.actors.protocol.sequencing.message_cache import Tails
+from trilogue.actors.protocol.sequencing.mutations import Outcome, Relay, Relayed, decide
+from trilogue.actors.protocol.sequencing.refusals import not_next, stranger, too_large, unavailable
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    Acked,
+    Changed,
+    Decided,
+    Done,
+    Effect,
+    Event,
+    FrameCommitted,
+    GivenUp,
+    LookedUp,
+    Noted,
+    Readable,
+    Recall,
+    Recalled,
+    Refusal,
+    Refused,
+    Retry,
+    Source,
+    Submitted,
+    Wanted,
+)
+from trilogue.actors.protocol.sequencing.session_cache import InMemory, SessionState, SessionStates
+from trilogue.actors.protocol.timing.log_clock import Times, ago
+
+RECORD_OVERHEAD_BYTES = 640
+MESSAGE_OVERHEAD_BYTES = 16
+"""Upper bounds on the frame space that a record and each of its messages need for names, numbers and timestamps."""
+
+RUN_ITEMS = 5
+"""The length of a submitted run without keys. A run with keys has more items, and an abandoned number has fewer."""
+
+_RELAY = object()  # the source of a mutation's records, which get no acks
+_new = tuple.__new__
+
+
+class Sequencer:
+    """Sequences all sessions of one partition. Numbered records are queued here until `cut_frame` takes them.
+
+    `committed`, `last_stored_at_us` and `leaps` are the last frame, last record time and clock jumps of earlier writers. Every
+    `now_us` is log time. While `has_old_stores()` is true, the small body limit applies.
+    """
+
+    def __init__(
+        self,
+        partition: int,
+        partitions: int,
+        limits: Limits,
+        committed: int = 0,
+        last_stored_at_us: int = 0,
+        leaps: Times = (),
+        has_old_stores: Callable[[], bool] = bool,
+        tails: Tails | None = None,
+    ) -> None:
+        self._tails = Tails() if tails is None else tails
+        self._states = SessionStates(limits, committed)
+        self._partition, self._partitions, self._limits = partition, partitions, limits
+        self._key_honoured_us = limits.key_honoured_ms * 1000
+        self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
+        self._small_body_bytes_max = min(limits.body_bytes_max, SMALL_BODY_BYTES_MAX)
+        self._has_old_stores = has_old_stores
+        self._waiting: list[tuple[Any, ...]] = []
+        self._waiting_from: list[Source] = []
+        self._waiting_sizes: list[int] = []  # an upper bound on each record's size in a frame, in bytes
+        self.waiting_bytes = 0
+        self._in_frames: deque[tuple[int, list[tuple[Any, ...]], list[Source]]] = deque()
+        self._last_cut = self._committed = committed
+        self._cut_records = self._committed_records = 0  # counts of the records cut into frames, and of those committed
+        self._last_stored_at_us = last_stored_at_us  # never decreases within a log
+        self._leaps = leaps
+        self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
+        self._decided: list[tuple[int, Decided]] = []  # (committed record count at which to send it, response)
+
+    @property
+    def waiting(self) -> int:
+        """The number of records waiting for a frame."""
+        return len(self._waiting)
+
+    @property
+    def body_bytes_max(self) -> int:
+        """The current body size limit."""
+        return self._small_body_bytes_max if self._has_old_stores() else self._limits.body_bytes_max
+
+    @property
+    def last_cut(self) -> int:
+        """The index of the last frame that may contain records."""
+        return self._last_cut
+
+    @property
+    def parked_bytes(self) -> int:
+        """The total size of the submissions that are waiting for session lookups."""
+        return self._states.parked_bytes
+
+    @property
+    def hot_sessions(self) -> int:
+        """The number of cached sessions."""
+        return len(self._states.hot)
+
+    def count(self) -> InMemory:
+        """Recount the cached sessions, senders and keys, for tests. Raises `InvariantBroken` if the running counts differ."""
+        return self._states.count()
+
+    def handle(self, event: Event) -> list[Effect]:
+        """Process one event and return the resulting effects."""
+        match event:
+            case Submitted(source, runs, now_us):
+                return self.submit_any(source, runs, now_us)
+            case FrameCommitted(upto):
+                return self.committed(upto)
+            case Recalled(retry, records):
+                return answers_of(retry, records)
+            case GivenUp(source, numbers, now_us):
+                return self._give_up(source, numbers, now_us)
+            case Wanted(waiter, sessions):
+                return [*self._states.want(waiter, sessions), *self._states.ask()]
+            case LookedUp():
+                return self._on_looked_up(event)
+            case Noted(waiter, record):
+                self._note(waiter, record)
+                return []
+
+    def hot_heads(self, sessions: list[str]) -> list[int] | None:
+        """Return each session's last committed seq, or None if any of the sessions is not cached."""
+        hot = self._states.hot
+        try:
+            deque(map(hot.move_to_end, sessions), 0)
+        except KeyError:
+            return None
+        return [hot[session].committed_seq for session in sessions]
+
+    def head_of(self, session: str) -> int:
+        """Return the last committed seq of a cached session, or 0 if the session is not cached."""
+        state = self._states.hot.get(session)
+        return state.committed_seq if state is not None else 0
+
+    def owns(self, session: str) -> bool:
+        """Return whether the session belongs to this partition."""
+        states = self._states
+        return session in states.hot or session in states.awaited or partition_of(session, self._partitions) == self._partition
+
+    # ------------------------------------------------------------------ numbering
+
+    def submit(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
+        """Assign seqs to runs without keys. This is the hot path, so it loops over runs, not over messages."""
+        refusals: list[Refusal] = []
+        effects: list[Effect] = []
+        hot, awaited = self._states.hot, self._states.awaited
+        waiting, waiting_from, sizes = self._waiting, self._waiting_from, self._waiting_sizes
+        number = self._cut_records + len(waiting)
+        small_bytes_max = self._small_body_bytes_max
+        stored_at_us = self._last_stored_at_us
+        if now_us > stored_at_us:
+            stored_at_us = self._last_stored_at_us = now_us
+        total = 0
+        for session, sender_id, first_n, sent_at_us, bodies in runs:
+            count = len(bodies)
+            state = hot.get(session)
+            last_n = state.last_n.get(sender_id) if state is not None else None
+            if state is None or last_n is None or (awaited and session in awaited):
+                item = [session, sender_id, first_n, sent_at_us, bodies]
+                state = self._unknown(source, item, count, refusals)
+                if state is None:
+                    continue
+                last_n = 0
+            if first_n <= last_n:
+                known = min(count, last_n - first_n + 1)
+                effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
+                if known == count:
+                    continue
+                first_n, count = last_n + 1, count - known
+                sent_at_us, bodies = sent_at_us[known:], bodies[known:]
+            if first_n > last_n + 1 or state.properties.closed:
+                refusals.append(not_next(session, sender_id, first_n, count, last_n + 1))
+                continue
+            size = sum(map(len, bodies))
+            if size > small_bytes_max and max(map(len, bodies)) > (body_bytes_max := self.body_bytes_max):
+                count, refused = too_large(session, sender_id, first_n, bodies, body_bytes_max)
+                refusals += refused
+                if count == 0:
+                    continue
+                sent_at_us, bodies = sent_at_us[:count], bodies[:count]
+                size = sum(map(len, bodies))
+            size += MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
+            if size > self._run_bytes_max:
+                text = f"a run of {size} bytes: {self._run_bytes_max} at most; submit it in parts"
+                refusals.append(Refusal(session, sender_id, first_n, count, Code.MALFORMED, text, first_n))
+                continue
+            waiting.append((RUN, session, sender_id, first_n, state.last_seq + 1, stored_at_us, sent_at_us, bodies))
+            waiting_from.append(source)
+            number += 1
+            state.last_record = number
+            state.last_seq += count
+            state.last_n[sender_id] = first_n + count - 1
+            hot.move_to_end(session)
+            sizes.append(size)
+            total += size
+        self.waiting_bytes += total
+        if self._states.to_ask:
+            effects += self._states.ask()
+        if refusals:
+            effects.append(Refused(source, refusals))
+        return effects
+
+    def submit_any(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
+        """Like `submit`, but also accept runs with keys."""
+        effects: list[Effect] = []
+        for keyed, row in groupby(runs, lambda run: len(run) > RUN_ITEMS):
+            if not keyed:
+                effects += self.submit(source, [*row], now_us)
+                continue
+            for run in row:
+                effects += self._submit_keyed(source, run, now_us)
+        return effects
+
+    def _submit_keyed(self, source: Source, run: list[Any], now_us: int) -> list[Effect]:
+        session, sender_id, first_n, sent_at_us, bodies, keys = run
+        now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
+        states, refusals = self._states, list[Refusal]()
+        state = states.hot.get(session)
+        unknown = state is None or sender_id not in state.last_n or session in states.awaited
+        if state is None or unknown or states.lacks(state, keys):
+            state = self._unknown(source, run, len(bodies), refusals, keys)
+            if state is None:
+                return [*states.ask(), *([Refused(source, refusals)] if refusals else [])]
+        effects: list[Effect] = []
+        over_us = ago(self._leaps, now_us, self._key_honoured_us)
+        last_n = state.last_n[sender_id]
+        if (known := min(len(bodies), last_n - first_n + 1)) > 0:
+            effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
+            first_n, sent_at_us, bodies, keys = first_n + known, sent_at_us[known:], bodies[known:], keys[known:]
+        expected, at, end = last_n + 1, 0, 0
+        while at < len(bodies) and first_n + at == expected:
+            known_keys = state.keys or {}
+            end = new_upto(keys, at, known_keys, over_us)
+            if end > at:
+                before = len(self._waiting)
+                new = [session, sender_id, expected, sent_at_us[at:end], bodies[at:end]]
+                effects += self.submit(source, [new], now_us)
+                numbered = self._put_keys(state, keys[at:]) if len(self._waiting) > before else 0
+                at, expected = (at + numbered if numbered == end - at else end), expected + numbered
+                continue
+            original = known_keys[keys[at]]
+            if digest_of(bodies[at]) != original.digest:
+                text = f"key {keys[at]!r} was used in session {session!r} for another message: use a new key"
+                refusals.append(Refusal(session, sender_id, expected, 1, Code.CONFLICTING_KEY, text, expected))
+                at += 1
+                break
+            self._number(source, state, (ALIAS, session, sender_id, expected, original.seq, now_us, original.digest))
+            at, expected = at + 1, expected + 1
+        if at < len(bodies):
+            refusals.append(not_next(session, sender_id, first_n + at, len(bodies) - at, expected))
+        return [*effects, Refused(source, refusals)] if refusals else effects
+
+    def relay(self, source: Source, relay: Relay, now_us: int) -> list[Effect]:
+        """Apply or refuse a mutation whose names have already been validated."""
+        states, session, sender_id = self._states, relay.session, relay.sender_id
+        state, size = states.hot.get(session), len(relay.body or b"") + 3 * RECORD_OVERHEAD_BYTES
+        if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
+            states.park(session, sender_id, source, relay, size)
+            return [*states.ask()]
+        now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
+        answer, records = decide(relay, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
+        if records and len(relay.body or b"") > self.body_bytes_max:
+            answer, records = Relayed(Outcome.TOO_LARGE, 0, state.last_seq, properties=state.properties), []
+        if records:
+            if sender_id not in state.last_n:
+                states.add_sender(session, sender_id)
+            state.last_seq, state.last_n[sender_id], state.properties = answer.head, relay.n, answer.properties
+            self._waiting += records
+            self._waiting_from += [_RELAY] * len(records)
+            self._waiting_sizes += [0] * (len(records) - 1) + [size]  # Zero sizes keep the records in one frame.
+            self.waiting_bytes += size
+            state.last_record = self._cut_records + len(self._waiting)
+        states.hot.move_to_end(session)
+        if state.last_record <= self._committed_records:
+            return [Decided(source, relay, answer)]
+        self._decided.append((state.last_record, Decided(source, relay, answer)))
+        return []
+
+    def _put_keys(self, state: SessionState, keys: list[str | None]) -> int:
+        """Attach keys to the most recently numbered run, and return its message count."""
+        record = self._waiting[-1]
+        _, session, _, _, first_seq, stored_at_us, _, bodies = record
+        keys = keys[: len(bodies)]
+        if any(key is not None for key in keys):
+            self._waiting[-1] = (KEYED, *record[1:], keys)
+            size = sum(len(key.encode()) + 3 for key in keys if key is not None)
+            self._waiting_sizes[-1] += size
+            self.waiting_bytes += size
+            for k, (key, body) in enumerate(zip(keys, bodies, strict=True)):
+                if key is not None:
+                    known = KnownKey(first_seq + k, stored_at_us, digest_of(body), state.last_record)
+                    self._states.note_key(session, state, key, known)
+        return len(bodies)
+
+    def _number(self, source: Source, state: SessionState, record: tuple[Any, ...]) -> None:
+        """Queue a record that consumes one sender number but no seq."""
+        _, session, sender_id, n, *_ = record
+        state.last_n[sender_id] = n
+        self._waiting.append(record)
+        state.last_record = self._cut_records + len(self._waiting)
+        self._states.hot.move_to_end(session)
+        self._waiting_from.append(source)
+        self._waiting_sizes.append(RECORD_OVERHEAD_BYTES)
+        self.waiting_bytes += RECORD_OVERHEAD_BYTES
+
+    def _note(self, waiter: Any, record: Unnumbered) -> None:
+        self._last_stored_at_us = max(record.stored_at_us, self._last_stored_at_us)
+        if isinstance(record, Leaps):
+            self._leaps = record.leaps
+        self._waiting.append(record._replace(stored_at_us=self._last_stored_at_us))
+        self._waiting_from.append(waiter)
+        self._waiting_sizes.append(RECORD_OVERHEAD_BYTES)
+        self.waiting_bytes += RECORD_OVERHEAD_BYTES
+
+    def _unknown(
+        self, source: Source, item: list[Any], count: int, refusals: list[Refusal], keys: Sequence[str | None] = ()
+    ) -> SessionState | None:
+        """Handle a run or abandoned number whose session, sender or keys are not cached or are being looked up.
+
+        Return the state if it is usable now, because the sender is new. Otherwise refuse invalid names, or park the item.
+        """
+        session, sender_id = item[0], item[1]
+        if (refusal := stranger(session, sender_id, item[2], count, self.owns, self._partitions)) is not None:
+            refusals.append(refusal)
+            return None
+        states = self._states
+        state = states.hot.get(session)
+        if state is not None and session not in states.awaited and not states.lacks(state, keys):
+            if sender_id in state.last_n:
+                return state
+            if state.whole:
+                states.add_sender(session, sender_id)
+                return state
+        size = sum(map(len, item[4])) if len(item) >= RUN_ITEMS else 0
+        size += sum(len(key) for key in keys if key is not None)
+        states.park(session, sender_id, source, item, size + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES, keys)
+        return None
+
+    def _give_up(self, source: Source, numbers: list[list[Any]], now_us: int) -> list[Effect]:
+        effects: list[Effect] = []
+        refusals: list[Refusal] = []
+        self._last_stored_at_us = max(now_us, self._last_stored_at_us)
+        states = self._states
+        for session, sender_id, n in numbers:
+            state = states.hot.get(session)
+            if state is None or sender_id not in state.last_n or session in states.awaited:
+                state = self._unknown(source, [session, sender_id, n], 1, refusals)
+                if state is None:
+                    continue
+            last_n = state.last_n[sender_id]
+            if n <= last_n:
+                effects += self._retry(Retry(source, session, sender_id, n, [None]))
+                continue
+            if n > last_n + 1:
+                refusals.append(not_next(session, sender_id, n, 1, last_n + 1))
+                continue
+            self._number(source, state, (SKIP, session, sender_id, n, self._last_stored_at_us))
+        if refusals:
+            effects.append(Refused(source, refusals))
+        return [*effects, *states.ask()]
+
+    # ------------------------------------------------------------------ uncached sessions
+
+    def _on_looked_up(self, event: LookedUp) -> list[Effect]:
+        """Process the submissions that waited for these sessions, in their original order."""
+        states = self._states
+        effects: list[Effect] = []
+        if event.told is None:
+            parked, failed = states.not_told(event.asked)
+            effects += failed
+            for source, kind, items in _in_rows(parked):
+                if kind is Relay:
+                    effects += [Decided(source, relay, Relayed(Outcome.UNAVAILABLE)) for relay in items]
+                    continue
+                refused = [unavailable(item[0], item[1], item[2], len(item[4]) if kind is Submitted else 1) for item in items]
+                effects.append(Refused(source, refused))
+            return [*effects, *states.ask()]
+        parked, ready = states.told(event.asked, event.told)
+        for source, kind, items in _in_rows(parked):
+            if kind is Relay:
+                effects += [effect for relay in items for effect in self.relay(source, relay, event.now_us)]
+            else:
+                effects += (self.submit_any if kind is Submitted else self._give_up)(source, items, event.now_us)
+        effects += states.loaded(ready)
+        self._let_go()
+        return [*effects, *states.ask()]
+
+    def _let_go(self) -> None:
+        """Evict senders, keys and sessions that exceed the cache limits."""
+        states = self._states
+        if crowded := states.crowded:
+            uncommitted = [self._waiting, *(records for _, records, _ in self._in_frames)]
+            busy = {(record[1], record[2]) for records in uncommitted for record in records if record[1] in crowded}
+            states.drop_senders(busy, self._committed)
+        if states.full_of_keys:
+            over_us = ago(self._leaps, self._last_stored_at_us, self._key_honoured_us)
+            states.drop_keys(self._committed_records, self._committed, over_us)
+        if states.too_many:
+            states.evict(self._committed_records, self._committed)
+
+    # ------------------------------------------------------------------ frames
+
+    def is_frame_due(self, frames_in_flight: int) -> bool:
+        """Return whether to cut a frame now. Frames have a high fixed cost, so while one is in flight, only full ones
+        follow."""
+        return self.waiting_bytes >= self._limits.frame_bytes_target if frames_in_flight else self.waiting_bytes > 0
+
+    def cut_frame(self, index: int) -> list[tuple[Any, ...]]:
+        """Dequeue the records for the frame `index`, in order, up to about `frame_bytes_target`."""
+        records, sources = self._waiting, self._waiting_from
+        if not records or index <= self._last_cut:
+            violated("a frame is cut out of order, or from nothing")
+        target = self._limits.frame_bytes_target
+        if self.waiting_bytes <= target:
+            self._waiting, self._waiting_from, self._waiting_sizes, self.waiting_bytes = [], [], [], 0
+        else:
+            at, size = 0, 0
+            for size in accumulate(self._waiting_sizes):
+                at += 1
+                if size >= target:
+                    break
+            self._waiting, self._waiting_from, self._waiting_sizes = records[at:], sources[at:], self._waiting_sizes[at:]
+            self.waiting_bytes -= size
+            records, sources = records[:at], sources[:at]
+        self._last_cut = index
+        self._cut_records += len(records)
+        self._in_frames.append((index, records, sources))
+        return records
+
+    def committed(self, upto: int) -> list[Effect]:
+        """Handle the commit of all frames up to `upto`: return their acks and make their runs readable."""
+        effects: list[Effect] = []
+        readable: list[Run] = []
+        sessions, in_frames = self._states.hot, self._in_frames
+        self._committed = max(upto, self._committed)
+        while in_frames and in_frames[0][0] <= upto:
+            _, records, sources = in_frames.popleft()
+            self._committed_records += len(records)
+            if self._retries:
+                self._answer_retries(records, sources)
+            acks: dict[Source, list[tuple[str, str, int, int, int, int]]] = {}
+            ack: tuple[str, str, int, int, int, int]
+            for record, source in zip(records, sources, strict=True):
+                if record[0] == RUN:
+                    _, session, sender_id, first_n, first_seq, _, _, bodies = record
+                    count = len(bodies)
+                    sessions[session].committed_seq = first_seq + count - 1
+                    ack = (session, sender_id, first_n, count, first_seq, False)
+                    readable.append(record)  # type: ignore[arg-type]  # a plain tuple shaped like a Run saves 0.3 µs
+                    if source is _RELAY:
+                        continue
+                elif source is _RELAY:
+                    if record[0] == REVISED:  # Every edit and deletion has a REVISED record in its frame.
+                        self._tails.drop(record[1])
+                        effects.append(Changed(record[1]))
+                    continue
+                elif record[0] == KEYED:
+                    run = Run(RUN, *record[1:8])
+                    last_seq = run.first_seq + len(run.bodies) - 1
+                    sessions[run.session].committed_seq = last_seq
+                    ack = (run.session, run.sender_id, run.first_n, len(run.bodies), run.first_seq, False)
+                    readable.append(run)
+                elif record[0] == ALIAS:
+                    ack = (record[1], record[2], record[3], 1, record[4], REPEATED_KEY)
+                elif record[0] in (TRIM, FLOOR, LEAPS):
+                    self._noted(record)
+                    effects.append(Done(source))
+                    continue
+                else:
+                    ack = (record[1], record[2], record[3], 1, 0, False)
+                answers = acks.get(source)
+                if answers is None:
+                    answers = acks[source] = []
+                    effects.append(_new(Acked, (source, answers)))
+                answers.append(ack)
+        if self._decided:
+            effects += [one for due, one in self._decided if due <= self._committed_records]
+            self._decided = [one for one in self._decided if one[0] > self._committed_records]
+        if readable:
+            self._tails.extend(readable)
+            effects.append(_new(Readable, (readable,)))
+        if self._retries:
+            due = [key for key, (records_due, _) in self._retries.items() if records_due <= self._committed_records]
+            effects += [Recall(self._retries.pop(key)[1]) for key in due]
+        if self._states.too_many or self._states.crowded or self._states.full_of_keys:
+            self._let_go()
+        return effects
+
+    def _noted(self, record: tuple[Any, ...]) -> None:
+        """Drop the cached messages that a committed trim or low watermark removes."""
+        if record[0] == TRIM:
+            self._tails.drop(record[1])
+        elif record[0] == FLOOR:
+            self._tails.clear()
+
+    # ------------------------------------------------------------------ retries
+
+    def _answer_retries(self, records: Sequence[tuple[Any, ...]], sources: Sequence[Source]) -> None:
+        """Drop the pending retries that these records' acks already cover: those with the same source and bodies."""
+        retries = self._retries
+        for record, source in zip(records, sources, strict=True):
+            if record[0] not in (RUN, KEYED):
+                continue
+            _, session, sender_id, first_n, _, _, _, bodies, *_ = record
+            waiting = retries.get((source, session, sender_id, first_n))
+            if waiting is None:
+                continue
+            due, retry = waiting
+            count = min(len(bodies), len(retry.bodies))
+            if retry.bodies[:count] != bodies[:count]:
+                continue
+            del retries[(source, session, sender_id, first_n)]
+            if rest := retry.bodies[count:]:
+                self._put_retry(retry._replace(first_n=first_n + count, bodies=rest), due)
+
+    def _retry(self, retry: Retry) -> list[Effect]:
+        """Resolve the retry once everything numbered so far is committed. Identical retries share one response."""
+        if has_epochs(retry.sender_id):  # Numbers with epochs have gaps, so the log may not contain this one.
+            text = "this outbox id is reserved for gateways: use a random one"
+            refusal = Refusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
+            return [Refused(retry.source, [refusal])]
+        if not self._waiting and not self._in_frames:
+            return [Recall(retry)]
+        self._put_retry(retry, self._cut_records + len(self._waiting))
+        return []
+
+    def _put_retry(self, retry: Retry, due: int) -> None:
+        """Schedule the retry for when `due` records are committed."""
+        key = (retry.source, retry.session, retry.sender_id, retry.first_n)
+        due_before, before = self._retries.get(key, (0, retry))
+        self._retries[key] = max(due, due_before), max(before, retry, key=lambda one: len(one.bodies))
+
+
+def _in_rows(parked: list[tuple[Source, Any]]) -> Iterator[tuple[Source, type, list[Any]]]:
+    """Group consecutive parked items by source and by kind (run, abandoned number or mutation), preserving their order."""
+
+    def kind_of(item: Any) -> type:
+        return Relay if isinstance(item, Relay) else Submitted if len(item) >= RUN_ITEMS else GivenUp
+
+    for (source, kind), row in groupby(parked, key=lambda one: (one[0], kind_of(one[1]))):
+        yield source, kind, [item for _, item in row]

@@ -1,0 +1,217 @@
+"""The events and effects of the ``sequencer``, and the validation of submitted runs."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.errors import InvalidKey, ProtocolError
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.ids import check_key
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
+from trilogue.actors.protocol.sequencing.mutations import Relay, Relayed
+
+Source = Hashable
+"""The origin of a submission and the destination of its response. In production it is a connection."""
+
+
+class Submitted(NamedTuple):
+    """Runs were submitted, each [session, sender_id, first_n, [sent_at_us …], [body …]] with a sixth item [key or None …] if
+    any of its messages has a key. `check_runs` has validated their shape."""
+
+    source: Source
+    runs: list[list[Any]]
+    now_us: int
+
+
+class GivenUp(NamedTuple):
+    """Senders have abandoned the messages with these numbers, each [session, sender_id, n]."""
+
+    source: Source
+    numbers: list[list[Any]]
+    now_us: int
+
+
+class FrameCommitted(NamedTuple):
+    """The frame that `cut_frame` produced for index `upto`, and all earlier frames, are persisted on every replica."""
+
+    upto: int
+
+
+class Recalled(NamedTuple):
+    """The result of `Recall`: the logged records for a retry's numbers, ordered by n, or None if no store responded."""
+
+    retry: Retry
+    records: list[Numbered] | None
+
+
+class Wanted(NamedTuple):
+    """`waiter` needs the last readable seq of each of these sessions. The response is `Loaded`."""
+
+    waiter: Any
+    sessions: list[str]
+
+
+class Told(NamedTuple):
+    """A session's state as reported by a store: its last seq and its senders' last numbers. `whole` is true if `last_n` covers
+    all senders, not only the requested ones. `keys` and `keys_whole` are the equivalents for idempotency keys."""
+
+    last_seq: int
+    last_n: dict[str, int]
+    whole: bool
+    keys: dict[str, KnownKey] = {}  # noqa: RUF012  # never mutated
+    keys_whole: bool = False
+    properties: Properties = NO_PROPERTIES
+
+
+class Question(NamedTuple):
+    """A query to a store for a session's state, including these senders and keys."""
+
+    session: str
+    senders: list[str]
+    keys: list[str]
+
+
+class LookedUp(NamedTuple):
+    """A store's results for the first queries of a `LookUp`, one per session. `told` is None if no store responded."""
+
+    asked: list[Question]
+    told: list[Told] | None
+    now_us: int
+
+
+class Refusal(NamedTuple):
+    """The refusal of a run, of which nothing was stored."""
+
+    session: str
+    sender_id: str
+    first_n: int
+    messages: int
+    code: int
+    text: str
+    expected_n: int
+
+
+class Acked(NamedTuple):
+    """Acknowledge stored runs, each [session, sender_id, first_n, count, first_seq, duplicate]. A skip has first_seq 0.
+
+    `duplicate` is false for a new number, true for a number that was stored before, or `REPEATED_KEY`.
+    """
+
+    source: Source
+    acks: list[tuple[str, str, int, int, int, int]]
+
+
+class Refused(NamedTuple):
+    """Notify `source` that these runs were refused and nothing of them was stored."""
+
+    source: Source
+    refusals: list[Refusal]
+
+
+class Recall(NamedTuple):
+    """Read the logged records for a retry's numbers; the response is `Recalled`. All earlier numbers are committed."""
+
+    retry: Retry
+
+
+class Readable(NamedTuple):
+    """These runs are now visible to readers. They are in seq order within each session."""
+
+    runs: list[Run]
+
+
+class LookUp(NamedTuple):
+    """Query a store that has the log up to `upto` for session states. Submissions to these sessions wait for `LookedUp`."""
+
+    upto: int
+    asked: list[Question]
+
+
+class Loaded(NamedTuple):
+    """The last readable seq of each session that `waiter` requested. `heads` is None if no store responded."""
+
+    waiter: Any
+    heads: list[int] | None
+
+
+class Retry(NamedTuple):
+    """A run that was submitted before."""
+
+    source: Source
+    session: str
+    sender_id: str
+    first_n: int
+    bodies: list[bytes] | list[None]  # None if the sender abandons the number
+
+    @property
+    def last_n(self) -> int:
+        """The number of the run's last message."""
+        return self.first_n + len(self.bodies) - 1
+
+
+class Noted(NamedTuple):
+    """`waiter` wants to log a record that consumes no sender number. The response is `Done`."""
+
+    waiter: Any
+    record: Unnumbered
+
+
+class Done(NamedTuple):
+    """The record that `waiter` wanted to log is committed."""
+
+    waiter: Any
+
+
+class Decided(NamedTuple):
+    """The response to a mutation. A duplicate must still be checked with `compared`."""
+
+    source: Any
+    relay: Relay
+    answer: Relayed
+
+
+class Changed(NamedTuple):
+    """A new revision of the session is committed."""
+
+    session: str
+
+
+Event = Noted | Submitted | GivenUp | FrameCommitted | Recalled | Wanted | LookedUp
+Effect = Done | Acked | Refused | Recall | Readable | LookUp | Loaded | Decided | Changed
+
+_BYTES, _INTS = {bytes}, {int}
+
+
+def check_runs(runs: list[Any], limits: Limits) -> bool:
+    """Validate the shape of submitted runs, but not their names. Return whether any run has keys. Raises `ProtocolError`."""
+    run_messages_max, keyed = limits.run_messages_max, False
+    for run in runs:
+        if type(run) is list and len(run) in (5, 6):
+            session, sender_id, first_n, sent_at_us, bodies = run if len(run) == 5 else run[:5]
+            if (
+                type(session) is str and type(sender_id) is str and type(first_n) is int and first_n > 0
+                and type(sent_at_us) is list and type(bodies) is list and 0 < len(bodies) == len(sent_at_us) <= run_messages_max
+                and (
+                    type(bodies[0]) is bytes and type(sent_at_us[0]) is int if len(bodies) == 1  # 3x faster than the sets
+                    else {*map(type, bodies)} == _BYTES and {*map(type, sent_at_us)} == _INTS
+                )
+            ):  # fmt: skip
+                if len(run) == 5:
+                    continue
+                keyed = True
+                if type(run[5]) is list and len(run[5]) == len(bodies) <= limits.keyed_run_messages_max:
+                    _check_keys(run[5])
+                    continue
+        raise ProtocolError("a submitted run has an unknown shape")
+    return keyed
+
+
+def _check_keys(keys: list[Any]) -> None:
+    try:
+        for key in keys:
+            if key is not None:
+                check_key(key)
+    except InvalidKey as error:
+        raise ProtocolError(str(error)) from None

@@ -1,0 +1,336 @@
+"""A bounded cache of the sessions' sequencing state, loaded on demand from a store.
+
+A session is *hot* while its state is cached, and *cold* otherwise. Rules:
+
+1. An uncached session or sender may still exist; only a store can confirm that it is new. The exception is a `whole` state,
+   which has all of the session's senders, so any other sender is new.
+2. A state is evicted only when all its records are committed and nothing waits for it, least recently used first. If a session
+   has too many senders, the oldest are evicted and the state is no longer whole.
+3. To serve a lookup, a store must have the log up to `covers_upto`, which covers all evicted sessions and senders.
+4. Submissions for a session that is being looked up wait behind the earlier ones.
+5. If the session is cached, only the results for missing senders and keys are used, because the cached state is newer.
+6. The same rules apply to idempotency keys, with `keys_whole`. Evicting an expired key has no further effect.
+7. At most `states_names_max` names are being looked up at any time. Later names wait and are requested together.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, KnownKey
+from trilogue.actors.protocol.invariants import require
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import NO_PROPERTIES
+from trilogue.actors.protocol.sequencing.sequencer_events import Loaded, LookUp, Question, Source, Told
+
+PINNED_AT_ONCE = 64
+"""The number of pinned (not evictable) states after which an eviction pass stops."""
+
+
+class SessionState:
+    """One session's sequencing state. Seqs up to `last_seq` are assigned, and seqs up to `committed_seq` are readable."""
+
+    __slots__ = ("committed_seq", "held", "keys", "keys_whole", "last_n", "last_record", "last_seq", "properties", "whole")
+
+    def __init__(self, last_seq: int, last_n: dict[str, int], whole: bool, keys_whole: bool = False) -> None:
+        self.last_seq = self.committed_seq = last_seq
+        self.last_n = last_n
+        self.whole = whole
+        self.properties = NO_PROPERTIES
+        self.keys: dict[str, KnownKey] | None = None  # allocated on first use, because most sessions have no keys
+        self.keys_whole = keys_whole
+        self.last_record = 0  # the ordinal of the session's newest record among all records that this process has logged
+        self.held = 0  # the number of waiters that pin this state while they wait for other sessions
+
+
+class InMemory(NamedTuple):
+    """The counts of cached entries. A sender or key counts once for each session that it appears in."""
+
+    sessions: int
+    senders: int
+    keys: int
+
+
+class _Waiter:
+    """A request that waits until all of its sessions are hot at the same time."""
+
+    __slots__ = ("held", "missing", "over", "sessions", "waiter")
+
+    def __init__(self, waiter: Any, sessions: list[str]) -> None:
+        self.waiter, self.sessions = waiter, sessions
+        self.missing = 0
+        self.over = False
+        self.held: list[SessionState] = []
+
+
+class _Awaited:
+    """A session whose lookup is queued or in flight."""
+
+    __slots__ = ("keys", "parked", "senders", "size_bytes", "waiters")
+
+    def __init__(self) -> None:
+        self.senders: dict[str, None] = {}  # the senders to look up
+        self.keys: dict[str, None] = {}  # the keys to look up
+        self.parked: list[tuple[Source, Any]] = []  # submissions that wait for the lookup
+        self.waiters: list[_Waiter] = []
+        self.size_bytes = 0
+
+
+class SessionStates:
+    """The states of one partition's sessions."""
+
+    def __init__(self, limits: Limits, covers_upto: int = 0) -> None:
+        self.hot: OrderedDict[str, SessionState] = OrderedDict()  # least recently used first
+        self.awaited: dict[str, _Awaited] = {}
+        self.to_ask: deque[str] = deque()  # awaited sessions whose lookup has not been sent yet
+        self.crowded: set[str] = set()  # sessions that exceed the sender limit
+        self.full_of_keys: set[str] = set()  # sessions that exceed the key limit
+        self.covers_upto = covers_upto
+        self.parked_bytes = 0
+        self._limits = limits
+        self._senders = 0  # the total across all states
+        self._keys = 0  # the total across all states
+        self._asked: dict[str, int] = {}  # {session: the number of names in its outstanding query}
+        self._asked_names = 0
+
+    # ------------------------------------------------------------------ looking up cold sessions
+
+    def park(
+        self, session: str, sender_id: str, source: Source, item: Any, size_bytes: int, keys: Iterable[str | None] = ()
+    ) -> None:
+        """Hold `item` until the session has been looked up, together with this sender and these keys."""
+        awaited = self._await(session)
+        state = self.hot.get(session)
+        if sender_id and (state is None or sender_id not in state.last_n):
+            awaited.senders[sender_id] = None
+        if keys:
+            known = state.keys or () if state is not None else ()
+            awaited.keys.update((key, None) for key in keys if key is not None and key not in known)
+        awaited.parked.append((source, item))
+        awaited.size_bytes += size_bytes
+        self.parked_bytes += size_bytes
+
+    def want(self, waiter: Any, sessions: list[str]) -> list[Loaded]:
+        """Request each session's last readable seq for `waiter`. The result is immediate if all are hot; else see `loaded`."""
+        missing = [session for session in dict.fromkeys(sessions) if session not in self.hot]
+        one = _Waiter(waiter, sessions)
+        if not missing:
+            return [self._loaded(one)]
+        for session in missing:
+            self._await(session).waiters.append(one)
+        one.missing = len(missing)
+        one.held = [self.hot[session] for session in sessions if session in self.hot]
+        for state in one.held:
+            state.held += 1
+        return []
+
+    def _await(self, session: str) -> _Awaited:
+        awaited = self.awaited.get(session)
+        if awaited is None:
+            awaited = self.awaited[session] = _Awaited()
+            self.to_ask.append(session)
+        return awaited
+
+    def ask(self) -> list[LookUp]:
+        """Return the next lookup to send to a store, with as many queries as the limit allows."""
+        room = self._limits.states_names_max - self._asked_names
+        if room < min(len(self.to_ask), self._asked_names):  # With a backlog, a few large requests beat many small ones.
+            return []
+        asked: list[Question] = []
+        while self.to_ask and room > 1:
+            session = self.to_ask.popleft()
+            awaited = self.awaited[session]
+            senders, keys = [*awaited.senders][: room - 1], [*awaited.keys]  # The rest are looked up later.
+            if keys:
+                keys = keys[: max(room - 1 - len(senders), room // 2)]
+                senders = senders[: room - 1 - len(keys)]
+            asked.append(Question(session, senders, keys))
+            self._asked[session] = names = 1 + len(senders) + len(keys)
+            room -= names
+        self._asked_names = self._limits.states_names_max - room
+        return [LookUp(self.covers_upto, asked)] if asked else []
+
+    # ------------------------------------------------------------------ lookup results
+
+    def told(self, asked: list[Question], told: list[Told]) -> tuple[list[tuple[Source, Any]], list[_Waiter]]:
+        """Apply a store's lookup results. Return the parked submissions in order, and the waiters that are now ready."""
+        parked: list[tuple[Source, Any]] = []
+        ready: list[_Waiter] = []
+        for (session, senders, keys), answer in zip(asked, told, strict=True):
+            last_seq, last_n, whole, told_keys, keys_whole, properties = answer
+            awaited = self._answered(session)
+            state = self.hot.get(session)
+            if state is None:
+                state = self.hot[session] = SessionState(last_seq, dict(last_n), whole, keys_whole)
+                state.properties = properties
+                self._senders += len(last_n)
+                for key, known in told_keys.items():
+                    self.note_key(session, state, key, known)
+            elif keys_whole and not state.keys_whole:  # All newer keys are cached, since none is evicted during a lookup.
+                state.keys_whole = True
+                for key, known in told_keys.items():
+                    if key not in (state.keys or ()):
+                        self.note_key(session, state, key, known)
+            for key in keys:
+                if state.keys is None or key not in state.keys:
+                    self.note_key(session, state, key, told_keys.get(key, NO_MESSAGE))
+            for sender_id in senders:
+                if sender_id not in state.last_n:
+                    state.last_n[sender_id] = last_n.get(sender_id, 0)
+                    self._senders += 1
+            if len(state.last_n) > self._limits.session_senders_hot_max:
+                self.crowded.add(session)
+            parked += awaited.parked
+            for one in awaited.waiters:
+                if not one.over:
+                    one.missing -= 1
+                    one.held.append(state)
+                    state.held += 1
+                    if not one.missing:
+                        ready.append(one)
+        return parked, ready
+
+    def not_told(self, asked: list[Question]) -> tuple[list[tuple[Source, Any]], list[Loaded]]:
+        """Handle a failed lookup. Return the parked submissions, and failure results for the waiters."""
+        parked: list[tuple[Source, Any]] = []
+        failed: list[Loaded] = []
+        for session, _, _ in asked:
+            awaited = self._answered(session)
+            parked += awaited.parked
+            for one in awaited.waiters:
+                if not one.over:
+                    self._release(one)
+                    failed.append(Loaded(one.waiter, None))
+        return parked, failed
+
+    def loaded(self, ready: Iterable[_Waiter]) -> list[Loaded]:
+        """Return the results for waiters whose sessions are all hot."""
+        return [self._loaded(one) for one in ready]
+
+    def _answered(self, session: str) -> _Awaited:
+        self._asked_names -= self._asked.pop(session)
+        awaited = self.awaited.pop(session)
+        self.parked_bytes -= awaited.size_bytes
+        return awaited
+
+    def _loaded(self, one: _Waiter) -> Loaded:
+        heads: list[int] = []
+        for session in one.sessions:
+            heads.append(self.hot[session].committed_seq)
+            self.hot.move_to_end(session)
+        self._release(one)
+        return Loaded(one.waiter, heads)
+
+    def _release(self, one: _Waiter) -> None:
+        one.over = True
+        for state in one.held:
+            state.held -= 1
+
+    # ------------------------------------------------------------------ keys
+
+    @staticmethod
+    def lacks(state: SessionState, keys: Iterable[str | None]) -> bool:
+        """Return whether any of these keys must be looked up in a store."""
+        known = state.keys or ()
+        return not state.keys_whole and any(key is not None and key not in known for key in keys)
+
+    def note_key(self, session: str, state: SessionState, key: str, known: KnownKey) -> None:
+        """Cache which message of the session used this key, or `NO_MESSAGE` if no message did."""
+        if state.keys is None:
+            state.keys = {}
+        if state.keys.pop(key, None) is None:
+            self._keys += 1
+        state.keys[key] = known  # Insert at the end, because the oldest keys are evicted first.
+        if len(state.keys) > self._limits.session_keys_hot_max:
+            self.full_of_keys.add(session)
+
+    def drop_keys(self, committed_records: int, committed_upto: int, over_us: int) -> None:
+        """Evict the oldest half of the keys of each session over the limit, except keys of uncommitted records. Skip sessions
+        that are being looked up, because the result will be merged with their cached keys."""
+        most = self._limits.session_keys_hot_max
+        for session in sorted(self.full_of_keys):
+            state = self.hot.get(session)
+            known = state.keys if state is not None else None
+            if state is None or known is None:
+                self.full_of_keys.discard(session)
+                continue
+            if session in self.awaited:
+                continue
+            may_go = (key for key, one in known.items() if one.record <= committed_records)
+            for key in [*islice(may_go, max(0, len(known) - (most + 1) // 2))]:
+                one = known.pop(key)
+                self._keys -= 1
+                if one.seq and one.stored_at_us > over_us:
+                    state.keys_whole = False
+                    self.covers_upto = max(committed_upto, self.covers_upto)
+            if len(known) <= most:
+                self.full_of_keys.discard(session)
+
+    # ------------------------------------------------------------------ eviction
+
+    def add_sender(self, session: str, sender_id: str) -> None:
+        """Add a new sender to a session whose senders are all cached."""
+        state = self.hot[session]
+        require(state.whole and sender_id not in state.last_n, "a new sender is added once, and only to a whole state")
+        state.last_n[sender_id] = 0
+        self._senders += 1
+        if len(state.last_n) > self._limits.session_senders_hot_max:
+            self.crowded.add(session)
+
+    def drop_senders(self, busy: set[tuple[str, str]], committed_upto: int) -> None:
+        """Evict the oldest half of the senders of each session over the limit, except `busy` ones with uncommitted records."""
+        most = self._limits.session_senders_hot_max
+        for session in sorted(self.crowded):
+            state = self.hot.get(session)
+            old: list[str] = []
+            if state is not None:
+                idle = (sender_id for sender_id in state.last_n if (session, sender_id) not in busy)
+                old = [*islice(idle, max(0, len(state.last_n) - (most + 1) // 2))]
+                for sender_id in old:
+                    del state.last_n[sender_id]
+                self._senders -= len(old)
+            if old and state is not None:
+                state.whole = False
+                self.covers_upto = committed_upto
+            if state is None or len(state.last_n) <= most:
+                self.crowded.discard(session)
+
+    def count(self) -> InMemory:
+        """Recount all cached entries. Raises `InvariantBroken` if the running counts differ."""
+        states = self.hot.values()
+        found = InMemory(len(states), sum(len(one.last_n) for one in states), sum(len(one.keys or ()) for one in states))
+        require((self._senders, self._keys) == found[1:], "the counts of cached senders and keys are correct")
+        require(self._asked_names == sum(self._asked.values()), "the count of names being looked up is correct")
+        return found
+
+    @property
+    def too_many(self) -> bool:
+        """True if the cache exceeds a limit, so that states must be evicted."""
+        limits = self._limits
+        return (
+            len(self.hot) > limits.sessions_hot_max
+            or self._senders > limits.senders_hot_max
+            or self._keys > limits.keys_hot_max
+        )
+
+    def evict(self, committed_records: int, committed_upto: int) -> None:
+        """Evict states until all counts are 1/16 below their limits, so that evictions and changes of `covers_upto` are
+        rare."""
+        limits, hot = self._limits, self.hot
+        sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
+        senders = limits.senders_hot_max - limits.senders_hot_max // 16
+        keys = limits.keys_hot_max - limits.keys_hot_max // 16
+        passes = min(PINNED_AT_ONCE, len(hot))
+        while passes and (len(hot) > sessions or self._senders > senders or self._keys > keys):
+            session, state = hot.popitem(last=False)
+            if state.last_record > committed_records or state.held or session in self.awaited:
+                hot[session] = state
+                passes -= 1
+                continue
+            self._senders -= len(state.last_n)
+            self._keys -= len(state.keys or ())
+            if state.last_record:  # Otherwise the state has not changed since it was loaded from a store.
+                self.covers_upto = committed_upto

@@ -1,0 +1,1 @@
+"""Decides which frames a store accepts, and tracks which it holds."""

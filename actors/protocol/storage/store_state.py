@@ -1,0 +1,289 @@
+"""Decides how a store handles the APPEND, FENCE, JOIN and FILL requests of writers.
+
+``partition_state`` has the rules for a single partition's frames. Rules:
+
+1. A store obeys only the writer that it is fenced to. It accepts a fence with a higher epoch, or the same (epoch, writer)
+   again. A join is also a fence. Within a fence, each join number is applied once, and a lower number is refused.
+2. If a writer resends a frame that the store already has, the store confirms it.
+3. All earlier journal writes must be on disk before a confirmation, or a response to FENCE, JOIN or FILL (`after_sync`).
+4. A frame's `committed_upto` applies only to the chain that ends in that frame.
+5. A store that has lost data is uncertain of what it held until it is joined again. "Uncertain" does not mean "does not have"
+   (BookKeeper BP-46, #2908; ``partition_state``, rule 8).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.frames import Header, decode_frame
+from trilogue.actors.protocol.format.wire_messages import STORED, Code, Say, StoreView
+from trilogue.actors.protocol.invariants import require
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState
+
+_new = tuple.__new__  # Builds a `NamedTuple` without its Python-level `__new__`: 0.15 µs instead of 0.3.
+
+
+class AppendAsked(NamedTuple):
+    """A writer's request to append frames."""
+
+    source: Any
+    partition: int
+    epoch: int
+    writer: str
+    frames: list[bytes]
+
+
+class FenceAsked(NamedTuple):
+    """A writer's request that the store obey it from now on."""
+
+    source: Any
+    request_id: int
+    partition: int
+    epoch: int
+    writer: str
+    address: str
+
+
+class JoinAsked(NamedTuple):
+    """A writer's request that the store become a replica from frame `first` onward. The record credits it with `intervals`."""
+
+    source: Any
+    request_id: int
+    partition: int
+    epoch: int
+    writer: str
+    address: str
+    number: int
+    first: int
+    prev_crc: int
+    intervals: list[Interval]
+
+
+class FillAsked(NamedTuple):
+    """A writer's request to backfill frames that the store is missing (`PartitionState.lacks`)."""
+
+    source: Any
+    request_id: int
+    partition: int
+    epoch: int
+    writer: str
+    frames: list[bytes]
+
+
+class WriteFrame(NamedTuple):
+    """Append the frame to the journal. It supersedes any existing frame of the partition at `frame_index`."""
+
+    partition: int
+    frame_index: int
+    frame: bytes
+
+
+class WriteFence(NamedTuple):
+    """Append the fence to the journal."""
+
+    partition: int
+    fence: Fence
+
+
+class WriteJoin(NamedTuple):
+    """Append the join to the journal. Below `first`, only the frames in `kept` remain, or all frames if `kept` is None.
+    Afterwards the chain starts at `base`."""
+
+    partition: int
+    fence: Fence
+    number: int
+    first: int
+    prev_crc: int
+    intervals: list[Interval]
+    kept: list[Interval] | None
+    base: int
+
+
+class WriteFill(NamedTuple):
+    """Append a backfilled frame to the journal. Afterwards the chain starts at `base`."""
+
+    partition: int
+    frame_index: int
+    frame: bytes
+    base: int
+
+
+class Tell(NamedTuple):
+    """Send `message` to `source`: immediately or, with `after_sync`, once all earlier writes are on disk."""
+
+    source: Any
+    message: list[Any]
+    after_sync: bool
+
+
+Event = AppendAsked | FenceAsked | JoinAsked | FillAsked
+Write = WriteFrame | WriteFence | WriteJoin | WriteFill
+Effect = Write | Tell
+
+
+class StoreState:
+    """The state of all partitions on one store. The `replay_…` methods rebuild it from the journal."""
+
+    def __init__(self, log_id: int, limits: Limits) -> None:
+        self.partitions: dict[int, PartitionState] = {}
+        self._log_id = log_id
+        self._limits = limits
+        self._doubts = False
+
+    def handle(self, event: Event) -> list[Effect]:
+        """Process one request and return its effects. A malformed frame raises `ProtocolError` and changes nothing."""
+        if isinstance(event, AppendAsked):
+            return self._append(event)
+        if isinstance(event, FenceAsked):
+            return self._fence(event)
+        return self._join(event) if isinstance(event, JoinAsked) else self._fill(event)
+
+    def partition(self, partition: int) -> PartitionState:
+        """Return the partition's state, creating it on first use."""
+        state = self.partitions.get(partition)
+        if state is None:
+            state = self.partitions[partition] = PartitionState(certain=not self._doubts)
+        return state
+
+    def view(self, partition: int) -> StoreView:
+        """Return the response to INSPECT."""
+        state = self.partition(partition)
+        return StoreView(state.highest_epoch, state.last_index)
+
+    # ------------------------------------------------------------------ requests
+
+    def _append(self, event: AppendAsked) -> list[Effect]:
+        partition, epoch = event.partition, event.epoch
+        state = self.partitions.get(partition) or self.partition(partition)
+        fence = state.fence
+        if epoch != fence.epoch or event.writer != fence.writer or epoch == 0:
+            text = f"epoch {epoch} does not hold partition {partition}: epoch {fence.epoch} does"
+            return [self._not_stored(event, Code.DEPOSED, text)]
+        checked = self._checked(event)
+        effects: list[Effect] = []
+        for header, frame in checked:
+            index, crc, last = header.index, header.header_crc, state.last_index
+            if index != last + 1:
+                if index <= last and state.crc_at(index) == crc and index >= state.base:
+                    continue
+                chained = state.base <= index <= last and header.prev_crc == state.crc_before(index)
+            else:
+                chained = header.prev_crc == state.last_crc
+            if not chained:
+                text = f"frame {index} does not chain to this store's frames, which go from {state.base} to {last}"
+                effects.append(self._not_stored(event, Code.NOT_CHAINED, text))
+                return effects
+            state.take(header)
+            effects.append(_new(WriteFrame, (partition, index, frame)))
+        if checked:
+            effects.append(_new(Tell, (event.source, [STORED, partition, epoch, index, crc], True)))
+        return effects
+
+    def _checked(self, event: AppendAsked | FillAsked) -> list[tuple[Header, bytes]]:
+        """Validate all frames and return (header, frame) pairs. Raises `ProtocolError` if a frame does not belong here."""
+        log_id, frame_bytes_max = self._log_id, self._limits.frame_bytes_max
+        checked = []
+        decode = decode_frame if isinstance(event, AppendAsked) else header_of  # Backfilled frames may be compacted.
+        for frame in event.frames:
+            header = decode(frame, frame_bytes_max)
+            if header.log_id != log_id or header.partition != event.partition or header.flags:
+                raise ProtocolError(f"a frame of another log or partition was sent to partition {event.partition}")
+            index = header.index
+            if header.epoch > event.epoch or index < 1 or header.committed_upto >= index:
+                raise ProtocolError(f"frame {index} of epoch {header.epoch} cannot come from epoch {event.epoch}")
+            checked.append((header, frame))
+        return checked
+
+    def _fence(self, event: FenceAsked) -> list[Effect]:
+        state = self.partition(event.partition)
+        if state.refuses(event.epoch, event.writer):
+            return [self._deposed(event, state)]
+        state.obey(Fence(event.epoch, event.writer, event.address))
+        return [WriteFence(event.partition, state.fence), self._answer(event, list(state.answer()))]
+
+    def _join(self, event: JoinAsked) -> list[Effect]:
+        state = self.partition(event.partition)
+        if state.refuses(event.epoch, event.writer):
+            return [self._deposed(event, state)]
+        if state.obeys(event.epoch, event.writer):
+            if event.number == state.joins:
+                return [self._answer(event, list(state.answer()))]
+            if event.number < state.joins:
+                text = f"join {event.number} of epoch {event.epoch} comes after join {state.joins}"
+                return [self._refusal(event, Code.NOT_CHAINED, text)]
+        fence = Fence(event.epoch, event.writer, event.address)
+        state.obey(fence)
+        asked = event.number, event.first, event.prev_crc, event.intervals
+        kept = state.join(*asked)
+        if kept is None:  # Record where the log ends, because that must be known even if earlier records are corrupted.
+            asked = event.number, state.last_index + 1, state.last_crc, [(1, state.last_index)]
+        write = WriteJoin(event.partition, fence, *asked, kept, state.base)
+        return [write, self._answer(event, list(state.answer()))]
+
+    def _fill(self, event: FillAsked) -> list[Effect]:
+        state = self.partition(event.partition)
+        if not state.obeys(event.epoch, event.writer):
+            return [self._deposed(event, state)]
+        effects: list[Effect] = []
+        for header, frame in sorted(self._checked(event), key=lambda checked: -checked[0].index):
+            if state.wants(header) and state.fill(header):
+                effects.append(WriteFill(event.partition, header.index, frame, state.base))
+        return [*effects, self._answer(event, self.lacks(event.partition))]
+
+    def lacks(self, partition: int) -> list[int]:
+        """Return the response to LACKS and FILL: [chain base, index and CRC of the next missing frame, or 0 and 0 if none]."""
+        state = self.partition(partition)
+        return [state.base, *(state.lacks or (0, 0))]
+
+    def _deposed(self, event: FenceAsked | JoinAsked | FillAsked, state: PartitionState) -> Tell:
+        text = f"epoch {state.highest_epoch} was seen here: epoch {event.epoch} is too low"
+        return self._refusal(event, Code.DEPOSED, text)
+
+    @staticmethod
+    def _answer(event: FenceAsked | JoinAsked | FillAsked, value: Any) -> Tell:
+        return Tell(event.source, [Say.REPLY, event.request_id, 0, value], after_sync=True)
+
+    @staticmethod
+    def _refusal(event: FenceAsked | JoinAsked | FillAsked, code: Code, text: str) -> Tell:
+        return Tell(event.source, [Say.REPLY, event.request_id, int(code), text], after_sync=False)
+
+    @staticmethod
+    def _not_stored(event: AppendAsked, code: Code, text: str) -> Tell:
+        return Tell(event.source, [Say.NOT_STORED, event.partition, event.epoch, int(code), text], after_sync=False)
+
+    # ------------------------------------------------------------------ journal replay
+
+    def replay_frame(self, header: Header) -> None:
+        """Replay a frame. All records must be replayed in journal order."""
+        self.partition(header.partition).take(header)
+
+    def replay_fence(self, partition: int, fence: Fence) -> None:
+        """Replay a fence, including the copies at the start of each journal file."""
+        self.partition(partition).obey(fence)
+
+    def replay_join(
+        self, partition: int, fence: Fence, number: int, first: int, prev_crc: int, intervals: Iterable[Interval]
+    ) -> list[Interval] | None:
+        """Replay a join. Return the intervals that were kept, as in `WriteJoin.kept`."""
+        state = self.partition(partition)
+        state.obey(fence)
+        return state.join(number, first, prev_crc, intervals)
+
+    def replay_fill(self, header: Header) -> None:
+        """Replay a backfilled frame."""
+        taken = self.partition(header.partition).fill(header)
+        require(taken, "frame {} was backfilled but was not missing", header.index)
+
+    def replay_incarnation(self) -> None:
+        """Replay a data loss: from this point on, the store is uncertain of what it held of any partition."""
+        self._doubts = True
+        for state in self.partitions.values():
+            state.doubt()
+
+    def fences(self) -> Iterable[tuple[int, Fence]]:
+        """Return (partition, current fence) for every fenced partition."""
+        return ((partition, state.fence) for partition, state in self.partitions.items() if state.fence.epoch)

@@ -1,0 +1,1 @@
+"""Retry delays, failure detection and the log's clock."""

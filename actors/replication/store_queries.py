@@ -1,0 +1,63 @@
+"""Queries several stores and merges their responses, for the writers' addresses and for the current time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.requests import answers_within
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.timing.log_clock import Reading, agreed
+from trilogue.actors.runtime.clocks import boot_us
+
+
+async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, Any]) -> dict[str, Any]:
+    """Build a WHERE response by adding the writers to `known`. The `writers` key is absent if no store responds."""
+    asks = [partial(_route, store) for store in stores]
+    routes = await answers_within(asks, limits.where_gather_ms / 1000)
+    if not routes:
+        routes = await answers_within(asks, limits.hedge_ms / 1000, enough=1)
+    return newest([known, *routes])
+
+
+def newest(routes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Merge WHERE responses. A store may know only stale writers, so the highest epoch wins for each partition."""
+    writers: dict[int, list[Any]] = {}
+    for route in routes:
+        for partition, writer in route.get("writers", {}).items():
+            writers[partition] = max(writers.get(partition, writer), writer)
+    actors = {name: address for route in reversed(routes) for name, address in route.get("actors", {}).items()}
+    addresses = sorted({address for route in routes for address in route["addresses"]} - {""})
+    found = {**routes[0], "actors": actors, "addresses": addresses}
+    return found | ({"writers": writers} if any("writers" in route for route in routes) else {})
+
+
+async def _route(store: Connection) -> dict[str, Any]:
+    """Send WHERE to a store. Raises `Unavailable` if the store is not open yet and so does not know the writers."""
+    route = await store.request(Say.WHERE)
+    if not isinstance(route, dict) or "writers" not in route:
+        raise Unavailable(f"{store.peer} does not know the writers")
+    return route
+
+
+async def read_clocks(stores: Iterable[Connection], limits: Limits) -> Reading:
+    """Return the median clock (``protocol.timing.log_clock``) of a majority of the stores, or of those that respond in time.
+
+    Raises `Unavailable` if no store responds in time.
+    """
+    asks = [partial(_offset, store) for store in stores]
+    offsets = await answers_within(asks, limits.hedge_ms / 1000, enough=len(asks) // 2 + 1)
+    if not offsets:
+        raise Unavailable("no store reported its clock: try again")
+    found = agreed(offsets)
+    return found._replace(clock_us=boot_us() + found.clock_us)
+
+
+async def _offset(store: Connection) -> Reading:
+    """Return the store's clock minus the local `boot_us`. This offset stays valid while other responses are awaited."""
+    reading = Reading(*await store.request(Say.CLOCK))
+    return reading._replace(clock_us=reading.clock_us - boot_us())

@@ -1,0 +1,107 @@
+"""Tunes an actor's process, and terminates it when a callback or a background task fails.
+
+Ray restarts a process that exits, whereas after an exception in a method it would let the actor continue to serve.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import functools
+import gc
+import logging
+import os
+import platform
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from typing import NoReturn, TypeVarTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.runtime.tasks import Tasks
+
+logger = logging.getLogger(__name__)
+
+EXIT_CODE = 70
+THREAD_SWITCH_S = 0.0005
+NEW_OBJECTS_MAX = 50_000  # allocations between garbage collections
+BUSY_NEW_OBJECTS_MAX = 500_000  # allocations between garbage collections while the process is busy
+BUSY_CORES = 0.1  # CPU use, in cores, above which a process is busy
+BUSY_LOOK_S = 5.0  # interval over which CPU use is averaged
+REUSED_BUFFER_BYTES_MAX = 8 * 1024 * 1024
+FREE_HEAP_BYTES_MAX = 16 * 1024 * 1024  # Free memory at the top of a heap beyond this is returned to the kernel.
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # These parameters are defined in glibc's malloc.h.
+Arguments = TypeVarTuple("Arguments")
+
+
+def end_process(reason: str) -> NoReturn:
+    """Log the reason and exit immediately, without cleanup."""
+    logger.error("process %d exits: %s", os.getpid(), reason)
+    os._exit(EXIT_CODE)
+
+
+def guarded(function: Callable[[*Arguments], None]) -> Callable[[*Arguments], None]:
+    """Wrap `function` so that any exception terminates the process, except `ProtocolError`, which is the peer's fault."""
+
+    @functools.wraps(function)
+    def run(*args: *Arguments) -> None:
+        try:
+            function(*args)
+        except ProtocolError:
+            raise
+        except Exception as error:
+            traceback.print_exc()
+            end_process(f"{type(error).__name__}: {error}")
+
+    return run
+
+
+def _died(name: str, error: BaseException) -> None:
+    traceback.print_exception(error)
+    end_process(f"the task {name} died: {type(error).__name__}: {error}")
+
+
+spawn = Tasks(_died).spawn
+"""Run a coroutine as a background task. The process exits if the coroutine raises."""
+
+
+def until_beat_s(period_s: float) -> float:
+    """Return the delay until the monotonic clock reaches a multiple of `period_s`: between 1/8 and 9/8 of the period.
+
+    Processes on one machine with the same period then wake together, and their messages arrive together. An idle system wakes
+    the CPUs a few times per second instead of a hundred times.
+    """
+    rest_s = period_s - time.monotonic() % period_s
+    return rest_s if rest_s > period_s / 8 else rest_s + period_s
+
+
+def settle_process() -> None:
+    """Tune this process after its actor has started. Garbage collection skips imported objects and runs rarely (messages create
+    no cycles). The thread switch interval is short, so that reads do not delay appends."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(NEW_OBJECTS_MAX, 20, 100)
+    sys.setswitchinterval(THREAD_SWITCH_S)
+    _reuse_freed_memory()
+
+
+def _reuse_freed_memory() -> None:
+    """Make glibc keep freed frame buffers for reuse. By default it unmaps them, and each new frame takes fresh page faults."""
+    if platform.libc_ver()[0] == "glibc":
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(_M_MMAP_THRESHOLD, REUSED_BUFFER_BYTES_MAX)
+        mallopt(_M_TRIM_THRESHOLD, FREE_HEAP_BYTES_MAX)
+
+
+async def put_off_collections() -> None:
+    """Defer garbage collection while this process is busy. Never returns.
+
+    Under a flood of new sessions a SessionActor has 260,000 live objects. On a saturated machine a collection can then take 1.1
+    s, which is long enough for a spare to take over the partition.
+    """
+    while True:
+        used_s = time.process_time()
+        await asyncio.sleep(until_beat_s(BUSY_LOOK_S))
+        is_busy = time.process_time() - used_s > BUSY_CORES * BUSY_LOOK_S
+        gc.set_threshold(BUSY_NEW_OBJECTS_MAX if is_busy else NEW_OBJECTS_MAX)

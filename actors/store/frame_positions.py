@@ -1,0 +1,346 @@
+"""The journal positions of one partition's frames: those of its chain, and older ones below its base.
+
+``protocol.storage.partition_state`` decides which frames the store holds. Rules:
+
+1. The event loop updates the positions after a write is on disk; any thread may read them. Only the reader thread moves frames,
+   after compacting their segment (`move`).
+2. A lookup that runs while the event loop changes the chain returns the correct frame's position or None.
+3. The lock is held only briefly, because the event loop also waits for it. Loops over many frames release it periodically.
+4. Segment and offset are packed into one integer. A position that does not fit violates an invariant.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from threading import Lock
+from typing import Final, NamedTuple
+
+from trilogue.actors.journal import Position
+from trilogue.actors.protocol.format.frames import ALIGNMENT
+from trilogue.actors.protocol.invariants import require, violated
+from trilogue.actors.protocol.storage.partition_state import Interval, Row
+
+_OFFSET_BITS: Final = 36
+"""The width of an offset, counted in `ALIGNMENT` units. This allows 2^28 segments of up to 512 GiB each."""
+_MASK: Final = (1 << _OFFSET_BITS) - 1
+_SEGMENTS: Final = 1 << 64 - _OFFSET_BITS
+_OFFSET_BYTES: Final = ALIGNMENT << _OFFSET_BITS
+_SIZE_BYTES_MAX: Final = ((1 << 32) - 1) * ALIGNMENT
+_MOVED_AT_ONCE = 1024
+_ROW_FRAMES_MAX = 128
+_ROW_GAP_BYTES_MAX = 32 * 1024  # Reading across a gap of this size is cheaper than another system call.
+_SUMMED_AT_ONCE = 4096  # Must be a power of two.
+_new = tuple.__new__
+
+
+class MovedFrames(NamedTuple):
+    """Frames that move within a segment: their indexes, old and new positions, and new sizes, packed as in `Places`."""
+
+    indexes: array[int]
+    was: array[int]
+    now: array[int]
+    sizes: array[int]
+
+
+class Places:
+    """The positions of consecutive frames, packed into 12 bytes each."""
+
+    __slots__ = ("_sizes", "_where")
+
+    def __init__(self, where: Row[int] | None = None, sizes: Row[int] | None = None) -> None:
+        self._where: Row[int] = where if where is not None else Row(array("Q"))
+        self._sizes: Row[int] = sizes if sizes is not None else Row(array("I"))
+
+    def __len__(self) -> int:
+        return len(self._sizes)
+
+    def __getitem__(self, at: int) -> Position:
+        where, size = self._where[at], self._sizes[at]
+        return _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
+
+    def positions(self) -> Iterator[Position]:
+        """Yield all positions in order."""
+        for where, size in zip(self._where.plain(), self._sizes.plain(), strict=True):
+            yield _new(Position, (where >> _OFFSET_BITS, (where & _MASK) * ALIGNMENT, size * ALIGNMENT))
+
+    def prepare(self, segment: int, moves: list[tuple[int, int, int, int]]) -> MovedFrames:
+        """Pack moves within one segment, each given as (index, old offset, new offset, new size)."""
+        indexes, old, new, sizes = zip(*moves, strict=True)
+        for offset, size in ((min(new), min(sizes)), (max(new), max(sizes)), (new[-1], sizes[-1])):
+            self._check(segment, offset, size)
+        start = segment << _OFFSET_BITS
+        was, now = (array("Q", [start | offset // ALIGNMENT for offset in offsets]) for offsets in (old, new))
+        return MovedFrames(array("Q", indexes), was, now, array("I", [size // ALIGNMENT for size in sizes]))
+
+    def move(self, at: int, was: int, now: int, size: int) -> None:
+        """Set the packed position and size of entry `at`, provided that its position is still `was`."""
+        if self._where[at] == was:
+            self._where[at], self._sizes[at] = now, size
+
+    def move_row(self, at: int, frames: MovedFrames) -> bool:
+        """Like `move`, for consecutive frames. Return False and change nothing if any is not at its old position."""
+        if not 0 <= at <= len(self) - len(frames.was) or self._where.part(at, at + len(frames.was)).plain() != frames.was:
+            return False
+        self._where.replace(at, frames.now)
+        self._sizes.replace(at, frames.sizes)
+        return True
+
+    def sizes(self, start: int, end: int) -> list[int]:
+        """Return the sizes in bytes of the frames from `start` up to but excluding `end`."""
+        return [size * ALIGNMENT for size in self._sizes.part(start, end).plain()]
+
+    def append(self, position: Position) -> None:
+        """Append a position."""
+        segment, offset, size = position
+        self._check(segment, offset, size)
+        self._where.append(segment << _OFFSET_BITS | offset // ALIGNMENT)
+        self._sizes.append(size // ALIGNMENT)
+
+    def put(self, at: int, position: Position) -> None:
+        """Replace the position of entry `at`."""
+        segment, offset, size = position
+        self._check(segment, offset, size)
+        self._where[at], self._sizes[at] = segment << _OFFSET_BITS | offset // ALIGNMENT, size // ALIGNMENT
+
+    def _check(self, segment: int, offset: int, size: int) -> None:
+        """Violate an invariant if the position does not fit the packed representation."""
+        if (offset | size) % ALIGNMENT or not (
+            0 <= segment < _SEGMENTS and 0 <= offset < _OFFSET_BYTES and 0 <= size <= _SIZE_BYTES_MAX
+        ):
+            violated("a frame of {} bytes at byte {} of segment {} has an unrepresentable position", size, offset, segment)
+
+    def extend(self, segment: int, offsets: array[int], sizes: array[int]) -> None:
+        """Append the positions of several frames in one segment."""
+        if not offsets:
+            return
+        for offset, size in ((min(offsets), min(sizes)), (max(offsets), max(sizes)), (offsets[-1], sizes[-1])):
+            self._check(segment, offset, size)
+        at = segment << _OFFSET_BITS
+        self._where.put_behind(Row(array("Q", [at | offset // ALIGNMENT for offset in offsets])))
+        self._sizes.put_behind(Row(array("I", [size // ALIGNMENT for size in sizes])))
+
+    def put_behind(self, places: Places) -> None:
+        """Append the positions in `places`."""
+        self._where.put_behind(places._where)
+        self._sizes.put_behind(places._sizes)
+
+    def put_before(self, places: Places) -> None:
+        """Prepend the positions in `places`, in time that depends only on their number."""
+        self._where.put_before(places._where)
+        self._sizes.put_before(places._sizes)
+
+    def cut(self, at: int) -> None:
+        """Drop the entries from `at` onwards."""
+        self._where.cut(at)
+        self._sizes.cut(at)
+
+    def part(self, start: int, end: int) -> Places:
+        """Return a copy of the entries from `start` up to but excluding `end`."""
+        return Places(self._where.part(start, end), self._sizes.part(start, end))
+
+
+class FramePlaces:
+    """Maps one partition's frame indexes to journal positions."""
+
+    def __init__(self) -> None:
+        self.base = 1
+        self.last_index = 0  # The index of the chain's last frame on disk.
+        self._chain = Places()
+        self._older: list[tuple[int, Places]] = []  # (first frame index, positions) for each range below the base, in order
+        self._sums: dict[int, int] = {}  # index -> total bytes of the `_SUMMED_AT_ONCE` frames starting there
+        self._lock = Lock()
+
+    @property
+    def empty(self) -> bool:
+        """True if the store holds no frame of this partition."""
+        return not self._older and not len(self._chain)
+
+    def at(self, index: int) -> Position | None:
+        """Return the position of the frame at `index`, or None if the store does not hold it."""
+        with self._lock:
+            held = self._held(index)
+            return held[0][held[1]] if held is not None else None
+
+    def prepare(self, segment: int, moves: Iterable[tuple[int, int, int, int]]) -> Iterator[MovedFrames]:
+        """Pack (index, old offset, new offset, new size) moves within a segment into small batches for `move`.
+
+        Packing in advance keeps `move` fast, which matters because the frames are unreadable until all have moved.
+        """
+        moves = iter(moves)
+        while some := list(islice(moves, _MOVED_AT_ONCE)):
+            yield self._chain.prepare(segment, some)
+
+    def move(self, frames: MovedFrames) -> None:
+        """Apply the frames' new positions, skipping any index whose frame has since been replaced."""
+        indexes = frames.indexes
+        first, last = indexes[0], indexes[-1]
+        is_row = last + 1 - first == len(indexes) and indexes == array("Q", range(first, last + 1))
+        with self._lock:
+            for start in range(first, last + _SUMMED_AT_ONCE, _SUMMED_AT_ONCE) if is_row else indexes:
+                self._sums.pop(start & -_SUMMED_AT_ONCE, None)
+            if is_row and self._chain.move_row(first - self.base, frames):
+                return
+            for index, was, now, size in zip(*frames, strict=True):
+                held = self._held(index)
+                if held is not None:
+                    held[0].move(held[1], was, now, size)
+
+    def _held(self, index: int) -> tuple[Places, int] | None:
+        first, places = self.base, self._chain
+        if index < first:
+            at = bisect_right(self._older, index, key=lambda piece: piece[0]) - 1
+            if at < 0:
+                return None
+            first, places = self._older[at]
+        return (places, index - first) if index < first + len(places) else None
+
+    def in_segment(self, segment: int) -> Iterator[int]:
+        """Yield the indexes of the chain's frames in this segment. Slow: scans all frames."""
+        for index in range(self.base, self.last_index + 1):
+            position = self.at(index)
+            if position is not None and position.segment == segment:
+                yield index
+
+    def row(self, first: int, last: int, bytes_max: int) -> list[Position]:
+        """Return the positions of as many frames from `first` to `last` as one read of about `bytes_max` bytes can cover.
+
+        Frames of other partitions may lie between them, and backfilled frames are stored in reverse order.
+        """
+        with self._lock:
+            at = first - self.base
+            if not 0 <= at < len(self._chain) or last < first:
+                return []
+            places = self._chain.part(at, min(at + last - first + 1, at + _ROW_FRAMES_MAX, len(self._chain)))
+        positions = places.positions()
+        found = [next(positions)]
+        number, low, size = found[0]
+        high = low + size
+        for position in positions:
+            segment, offset, size = position
+            if segment != number or high - low >= bytes_max:
+                break
+            if 0 <= offset - high <= _ROW_GAP_BYTES_MAX:
+                high = offset + size
+            elif 0 <= low - offset - size <= _ROW_GAP_BYTES_MAX:
+                low = offset
+            else:
+                break
+            found.append(position)
+        return found
+
+    def before_last(self, upto: int, floor: int, bytes_max: int, goes_on: Callable[[], bool] = lambda: True) -> int:
+        """Return the lowest index, not below `floor`, after which the frames up to `upto` total at most `bytes_max` bytes.
+
+        Return `floor` if `goes_on` returns False first. Partial sums are cached, so the next call gets further.
+        """
+        while upto > floor and goes_on():
+            first = max(floor + 1, upto & -_SUMMED_AT_ONCE)
+            is_whole = upto + 1 - first == _SUMMED_AT_ONCE
+            size = self._sums.get(first) if is_whole else None
+            if size is None or size > bytes_max:
+                with self._lock:
+                    if first < self.base:
+                        return floor  # The base has moved since the search began.
+                    sizes = self._chain.sizes(first - self.base, upto + 1 - self.base)
+                    size = sum(sizes)
+                    if is_whole:
+                        self._sums[first] = size
+                if size > bytes_max:
+                    while sizes[-1] <= bytes_max:
+                        bytes_max -= sizes.pop()
+                    return first - 1 + len(sizes)
+            bytes_max -= size
+            upto = first - 1
+        return floor
+
+    def take(self, index: int, position: Position) -> None:
+        """Add a frame to the chain, replacing the frame at its index and all later frames."""
+        if index != self.last_index + 1:
+            self._make_room(index)
+        self._chain.append(position)
+        self.last_index = index
+
+    def take_run(self, first: int, segment: int, offsets: array[int], sizes: array[int]) -> None:
+        """Like `take`, for consecutive frames of one segment."""
+        if first != self.last_index + 1:
+            self._make_room(first)
+        self._chain.extend(segment, offsets, sizes)
+        self.last_index = first + len(offsets) - 1
+
+    def _make_room(self, index: int) -> None:
+        require(self.base <= index <= self.last_index, "frame {} is outside the chain", index)
+        with self._lock:
+            self._sums.clear()
+            self._chain.cut(index - self.base)
+
+    def join(self, first: int, kept: list[Interval], base: int) -> None:
+        """Restart the chain at `first`. The `kept` ranges below it remain, and extend the chain down to `base`."""
+        with self._lock:
+            self._sums.clear()
+            pieces = [*self._older, (self.base, self._chain)]
+            self._older = [
+                (start, places.part(start - at, min(end, at + len(places) - 1) - at + 1))
+                for at, places in pieces
+                for start, end in kept
+                if at <= start < at + len(places)
+            ]
+            require([(at, at + len(places) - 1) for at, places in self._older] == kept, "the kept frames have no positions")
+            self.base, self._chain, self.last_index = first, Places(), first - 1
+            self._settle(base)
+
+    def fill(self, index: int, position: Position, base: int) -> None:
+        """Record a backfilled frame, replacing any frame at its index. The chain then starts at `base`."""
+        with self._lock:
+            self._sums.clear()
+            held = self._held(index)
+            if held is not None:
+                held[0].put(held[1], position)
+            else:
+                at = bisect_right(self._older, index, key=lambda piece: piece[0]) - 1
+                if at >= 0 and index == self._older[at][0] + len(self._older[at][1]):
+                    self._older[at][1].append(position)
+                else:
+                    at += 1
+                    places = Places()
+                    places.append(position)
+                    self._older.insert(at, (index, places))
+                self._connect(at)
+            self._settle(base)
+
+    def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
+        """Like `fill`, for consecutive frames of one segment that end directly below the chain and above all older frames."""
+        places = Places()
+        places.extend(segment, offsets, sizes)
+        with self._lock:
+            self._sums.clear()
+            self._chain.put_before(places)
+            self.base -= len(places)
+            self._settle(base)
+
+    def _connect(self, at: int) -> None:
+        """Merge the older range number `at` with the next one if they are adjacent."""
+        if at + 1 == len(self._older):
+            return
+        (first, places), (behind_first, behind) = self._older[at], self._older[at + 1]
+        if first + len(places) != behind_first:
+            return
+        if len(places) < len(behind):
+            behind.put_before(places)
+            self._older[at : at + 2] = [(first, behind)]
+        else:
+            places.put_behind(behind)
+            del self._older[at + 1]
+
+    def _settle(self, base: int) -> None:
+        """Move the older frames from `base` onwards into the chain."""
+        while self.base > base:
+            first, places = self._older.pop()
+            require(first + len(places) == self.base, "frames below {} have no positions", self.base)
+            if first < base:
+                self._older.append((first, places.part(0, base - first)))
+                first, places = base, places.part(base - first, len(places))
+            self._chain.put_before(places)
+            self.base = first

@@ -1,0 +1,1 @@
+"""Starts the systems to measure, and runs measurements on them."""

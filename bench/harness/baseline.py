@@ -1,0 +1,187 @@
+"""The floor: a baseline that no system on this machine can beat, against which all other measurements are compared.
+
+One process sends over blocking sockets to three receivers, which write and fdatasync files in one directory. Latency is
+measured with one 256-byte frame at a time, and rate with 64 KiB frames in lock-step, counted as 256-byte messages. The files
+are zero-filled beforehand, Nagle's algorithm is off, and a frame counts once all three receivers have responded.
+
+``python -m trilogue.bench.harness.baseline SOCKET FILE`` runs a receiver, which reads a frame, writes it, syncs it and responds
+with one byte. It does only what every store must do: there is no framing, checksum or event loop.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.bench import limits
+
+MESSAGE_BYTES: Final = 256
+RATE_FRAME_BYTES: Final = 64 * 1024
+PHASES: Final = (MESSAGE_BYTES, RATE_FRAME_BYTES)
+WARM_UP_FRAMES: Final = 50
+END: Final = b"\xff"  # a frame that starts with this byte ends the phase
+ANSWER: Final = b"\x01"
+
+
+class Floor(NamedTuple):
+    """Baseline latencies in ns, from sending a frame to the third response, for small and for large frames."""
+
+    small_frames_ns: list[int]
+    large_frames_ns: list[int]
+
+    def and_also(self, other: Floor) -> Floor:
+        """Merge two baselines. One is taken before a run and one after, because machine speed drifts."""
+        return Floor(self.small_frames_ns + other.small_frames_ns, self.large_frames_ns + other.large_frames_ns)
+
+    @property
+    def messages(self) -> int:
+        """The number of 256-byte messages that the large frames are equivalent to."""
+        return len(self.large_frames_ns) * RATE_FRAME_BYTES // MESSAGE_BYTES
+
+    @property
+    def seconds(self) -> float:
+        """The total time taken by the large frames."""
+        return sum(self.large_frames_ns) / 1e9
+
+
+def measure_floor(directory: Path, part_s: float = limits.FLOOR_PART_S) -> Floor:
+    """Measure each frame size for `part_s` seconds in a temporary subdirectory of `directory`, which must be on a disk.
+
+    Raises `Unavailable` if the measurement fails.
+    """
+    receivers: list[subprocess.Popen[bytes]] = []
+    sockets: list[socket.socket] = []
+    try:
+        scratch = Path(tempfile.mkdtemp(prefix="floor-", dir=directory))
+        try:
+            for copy in range(limits.COPIES):
+                process, connection = _start_receiver(scratch / f"copy-{copy + 1}")
+                receivers.append(process)
+                sockets.append(connection)
+            _all_answer(sockets)
+            small, large = (_lock_step(sockets, frame_bytes, part_s) for frame_bytes in PHASES)
+            return Floor(small, large)
+        finally:
+            for connection in sockets:
+                connection.close()
+            for process in receivers:
+                _end(process)
+            shutil.rmtree(scratch, ignore_errors=True)
+    except OSError as error:
+        raise Unavailable(f"the floor could not be measured in {directory}: {error}") from None
+
+
+def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start a receiver that writes to `path`, and return its process and the sender's socket."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        ours = socket.create_connection(listener.getsockname(), timeout=limits.FLOOR_ANSWER_TIMEOUT_S)
+        theirs, _ = listener.accept()
+    for end in (ours, theirs):
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    # Python's socket timeout would poll before every read, whereas the kernel's has no overhead.
+    ours.settimeout(None)
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", limits.FLOOR_ANSWER_TIMEOUT_S, 0))
+    with theirs:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "trilogue.bench.harness.baseline", str(theirs.fileno()), path],
+            pass_fds=[theirs.fileno()],
+            stdin=subprocess.DEVNULL,
+            process_group=0,  # shield it from Ctrl-C; it exits when its connection closes
+        )
+    return process, ours
+
+
+def _all_answer(sockets: Sequence[socket.socket]) -> None:
+    for connection in sockets:
+        if not connection.recv(1):
+            raise ConnectionError("a receiver exited early")
+
+
+def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: float) -> list[int]:
+    """Send frames one at a time for `seconds`, and return each frame's latency to the third response, in ns."""
+    frame = b"\x00" + os.urandom(frame_bytes - 1)
+    clock = time.perf_counter_ns
+    spans: list[int] = []
+    first, second, third = sockets
+    for _ in range(WARM_UP_FRAMES):
+        for connection in sockets:
+            connection.sendall(frame)
+        _all_answer(sockets)
+    before = clock()
+    stop = before + int(seconds * 1e9)
+    while before < stop or not spans:
+        first.sendall(frame)
+        second.sendall(frame)
+        third.sendall(frame)
+        if not (first.recv(1) and second.recv(1) and third.recv(1)):
+            raise ConnectionError("a receiver exited early")
+        after = clock()
+        spans.append(after - before)
+        before = after
+    for connection in sockets:
+        connection.sendall(END.ljust(frame_bytes, b"\x00"))
+    _all_answer(sockets)
+    return spans
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    """Wait for a receiver to exit after its connection has closed, and kill it if it hangs."""
+    try:
+        process.wait(timeout=limits.END_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
+# ------------------------------------------------------------------ the receiver
+
+
+def preallocate(path: str, size: int) -> int:
+    """Create a synced file of `size` zero bytes, so that later writes change no metadata, and return its descriptor."""
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+    written, zeros = 0, bytes(1 << 20)
+    while written < size:
+        written += os.write(fd, zeros[: size - written])
+    os.fsync(fd)
+    return fd
+
+
+def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: int) -> None:
+    """Write and sync frames one at a time, wrapping around at the end of the file, until a frame starts with `END`."""
+    frame = memoryview(bytearray(frame_bytes))
+    offset = 0
+    read, store, sync, answer = connection.recv_into, os.pwrite, os.fdatasync, connection.send
+    while True:
+        got = 0
+        while got < frame_bytes:
+            n = read(frame[got:])
+            if n == 0:
+                return
+            got += n
+        if frame[0] == END[0]:
+            answer(ANSWER)
+            return
+        if offset + frame_bytes > file_bytes:
+            offset = 0
+        store(fd, frame, offset)
+        sync(fd)
+        answer(ANSWER)
+        offset += frame_bytes
+
+
+if __name__ == "__main__":
+    fd = preallocate(sys.argv[2], limits.FLOOR_FILE_BYTES)
+    connection = socket.socket(fileno=int(sys.argv[1]))
+    connection.send(ANSWER)
+    for frame_bytes in PHASES:
+        receive(connection, fd, limits.FLOOR_FILE_BYTES, frame_bytes)

@@ -1,0 +1,124 @@
+"""Runs a load in a subprocess between two baseline measurements, and builds the result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+import numpy as np
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.bench import limits
+from trilogue.bench.harness.baseline import Floor, measure_floor
+from trilogue.bench.harness.system import System
+from trilogue.bench.load.driver import Report
+from trilogue.bench.load.machine import commit, machine_facts
+from trilogue.bench.load.subprocesses import Word, Worker
+from trilogue.bench.load.workload import Ints
+from trilogue.bench.output.report import CpuUs, FloorFigures, Latency, Progress, Result
+
+ReportType = TypeVar("ReportType", bound=Report)
+Value = TypeVar("Value")
+
+
+@dataclass(frozen=True, slots=True)
+class Run(Generic[ReportType]):
+    """One measured run and its context. `failovers` counts replaced SessionActors, or is None if no Supervisor reported it."""
+
+    report: ReportType
+    floor: Floor
+    machine: Mapping[str, Any]
+    settings: Mapping[str, Any]
+    failovers: int | None = None
+
+    @property
+    def floor_ns(self) -> Ints:
+        """The baseline latencies of small frames."""
+        return np.array(self.floor.small_frames_ns)
+
+    def result(self, command: str, **own: Any) -> Result:
+        """Return the result that `--json` writes. `own` holds the keys specific to this command."""
+        report, floor = self.report, self.floor
+        used = {
+            role: None if cpu_s is None else round(cpu_s / report.messages * 1e6, 3) for role, cpu_s in report.cpu_s.items()
+        }
+        return Result(
+            command=command,
+            commit=commit(),
+            machine=self.machine,
+            settings=self.settings,
+            messages=report.messages,
+            seconds=round(report.seconds, 4),
+            messages_per_s=round(report.messages / report.seconds, 1),
+            latency_ms=Latency.of(report.waits_ns),
+            lost=report.verdict.lost,
+            duplicated=report.verdict.duplicated,
+            reordered=report.verdict.reordered,
+            cpu_us_per_message=CpuUs(used.get("client"), used.get("session"), used.get("store")),
+            floor=FloorFigures(Latency.of(self.floor_ns).p50, round(floor.messages / floor.seconds, 1)),
+            own=own,
+        )
+
+
+def measure(
+    system: System,
+    progress: Progress,
+    settings: Mapping[str, Any],
+    work: Callable[..., Coroutine[Any, Any, ReportType]],
+    *arguments: Any,
+    attend: Callable[[Worker, Progress], Any] | None = None,
+    **options: Any,
+) -> Run[ReportType]:
+    """Measure ``work(parent, system.target, *arguments, **options)`` in a subprocess, which `attend` monitors.
+
+    Raises `Unavailable` if the work fails.
+    """
+    progress.phase("measuring the floor")
+    floor = measure_floor(system.scratch)
+    failovers = system.status().get("failovers")
+    report = carry_out(progress, work, system.target, *arguments, attend=attend, **options)
+    system.check_members()
+    after = system.status().get("failovers")
+    progress.phase("measuring the floor")
+    floor = floor.and_also(measure_floor(system.scratch))
+    about = {"partitions": system.partitions, "copies": system.target.copies, "nodes": system.nodes}
+    if system.on_redis:
+        about["stores_on_redis"] = len(system.on_redis)
+    return Run(
+        report=report,
+        floor=floor,
+        machine=machine_facts(system.scratch),
+        settings={**settings, **about},
+        failovers=after - failovers if after is not None and failovers is not None else None,
+    )
+
+
+def carry_out(
+    progress: Progress,
+    work: Callable[..., Coroutine[Any, Any, Value]],
+    *arguments: Any,
+    attend: Callable[[Worker, Progress], Any] | None = None,
+    **options: Any,
+) -> Value:
+    """Run ``work(parent, *arguments, **options)`` in a subprocess and return its result."""
+    with Worker(work, *arguments, **options) as worker:
+        (attend or show_words)(worker, progress)
+        result: Value = worker.result
+        return result
+
+
+def show_words(worker: Worker, progress: Progress) -> None:
+    """Show the worker's progress until it finishes. Raises `Unavailable` after `STUCK_S` without progress."""
+    seen, since = None, time.monotonic()
+    for word in worker.words():
+        assert isinstance(word, Word)
+        progress.phase(word.phase, word.done, word.total)
+        if word != seen:
+            seen, since = word, time.monotonic()
+        elif time.monotonic() - since > limits.STUCK_S:
+            raise Unavailable(
+                f"{word.phase}: no progress for {limits.STUCK_S:.0f} s after {word.done}: "
+                "run `trilogue status` to see what the system is waiting for"
+            )

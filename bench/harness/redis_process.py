@@ -1,0 +1,165 @@
+"""Runs a private Redis or Valkey server for benchmarks and tests.
+
+The server listens only on loopback, and keeps its directory and port across `kill` and `restart`. It runs until `stop`, or
+until the kernel kills it because the thread that started it has exited.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from types import TracebackType
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.bench import limits
+from trilogue.cluster.config.placement import PORTS, free_port
+
+HOST = "127.0.0.1"
+PORTS_TRIED = 50
+ANSWER_BYTES_MAX = 4096
+LOG_TAIL_BYTES = 300
+PR_SET_PDEATHSIG = 1
+SETTINGS = {
+    "save": '""', "protected-mode": "yes", "daemonize": "no", "logfile": "server.log", "repl-diskless-sync-delay": "0",
+}  # fmt: skip
+"""The defaults: no periodic snapshots, and a replica's initial sync starts without waiting for other replicas."""
+
+_libc = ctypes.CDLL(None)
+
+
+def find_server(name: str = "redis-server") -> Path | None:
+    """Find the binary `name` through its environment variable (such as REDIS_SERVER), in this Python's prefix or on PATH."""
+    asked = os.environ.get(name.upper().replace("-", "_"))
+    if asked:
+        return Path(asked)
+    beside = Path(sys.prefix) / "bin" / name
+    if beside.exists():
+        return beside
+    found = shutil.which(name)
+    return Path(found) if found else None
+
+
+class RedisServer:
+    """One server. Call `start` or use `with`. `settings` are redis.conf directives, such as {"appendonly": "yes"}."""
+
+    def __init__(self, binary: Path, directory: Path, settings: Mapping[str, str] | None = None) -> None:
+        """Choose a port without starting the server. `start` creates `directory` if needed, and it is never removed."""
+        self.binary = binary
+        self.directory = directory
+        self.settings = dict(settings or {})
+        self.port = free_port(random.sample(PORTS, PORTS_TRIED), HOST)
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def __enter__(self) -> RedisServer:
+        self.start()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.stop()
+
+    @property
+    def address(self) -> str:
+        """`HOST:PORT`."""
+        return f"{HOST}:{self.port}"
+
+    @property
+    def url(self) -> str:
+        """The URL for redis-py's `from_url`, including the password if one is set."""
+        password = self.settings.get("requirepass")
+        return f"redis://:{password}@{self.address}/0" if password else f"redis://{self.address}/0"
+
+    @property
+    def pid(self) -> int:
+        """The server's PID. Raises `Unavailable` if the server is not running."""
+        if self._process is None:
+            raise Unavailable(f"no server runs on {self.address}: start it first")
+        return self._process.pid
+
+    @property
+    def runs(self) -> bool:
+        """Whether the server process is alive."""
+        return self._process is not None and self._process.poll() is None
+
+    def start(self) -> None:
+        """Start the server and wait until it has loaded its data. Raises `Unavailable` with the end of its log on failure."""
+        self.directory.mkdir(parents=True, exist_ok=True)
+        settings = {**SETTINGS, **self.settings, "bind": HOST, "port": str(self.port), "dir": str(self.directory)}
+        configuration = self.directory / "server.conf"
+        configuration.touch(mode=0o600)  # it may hold a password
+        configuration.write_text("".join(f"{name} {value}\n" for name, value in settings.items()))
+        try:
+            self._process = subprocess.Popen(
+                [self.binary, configuration],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                cwd=self.directory,
+                preexec_fn=end_with_the_parent,
+            )
+        except OSError as error:
+            raise Unavailable(f"{self.binary} cannot be started: {error.strerror or error}") from None
+        deadline = time.monotonic() + limits.SERVER_TIMEOUT_S
+        while not (self.answers() and self.runs):  # another process may have taken the port and responded
+            if not self.runs or time.monotonic() > deadline:
+                self.kill()
+                raise Unavailable(f"{self.binary} on {self.address} did not come up: {self._last_words()}")
+            time.sleep(limits.TICK_S)
+
+    def answers(self) -> bool:
+        """Return whether the server has finished loading its data and responds to PING."""
+        password = self.settings.get("requirepass", "").encode()
+        # Authenticate first, because otherwise an authentication error would hide that the data is still loading.
+        login = b"*2\r\n$4\r\nAUTH\r\n$%d\r\n%b\r\n" % (len(password), password) if password else b""
+        try:
+            with socket.create_connection((HOST, self.port), timeout=1.0) as connection:
+                connection.sendall(login + b"PING\r\nQUIT\r\n")
+                answer = connection.makefile("rb").read(ANSWER_BYTES_MAX)
+        except OSError:
+            return False
+        return b"+PONG" in answer
+
+    def kill(self) -> None:
+        """Send SIGKILL and wait for the process to exit. Does nothing if it is not running."""
+        self._end(signal.SIGKILL)
+
+    def stop(self) -> None:
+        """Shut the server down gracefully with SIGTERM, and send SIGKILL after a timeout."""
+        self._end(signal.SIGTERM)
+
+    def restart(self, settings: Mapping[str, str] | None = None) -> None:
+        """Kill the server if it is running, and start it with the same data and port. `settings` override earlier ones."""
+        self.kill()
+        self.settings.update(settings or {})
+        self.start()
+
+    def _end(self, by: signal.Signals) -> None:
+        process, self._process = self._process, None
+        if process is None:
+            return
+        process.send_signal(by)
+        process.send_signal(signal.SIGCONT)  # a suspended process cannot handle SIGTERM
+        try:
+            process.wait(limits.SERVER_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
+
+    def _last_words(self) -> str:
+        log = self.directory / "server.log"
+        if not log.exists():
+            return "it wrote no log (is a setting unknown to it?)"
+        return " / ".join(log.read_text(errors="replace")[-LOG_TAIL_BYTES:].split("\n")).strip(" /")
+
+
+def end_with_the_parent() -> None:
+    """Ask the kernel to kill this child process when the thread that started it exits."""
+    _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

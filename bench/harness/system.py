@@ -1,0 +1,354 @@
+"""Starts the system to measure, or connects to a running one. Rules:
+
+1. Only directories that a benchmark created are removed. If that benchmark was killed, the next one removes them.
+2. A system that the benchmark started is stopped, along with its Ray, when the `with` block exits.
+3. Signals are sent only to processes of the Ray cluster that was started for the system.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import logging
+import os
+import secrets
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from trilogue.actors.journal.media.redis_address import parse_place
+from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, LaunchError, TrilogueError, Unavailable
+from trilogue.actors.runtime.locks import filesystem_of, lock_directory
+from trilogue.actors.runtime.platforms import check_platform
+from trilogue.bench import limits
+from trilogue.bench.load.driver import Target
+from trilogue.bench.output.report import Progress
+from trilogue.client.connection.discovery import RAY_NAMESPACE
+from trilogue.client.paths import whole_path
+from trilogue.cluster.config.settings import redis_credentials
+from trilogue.cluster.files import data_home, data_run_file, read_record, read_run_file, store_name, store_names
+from trilogue.cluster.locate import Known, locate
+from trilogue.cluster.on_ray.head import (
+    OBJECT_STORE_BYTES,
+    ensure_ray_token,
+    environment_of,
+    head_environment,
+    members,
+    short_temp_dir,
+)
+from trilogue.cluster.on_ray.startup import clean
+from trilogue.cluster.status import gather, healthy
+from trilogue.cluster.terminal import run
+
+Status = Mapping[str, Any]
+MEMORY_FILE_SYSTEMS: Final = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs"})
+LOOPBACK: Final = ("127.", "localhost", "[::1]")
+ROLES: Final = ("session", "store")
+SCRATCH_MARK: Final = "made-by-trilogue-bench"  # marker file that allows a directory to be removed
+
+
+@dataclass(frozen=True, slots=True)
+class Where:
+    """The system to measure: the one at `address`, or a new one under `data`. `stores` are the URLs of its Redis copies."""
+
+    address: str | None = None
+    data: Path | None = None
+    partitions: int = 1
+    nodes: int = 1
+    stores: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class System:
+    """A running system. `scratch` is on the stores' file system, if that is known. `status` fetches the current status.
+
+    `prefix` starts every session name. It is empty for a new system, so that the seed determines sessions and partitions, and
+    unique for a shared system, to avoid other users' sessions.
+    """
+
+    target: Target
+    partitions: int
+    nodes: int
+    scratch: Path
+    status: Callable[[], Status]
+    prefix: str = ""
+    on_redis: tuple[str, ...] = ()  # the stores on Redis, which must remain replicas of every partition
+
+    def check_members(self) -> None:
+        """Raise `Unavailable` if a store on Redis is no longer a replica, which invalidates the measurement."""
+        for partition in self.status()["partitions"] if self.on_redis else ():
+            if gone := set(self.on_redis) - set(partition["stores"]):
+                names = ", ".join(sorted(gone))
+                raise Unavailable(f"{names} was replaced by a spare store during the run, so the result is invalid")
+
+
+def is_here(actor: Mapping[str, Any]) -> bool:
+    """Return whether the actor appears to run on this machine."""
+    pid, address = actor.get("pid"), str(actor.get("address", ""))
+    return isinstance(pid, int) and address.startswith(LOOPBACK) and psutil.pid_exists(pid)
+
+
+def pids_by_role(status: Status) -> dict[str, list[int]]:
+    """Return the PIDs of the local SessionActors and stores, by role."""
+    actors = status["actors"].values()
+    return {role: [one["pid"] for one in actors if one.get("role") == role and is_here(one)] for role in ROLES}
+
+
+@contextlib.contextmanager
+def running_system(where: Where, progress: Progress) -> Iterator[System]:
+    """Yield the system to measure. If it was started here, it is stopped and its files are removed on exit."""
+    with scratch_directory(where) as directory:
+        if where.address is not None:
+            yield _found(where.address, directory)
+            return
+        from trilogue.cluster import launch
+
+        progress.phase("starting the system")
+        data = directory / "data"
+        urls = _store_urls(where.stores, data)
+        with (
+            contextlib.redirect_stdout(io.StringIO()),  # Ray prints a long notice for each worker that starts or dies
+            _removed_from_redis(where.stores, data),
+            launch(partitions=where.partitions, copies=limits.COPIES, stores=urls, data=data) as cluster,
+        ):
+            status = cluster.status()
+            yield System(
+                target=Target(cluster.address, cluster.token, limits.COPIES, pids_by_role(status)),
+                partitions=where.partitions,
+                nodes=where.nodes,
+                scratch=directory,
+                status=cluster.status,
+                on_redis=tuple(one["name"] for one in status["stores"] if one["url"]),
+            )
+            progress.phase("stopping the system")
+
+
+def _store_urls(on_redis: Sequence[str], data: Path) -> list[str] | None:
+    """Return URLs for three copies, with file stores for those not on Redis, plus one spare file store."""
+    if not on_redis:
+        return None
+    urls = [*[""] * (limits.COPIES - len(on_redis)), *on_redis, ""]
+    return [url or f"file://{data / store_name(number)}" for number, url in enumerate(urls, 1)]
+
+
+@contextlib.contextmanager
+def _removed_from_redis(stores: Sequence[str], data: Path) -> Iterator[None]:
+    """On exit, delete everything that the system in `data` has written to these Redis servers."""
+    try:
+        yield
+    finally:
+        record = read_record(data) if stores else None
+        if record is not None:
+            from trilogue.actors.journal.media.redis import remove_store
+
+            for name in store_names(record):
+                if url := record.server_of(name):
+                    remove_store(parse_place(url), redis_credentials(), record.cluster, name)
+
+
+def _found(address: str, scratch: Path) -> System:
+    """Connect to the running system at `address`. Raises `Unavailable` or `NotAuthorized`."""
+    known = locate(address, None)
+    status = run(gather(known))
+    copies = min(partition["copies"] for partition in status["partitions"])
+    pids = pids_by_role(status)
+    for role, expected in (("session", len(status["partitions"])), ("store", copies)):
+        if len(pids[role]) < expected:
+            pids[role] = []  # counting only the local processes would understate the role's CPU time
+    return System(
+        target=Target(address, known.token, copies, pids, known.tls),
+        partitions=len(status["partitions"]),
+        nodes=len({store["address"].rpartition(":")[0] for store in status["stores"]}),
+        scratch=scratch,
+        status=lambda: run(gather(known)),
+        prefix=f"bench-{secrets.token_hex(4)}/",
+    )
+
+
+# ------------------------------------------------------------------ directories
+
+
+@contextlib.contextmanager
+def scratch_directory(where: Where) -> Iterator[Path]:
+    """Yield a temporary directory under `where.data`, or next to the default data directory.
+
+    Raises `DirectoryUnusable` if it cannot be created or is on an in-memory file system, where fdatasync has no effect.
+    """
+    check_platform()
+    base = whole_path(where.data) if where.data is not None else data_home()
+    made = [path for path in (base, *base.parents) if not path.exists()]
+    directory = base / f"bench-{secrets.token_hex(4)}"
+    try:
+        directory.mkdir(parents=True, mode=0o700)
+    except OSError as error:
+        raise DirectoryUnusable(f"{directory} cannot be made: {error.strerror}; give --data another directory") from None
+    lock = lock_directory(directory)
+    try:
+        (directory / SCRATCH_MARK).touch()
+        if (kind := filesystem_of(directory)) in MEMORY_FILE_SYSTEMS:
+            raise DirectoryUnusable(f"{base} is on {kind}, where fdatasync means nothing: give --data a directory on a disk")
+        _remove_remains(base)
+        yield directory
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+        lock.release()
+        for path in made:
+            with contextlib.suppress(OSError):
+                path.rmdir()
+
+
+def _remove_remains(base: Path) -> None:
+    """Remove the directories and leftover processes of killed benchmarks. A running benchmark's directory is locked."""
+    for directory in base.glob("bench-*"):
+        if not (directory / SCRATCH_MARK).exists():
+            continue  # it is still being created, or does not belong to a benchmark
+        try:
+            lock = lock_directory(directory)
+        except (DirectoryInUse, OSError):
+            continue
+        with contextlib.suppress(TrilogueError):
+            if (known := read_run_file(data_run_file(directory / "data"))) is not None:
+                clean(known)
+        shutil.rmtree(directory, ignore_errors=True)
+        lock.release()
+
+
+# ------------------------------------------------------------------ several nodes
+
+
+@contextlib.contextmanager
+def ray_nodes(where: Where, progress: Progress) -> Iterator[None]:
+    """Run the simulated Ray nodes that all systems in the block share, if `where.nodes` is more than 1.
+
+    They are started only once, because a process keeps its first Ray cluster's token and cannot join a second cluster.
+    """
+    if where.nodes == 1:
+        yield
+        return
+    with scratch_directory(where) as directory:
+        progress.phase(f"starting {where.nodes} Ray nodes")
+        with simulated_nodes(where.nodes, directory):
+            yield
+
+
+@contextlib.contextmanager
+def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
+    """Run a local Ray cluster of `count` nodes for the block, and connect this process to it. Raises `LaunchError`.
+
+    Its ports accept only local connections and require a token.
+    """
+    temp_dir = short_temp_dir()
+    environment = head_environment(ensure_ray_token(directory))
+    # Ray records the newest cluster's address under RAY_TMPDIR. A private one hides it from other programs' `address="auto"`.
+    (temp_dir / "ray").mkdir()
+    environment["RAY_TMPDIR"] = str(temp_dir)
+    with contextlib.ExitStack() as ends:
+        ends.callback(shutil.rmtree, temp_dir, ignore_errors=True)
+        ends.enter_context(environment_of(environment))
+        import ray
+        from ray.cluster_utils import Cluster
+
+        if ray.is_initialized():
+            raise LaunchError("this process is already connected to Ray: start the simulated cluster from another process")
+        nodes = Cluster()
+        ends.callback(nodes.shutdown)
+        try:
+            for _ in range(count):
+                nodes.add_node(
+                    wait=True, node_ip_address="127.0.0.1", num_cpus=1, object_store_memory=OBJECT_STORE_BYTES,
+                    include_dashboard=False, include_log_monitor=False, temp_dir=str(temp_dir),
+                )  # fmt: skip
+            ray.init(address=nodes.address, namespace=RAY_NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
+        except Exception as error:
+            raise LaunchError(f"{count} Ray nodes did not start: {' '.join(str(error).split())[:300]}") from None
+        ends.callback(ray.shutdown)
+        yield
+
+
+# ------------------------------------------------------------------ a system that outlives the commands that start it
+
+
+class Standing:
+    """A system run by `trilogue up` in a directory. All its processes can be killed at once, as in a power failure."""
+
+    def __init__(self, directory: Path, partitions: int) -> None:
+        self._directory, self._data, self._partitions = directory, directory / "data", partitions
+        kept = {name: value for name, value in os.environ.items() if not name.startswith(("TRILOGUE_", "RAY_"))}
+        self._environment = kept | {"XDG_STATE_HOME": str(directory / "state"), "XDG_DATA_HOME": str(directory / "share")}
+
+    def begin(self) -> subprocess.Popen[str]:
+        """Start `trilogue up` without waiting, and return the process to pass to `up`."""
+        return self._trilogue("up", "--partitions", str(self._partitions), "--copies", str(limits.COPIES))
+
+    def up(self, beginning: subprocess.Popen[str] | None = None) -> System:
+        """Start the system and return it once it is healthy. Raises `Unavailable` if it cannot be started."""
+        _until_done("up", beginning or self.begin())
+        deadline = time.monotonic() + limits.WHOLE_TIMEOUT_S
+        while time.monotonic() < deadline:
+            with contextlib.suppress(Unavailable):
+                status = self._status()
+                if healthy(dict(status)):
+                    known = self._known()
+                    target = Target(known.addresses[0], known.token, limits.COPIES, pids_by_role(status))
+                    return System(target, self._partitions, 1, self._directory, self._status)
+            time.sleep(limits.POLL_S)
+        raise Unavailable(f"the system in {self._data} did not become healthy within {limits.WHOLE_TIMEOUT_S:.0f} s")
+
+    def kill(self) -> None:
+        """Send SIGKILL to all actors, the raylet, the GCS and all other processes of the system's Ray."""
+        known = read_run_file(data_run_file(self._data))
+        deadline = time.monotonic() + limits.DIE_TIMEOUT_S
+        while known is not None and (found := members(known.ray)) and time.monotonic() < deadline:
+            for process in found:
+                with contextlib.suppress(psutil.Error):
+                    process.kill()
+            psutil.wait_procs(found, 1.0)
+
+    def down(self) -> None:
+        """Stop the system if it was started."""
+        if self._data.exists():
+            with contextlib.suppress(Unavailable):
+                _until_done("down", self._trilogue("down"))
+            self.kill()
+
+    def _trilogue(self, *arguments: str) -> subprocess.Popen[str]:
+        return subprocess.Popen(
+            [sys.executable, "-m", "trilogue.cluster", *arguments, "--data", str(self._data)],
+            env=self._environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        )  # fmt: skip
+
+    def _known(self) -> Known:
+        return locate(None, self._data)
+
+    def _status(self) -> Status:
+        return run(gather(self._known()))
+
+
+@contextlib.contextmanager
+def standing_system(where: Where, progress: Progress) -> Iterator[Standing]:
+    """Yield a `Standing` system that is not started yet, and stop it on exit."""
+    with scratch_directory(where) as directory:
+        system = Standing(directory, where.partitions)
+        try:
+            yield system
+        finally:
+            progress.phase("stopping the system")
+            system.down()
+
+
+def _until_done(command: str, process: subprocess.Popen[str]) -> None:
+    try:
+        said, _ = process.communicate(timeout=limits.UP_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.communicate()
+        raise Unavailable(f"`trilogue {command}` did not finish within {limits.UP_TIMEOUT_S:.0f} s") from None
+    if process.returncode != 0:
+        raise Unavailable(f"`trilogue {command}` failed: {said.strip()}")

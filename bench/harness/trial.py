@@ -1,0 +1,142 @@
+"""Runs workloads on one running log through client processes, and combines their samples into measurements."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.bench import limits
+from trilogue.bench.harness.baseline import Floor
+from trilogue.bench.harness.measure import Run, show_words
+from trilogue.bench.load.callers import Job, Sample, Shape, serve
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.driver import Report
+from trilogue.bench.load.endpoint import Endpoint
+from trilogue.bench.load.machine import CpuMeter, machine_facts
+from trilogue.bench.load.subprocesses import Worker
+from trilogue.bench.load.workload import Ints
+from trilogue.bench.output.report import Latency, Progress
+
+WARM_UP: Final = Shape("warm-up", "warming up", "send", 8, 8)
+LONE: Final = Shape("lone", "send, 1 caller", "send", 1, 1)
+CALLERS: Final = Shape("callers", "send, 64 callers", "send", 64, 64)
+NEW_SESSIONS: Final = Shape("new-sessions", "send, 256 callers, 10,000 new sessions", "send", 256, 10_000)
+HISTORY: Final = Shape("history", "send and read the last 20, 64 callers", "history", 64, 64)
+CLOSED_LOOPS: Final = (LONE, CALLERS, NEW_SESSIONS, HISTORY)
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """One workload on one log. `verdict` is filled in by `Trial.verify`. `cpu_s` is by role, and None where it is unknown."""
+
+    shape: Shape
+    operations: int
+    seconds: float
+    latencies_ns: Ints
+    delays_ns: Ints
+    cpu_s: Mapping[str, float | None]
+    stall_ms: float
+    verdict: Verdict = field(default_factory=Verdict)
+
+    @property
+    def per_s(self) -> float:
+        """Operations per second, from the common start to the last response."""
+        return self.operations / self.seconds
+
+    @property
+    def latency_ms(self) -> Latency:
+        """The percentiles of all operations."""
+        return Latency.of(self.latencies_ns)
+
+    @property
+    def cpu_us(self) -> dict[str, float | None]:
+        """Processor time per operation, by role."""
+        return {role: None if used is None else round(used / self.operations * 1e6, 2) for role, used in self.cpu_s.items()}
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the measurement as `--json` writes it."""
+        shape, verdict = self.shape, self.verdict
+        return {
+            "workload": shape.name, "callers": shape.callers, "sessions": shape.sessions, "operations": self.operations,
+            "seconds": round(self.seconds, 4), "operations_per_s": round(self.per_s, 1), "latency_ms": self.latency_ms,
+            "cpu_us_per_operation": self.cpu_us,
+            "lost": verdict.lost, "duplicated": verdict.duplicated, "reordered": verdict.reordered,
+        }  # fmt: skip
+
+
+class Trial:
+    """Client processes that stay connected to one log for several workloads. They are stopped when `stack` closes."""
+
+    def __init__(
+        self, stack: ExitStack, endpoint: Endpoint, pids: Mapping[str, Sequence[int]], progress: Progress,
+        *, seed: int, processes: int = 1, prefix: str = "",
+    ) -> None:  # fmt: skip
+        """`pids` are the log's processes by role. `prefix` starts every session name."""
+        self._pids, self._progress, self._prefix = pids, progress, prefix
+        self._measurements: dict[str, Measurement] = {}
+        progress.phase("connecting")
+        self._workers = [stack.enter_context(Worker(serve, endpoint, k, processes, seed)) for k in range(processes)]
+        self._responses(limits.STUCK_S)
+
+    def run(self, shape: Shape, seconds: float, victims: Sequence[int] = ()) -> Measurement:
+        """Run a workload on new sessions. Raises `Unavailable` if a request fails or a client stops responding."""
+        self._progress.phase(shape.title)
+        prefix = f"{self._prefix}w{len(self._measurements)}-"
+        meter = CpuMeter(self._pids)
+        job = Job(shape, prefix, time.monotonic_ns() + limits.START_NOTICE_NS, seconds, victims)
+        for worker in self._workers:
+            worker.send(job)
+        samples: list[Sample] = self._responses(seconds + limits.STUCK_S)
+        cpu_s = meter.stop() | {"client": sum(sample.cpu_s for sample in samples)}
+        self._responses(limits.STUCK_S)  # each client reports that it is ready for the next job
+        self._measurements[prefix] = Measurement(
+            shape=shape,
+            operations=sum(sample.operations for sample in samples),
+            seconds=(max(sample.ended_ns for sample in samples) - job.start_ns) / 1e9,
+            latencies_ns=np.concatenate([np.array(sample.latencies_ns, np.int64) for sample in samples]),
+            delays_ns=np.concatenate([np.array(sample.delays_ns, np.int64) for sample in samples]),
+            cpu_s=cpu_s,
+            stall_ms=round(max(sample.stall_ns for sample in samples) / 1e6, 1),
+        )
+        return self._measurements[prefix]
+
+    def verify(self) -> Verdict:
+        """Read back everything that was sent, warm-ups included, and return all findings. No workload can follow."""
+        total = Verdict()
+        for worker in self._workers:
+            worker.send(None)
+        for worker in self._workers:
+            show_words(worker, self._progress)
+            for prefix, verdict in worker.result.items():
+                self._measurements[prefix].verdict.add(verdict)
+                total.add(verdict)
+        return total
+
+    def _responses(self, timeout_s: float) -> list[Any]:
+        try:
+            return [next(worker.words(timeout_s)) for worker in self._workers]
+        except StopIteration:
+            raise Unavailable(f"{self._progress.now}: a client did not finish within {timeout_s:.0f} s") from None
+
+
+def combined(
+    measurements: Sequence[Measurement], verdict: Verdict, floor: Floor, scratch: Path, settings: Mapping[str, Any]
+) -> Run[Report]:
+    """Return the totals of all measurements, which fill the keys that every benchmark's JSON has."""
+    latencies_ns = np.concatenate([one.latencies_ns for one in measurements])
+    cpu_s: dict[str, float | None] = {}
+    for role in ("client", "session", "store"):
+        known = [used for one in measurements if (used := one.cpu_s.get(role)) is not None]
+        cpu_s[role] = sum(known) if len(known) == len(measurements) else None
+    report = Report(
+        messages=sum(one.operations for one in measurements), seconds=sum(one.seconds for one in measurements),
+        cpu_s=cpu_s, verdict=verdict, handed_ns=np.zeros_like(latencies_ns), acked_ns=latencies_ns,
+    )  # fmt: skip
+    return Run(report, floor, machine_facts(scratch), settings)

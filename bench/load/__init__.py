@@ -1,0 +1,1 @@
+"""Generates load, and verifies what was stored."""

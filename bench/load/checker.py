@@ -1,0 +1,216 @@
+"""The checker, which detects acked messages that were lost, duplicated or reordered.
+
+It shares no code with the system under test. It compares the submitted messages, their acks, and what is read back from a
+history, a subscription, a table or a file. It requires sessions without other writers, so that every message read back
+corresponds to exactly one submission.
+
+    lost         acked but not read back at its seq with the same body, sender and number; or acked with another
+                 session, another sender or too few copies (G1, G2)
+    duplicated   two messages share a seq, or a message was never submitted (G3, G5)
+    reordered    a sender's messages or numbers are not in submission order, or seqs are not 1, 2, 3, … (G3, G4)
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple
+
+import numpy as np
+
+from trilogue.bench import limits
+from trilogue.bench.load.workload import Ints, Workload
+from trilogue.client import Ack, Message
+
+EXAMPLES_MAX: Final = 10
+Kind = Literal["lost", "duplicated", "reordered"]
+
+
+@dataclass(slots=True)
+class Verdict:
+    """Anomaly counts, with descriptions of the first few anomalies."""
+
+    lost: int = 0
+    duplicated: int = 0
+    reordered: int = 0
+    examples: list[str] = field(default_factory=list)
+
+    def found(self, kind: Kind, what: str, count: int = 1) -> None:
+        """Record `count` anomalies of this kind, with `what` as an example."""
+        setattr(self, kind, getattr(self, kind) + count)
+        if len(self.examples) < EXAMPLES_MAX:
+            self.examples.append(f"{kind}: {what}")
+
+    def add(self, other: Verdict) -> None:
+        """Add the counts and examples of `other`."""
+        self.lost += other.lost
+        self.duplicated += other.duplicated
+        self.reordered += other.reordered
+        self.examples += other.examples[: EXAMPLES_MAX - len(self.examples)]
+
+
+class Acks:
+    """The contents of a workload's acks, indexed by message number."""
+
+    def __init__(self, workload: Workload, copies: int) -> None:
+        """Each ack must report at least `copies` copies."""
+        self.seqs, self.ns, self.epochs = array("q"), array("q"), array("q")
+        self.verdict = Verdict()
+        self._workload, self._copies = workload, copies
+
+    def __len__(self) -> int:
+        return len(self.seqs)
+
+    def add(self, acks: Sequence[Ack]) -> None:
+        """Record the acks of the next messages, in submission order."""
+        first = len(self)
+        for ack, session, sender in zip(acks, *self._workload.who(first, first + len(acks)), strict=True):
+            if ack.session != session or ack.sender != sender:
+                self.verdict.found("lost", f"{session}: the ack names session {ack.session} and sender {ack.sender}")
+            if ack.copies < self._copies:
+                self.verdict.found("lost", f"{session} seq {ack.seq} was acked with {ack.copies} of {self._copies} copies")
+        self.seqs.extend([ack.seq for ack in acks])
+        self.ns.extend([ack.n for ack in acks])
+        self.epochs.extend([ack.epoch for ack in acks])
+
+    def judge(self) -> Verdict:
+        """Check the order of all acked seqs and sender numbers, and return the verdict."""
+        workload, verdict = self._workload, self.verdict
+        seqs, ns = np.array(self.seqs, np.int64), np.array(self.ns, np.int64)
+        sessions = np.resize(workload.order, len(seqs))
+        senders = sessions * len(workload.speakers) + np.resize(workload.turns, len(seqs))
+
+        def found(kind: Kind, numbers: Ints, what: str) -> None:
+            if len(numbers):
+                first = int(numbers[0])
+                (session,), (sender,) = workload.who(first, first + 1)
+                verdict.found(kind, f"{session} {sender}: seq {seqs[first]}, n {ns[first]} {what}", len(numbers))
+
+        handed = np.argsort(senders, kind="stable")
+        before = _before(seqs[handed], senders[handed])
+        found("reordered", handed[seqs[handed] < before], "was acked below an earlier message")
+        before = _before(ns[handed], senders[handed])
+        # A client that has forgotten an idle sender restarts its numbering at 1, under a new id.
+        found("reordered", handed[(ns[handed] != before + 1) & (ns[handed] != 1)], "does not follow the number before")
+        stored = np.lexsort((seqs, sessions))
+        steps = seqs[stored] - _before(seqs[stored], sessions[stored])
+        found("duplicated", stored[steps == 0], "was acked for two messages")
+        found("reordered", stored[steps > 1], "follows a seq that no message has")
+        return verdict
+
+
+def _before(values: Ints, groups: Ints) -> Ints:
+    """Return each value's predecessor within its group, or 0 for the first value of a group."""
+    before = np.zeros_like(values)
+    before[1:] = np.where(groups[1:] == groups[:-1], values[:-1], 0)
+    return before
+
+
+class Rows(NamedTuple):
+    """Consecutive messages of one session, as columns."""
+
+    seqs: list[int]
+    senders: list[str]
+    ns: list[int]
+    bodies: list[bytes]
+
+
+def rows_of(messages: Sequence[Message]) -> Rows:
+    """Convert messages to columns."""
+    return Rows(
+        [message.seq for message in messages],
+        [message.sender for message in messages],
+        [message.n for message in messages],
+        [message.body for message in messages],
+    )
+
+
+class Ledger:
+    """The expected contents of each session, in the order of the acked seqs, or in submission order without acks."""
+
+    def __init__(self, workload: Workload, messages: int, acks: Acks | None = None) -> None:
+        """Cover the first `messages` messages. Without `acks`, they must all come from one client and one sender."""
+        self._workload = workload
+        sessions = np.resize(workload.order, messages)
+        seqs = np.array(acks.seqs, np.int64) if acks is not None else np.arange(messages)
+        self._numbers = np.lexsort((seqs, sessions))
+        self._ends = np.searchsorted(sessions[self._numbers], np.arange(len(workload.names) + 1))
+        self._acks = (seqs, np.array(acks.ns, np.int64)) if acks is not None else None
+
+    def session(self, index: int) -> Expected:
+        """Return the expected contents of the workload's session with this index."""
+        numbers = self._numbers[self._ends[index] : self._ends[index + 1]]
+        if self._acks is None:
+            seqs = np.arange(1, len(numbers) + 1)
+            return Expected(self._workload, index, numbers, seqs, seqs)
+        seqs, ns = self._acks
+        return Expected(self._workload, index, numbers, seqs[numbers], ns[numbers])
+
+
+class Expected:
+    """The expected rows of one session, which several `Reading` objects may share."""
+
+    def __init__(self, workload: Workload, index: int, numbers: Ints, seqs: Ints, ns: Ints) -> None:
+        self.name: str = workload.names[index]
+        self.seqs = seqs
+        self._workload, self._numbers, self._ns = workload, numbers, ns
+        self._ready = self._make(0, len(seqs)) if len(seqs) <= limits.ROWS_READY_MAX else None
+
+    def rows(self, first: int, last: int) -> Rows:
+        """Return the rows from offset `first` up to but excluding `last`."""
+        if self._ready is None:
+            return self._make(first, last)
+        seqs, senders, ns, bodies = self._ready
+        return Rows(seqs[first:last], senders[first:last], ns[first:last], bodies[first:last])
+
+    def _make(self, first: int, last: int) -> Rows:
+        numbers = self._numbers[first:last]
+        senders = self._workload.senders(numbers)
+        bodies = self._workload.bodies(numbers.tolist())
+        return Rows(self.seqs[first:last].tolist(), senders, self._ns[first:last].tolist(), bodies)
+
+
+class Reading:
+    """Incrementally checks the messages that one reader receives against a session's expected rows."""
+
+    def __init__(self, expected: Expected, verdict: Verdict) -> None:
+        self.at = 0  # offset of the next expected message
+        self._expected, self._verdict = expected, verdict
+        self._missing: set[int] = set()  # seqs that were skipped and have not arrived since
+
+    def take(self, rows: Rows) -> None:
+        """Check the next messages. Correct ones cost 0.2 µs each, since readers receive millions per second."""
+        if rows == self._expected.rows(self.at, self.at + len(rows.seqs)):
+            self.at += len(rows.seqs)
+            return
+        for seq, *rest in zip(*rows, strict=True):
+            self._take(seq, rest)
+
+    @property
+    def got(self) -> int:
+        """The number of expected messages received so far."""
+        return self.at - len(self._missing)
+
+    def end(self) -> None:
+        """Count all expected messages that were not received as lost."""
+        expected = self._expected
+        missing = sorted(self._missing) + expected.seqs[self.at :].tolist()
+        if missing:
+            self._verdict.found("lost", f"{expected.name} seq {missing[0]} cannot be read", len(missing))
+
+    def _take(self, seq: int, rest: list[object]) -> None:
+        expected, name = self._expected, self._expected.name
+        while self.at < len(expected.seqs) and expected.seqs[self.at] < seq:
+            self._missing.add(int(expected.seqs[self.at]))
+            self.at += 1
+        if self.at < len(expected.seqs) and expected.seqs[self.at] == seq:
+            ((_, *wanted),) = zip(*expected.rows(self.at, self.at + 1), strict=True)
+            if rest != wanted:
+                self._verdict.found("lost", f"{name} seq {seq} differs from the acked message")
+            self.at += 1
+        elif seq in self._missing:
+            self._missing.remove(seq)
+            self._verdict.found("reordered", f"{name} seq {seq} comes after a higher one")
+        else:
+            self._verdict.found("duplicated", f"{name} seq {seq} is repeated or was never submitted")

@@ -1,0 +1,426 @@
+"""One client's load on a system: submits messages, times their acks, reads them back and checks them.
+
+These functions run in a subprocess (``subprocesses``) that does not import Ray and sees the system as any client does. During
+the timed span, garbage collection is off and the process only submits messages and times some acks. CPU time covers that span.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import time
+from array import array
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from types import TracebackType
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+
+from trilogue.actors.protocol.errors import Overloaded, Unavailable
+from trilogue.bench import limits
+from trilogue.bench.load.checker import Acks, Ledger, Reading, Rows, Verdict, rows_of
+from trilogue.bench.load.machine import CpuMeter
+from trilogue.bench.load.subprocesses import Parent
+from trilogue.bench.load.workload import SENDER, Ints, Workload
+from trilogue.client import Ack, Client, Message
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The system under load. `pids` are the PIDs of its local SessionActors and stores, by role."""
+
+    address: str
+    token: str | None = field(repr=False)
+    copies: int
+    pids: Mapping[str, Sequence[int]]
+    tls: str = ""
+
+    def client(self, outbox: str | None = None) -> Client:
+        """Return a new client of the system."""
+        return Client(sender=SENDER, outbox=outbox, address=self.address, token=self.token, tls=self.tls)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    """The measurements and the verdict of a load.
+
+    One message in `timed_every` is timed: `handed_ns` and `acked_ns` hold its submission and ack times, in ack order, on the
+    monotonic clock that all processes share. `cpu_s` is None for a role whose CPU time is unknown.
+    """
+
+    messages: int
+    seconds: float
+    cpu_s: Mapping[str, float | None]
+    verdict: Verdict
+    began_ns: int = 0
+    timed_every: int = 1
+    handed_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
+    acked_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
+
+    @property
+    def waits_ns(self) -> Ints:
+        """The latency of each timed message, from submission to ack."""
+        return self.acked_ns - self.handed_ns
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SteadyReport(Report):
+    """The report of a load under faults. `numbers` identifies the timed messages; `epochs` has each message's ack epoch."""
+
+    numbers: Ints
+    epochs: Ints
+
+
+ReportType = TypeVar("ReportType", bound=Report)
+
+
+def hold_garbage() -> None:
+    """Collect garbage once, then disable the collector so that it cannot interrupt a measurement."""
+    if gc.isenabled():
+        gc.collect()
+        gc.freeze()
+        gc.disable()
+
+
+class Load:
+    """A client together with the timings and acks of its messages. Use it as an async context manager."""
+
+    def __init__(
+        self,
+        parent: Parent,
+        target: Target,
+        workload: Workload,
+        *,
+        outbox: str | None = None,
+        burst_messages: int = limits.BURST_MESSAGES,
+        timed_every: int | None = None,
+    ) -> None:
+        self.client = target.client(outbox)
+        self.handed = 0  # number of messages submitted so far
+        self.acks = Acks(workload, target.copies)
+        self.cpu_s: dict[str, float | None] = {}
+        self.timed_every = timed_every or max(1, workload.messages // limits.TIMED_MESSAGES)
+        self.numbers, self.handed_ns, self.acked_ns = array("q"), array("q"), array("q")
+        self.verdict = Verdict()
+        self._parent, self._target, self._workload = parent, target, workload
+        self._burst_messages = burst_messages
+        self._futures: list[asyncio.Future[Ack]] = []  # for messages whose acks are not in `acks` yet
+        self.first = self.began_ns = 0  # message number and time at which measurement started
+        self._ended_ns = self._span_ns = 0
+
+    async def __aenter__(self) -> Load:
+        self._parent.enter("connecting")
+        await self.client.__aenter__()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.client.__aexit__(kind, error, trace)
+
+    # ------------------------------------------------------------------ submitting
+
+    async def pour(self, upto: int, turn: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)) -> None:
+        """Submit all messages below number `upto` as fast as the client accepts them, and wait for their acks.
+
+        `turn` is awaited after each burst, so that the event loop reads acks while messages are being generated.
+        """
+        post, keep, clock, every = self.client.post, self._futures.append, time.monotonic_ns, self.timed_every
+        step, since = min(self._burst_messages, limits.BURST_MESSAGES), 0
+        for first in range(self.handed, upto, step):
+            self.handed = min(first + step, upto)
+            for number, (session, body, sender) in enumerate(self._workload.items(first, self.handed), first):
+                while True:
+                    try:
+                        future = post(session, body, sender=sender)
+                        break
+                    except Overloaded:
+                        await self.client.drain()
+                keep(future)
+                if number % every == 0:
+                    future.add_done_callback(partial(self._came, number, clock()))
+            since += step
+            if since >= self._burst_messages:
+                since = 0
+                await turn()
+                if len(self._futures) > limits.FUTURES_MAX:
+                    self.take_acks()
+        await self.client.flush()
+        self._ended_ns = clock()
+
+    async def drip(self, upto: int) -> None:
+        """Send the messages below number `upto` one at a time, waiting for each ack."""
+        send, clock, acks = self.client.send, time.monotonic_ns, list[Ack]()
+        for number, (session, body, sender) in enumerate(self._workload.items(self.handed, upto), self.handed):
+            handed_ns = clock()
+            ack = await send(session, body, sender=sender)
+            self._came(number, handed_ns)
+            acks.append(ack)
+        self._ended_ns = clock()
+        self.handed = upto
+        self.acks.add(acks)
+
+    async def pace(
+        self, per_s: int, upto: int, over: Callable[[], bool] = lambda: False, in_flight_max: int = limits.IN_FLIGHT_MAX
+    ) -> None:
+        """Submit `per_s` messages per second, up to number `upto` or until `over` returns true.
+
+        Messages are submitted on schedule regardless of earlier acks, so stalls are not hidden. Send slots that fall due while
+        `in_flight_max` messages are in flight or the outbox is full are skipped and not made up later.
+        """
+        clock, client = time.monotonic_ns, self.client
+        in_flight: deque[tuple[asyncio.Future[Ack], int]] = deque()
+        owed, last_ns = 1.0, clock()
+        while self.handed < upto and not over():
+            now_ns = clock()
+            owed += (now_ns - last_ns) * per_s / 1e9
+            last_ns = now_ns
+            due = min(int(owed), upto - self.handed)
+            owed -= int(owed)
+            room = max(0, in_flight_max - client.waiting)
+            for session, body, sender in self._workload.items(self.handed, self.handed + min(due, room)):
+                handed_ns = clock()
+                try:
+                    future = client.post(session, body, sender=sender)
+                except Overloaded:
+                    break
+                future.add_done_callback(partial(self._came, self.handed, handed_ns))
+                self._futures.append(future)
+                in_flight.append((future, handed_ns))
+                self.handed += 1
+            while in_flight and in_flight[0][0].done():
+                _, self._parent.acked_upto_ns = in_flight.popleft()
+            await asyncio.sleep(limits.TICK_S)
+        await client.flush()
+        self._ended_ns = clock()
+
+    def timed(self, handed_ns: int) -> None:
+        """Record a latency sample for an operation that started at `handed_ns` and has just finished."""
+        self._came(0, handed_ns)
+
+    def _came(self, number: int, handed_ns: int, _: object = None) -> None:
+        self.acked_ns.append(time.monotonic_ns())
+        self.numbers.append(number)
+        self.handed_ns.append(handed_ns)
+        self._parent.done += self.timed_every
+
+    def take_acks(self) -> None:
+        """Move the acks received so far into `acks` and release their futures. Raises `Unavailable` if a message failed."""
+        futures = self._futures
+        there = next((k for k, future in enumerate(futures) if not future.done()), len(futures))
+        for future in futures[:there]:
+            if (error := future.exception()) is not None:
+                raise Unavailable(f"a message was not acked: {type(error).__name__}: {error}")
+        self.acks.add([future.result() for future in futures[:there]])
+        del futures[:there]
+
+    # ------------------------------------------------------------------ timing
+
+    @asynccontextmanager
+    async def clock(self, phase: str, total: int = 0) -> AsyncIterator[None]:
+        """Time the block, up to its last ack if it sends messages. Several timed spans are summed."""
+        await asyncio.sleep(0)  # let the callbacks of the last acks run
+        self.take_acks()
+        if not self._span_ns:
+            self.forget_times()
+            self.first = self.handed
+        self._ended_ns = 0
+        self._parent.enter(phase, total)
+        hold_garbage()
+        meter = CpuMeter(self._target.pids)
+        began_ns = time.monotonic_ns()
+        self.began_ns = self.began_ns or began_ns
+        yield
+        self._span_ns += (self._ended_ns or time.monotonic_ns()) - began_ns
+        for role, used_s in meter.stop().items():
+            before_s = self.cpu_s.get(role, 0.0)
+            self.cpu_s[role] = None if used_s is None or before_s is None else before_s + used_s
+
+    @property
+    def seconds(self) -> float:
+        """The total duration of the timed spans."""
+        return self._span_ns / 1e9
+
+    @property
+    def waits_ns(self) -> Ints:
+        """The latency of each timed message, from submission to ack."""
+        waits_ns: Ints = np.array(self.acked_ns) - np.array(self.handed_ns)
+        return waits_ns
+
+    def forget_times(self) -> None:
+        """Discard the latency samples recorded so far."""
+        for times in (self.numbers, self.handed_ns, self.acked_ns):
+            del times[:]
+
+    # ------------------------------------------------------------------ verifying and reporting
+
+    async def judged_acks(self) -> Acks:
+        """Check and return the acks of all messages. Raises `Unavailable` if an ack is missing."""
+        await asyncio.sleep(0)
+        self.take_acks()
+        if self._futures:
+            raise Unavailable(f"{len(self._futures)} of {self.handed} messages were not acked")
+        self.verdict.add(self.acks.judge())
+        return self.acks
+
+    async def verify(self) -> None:
+        """Read back all submitted messages, including the warm-up, with a second client and compare them with the acks."""
+        ledger = Ledger(self._workload, self.handed, await self.judged_acks())
+        self._parent.enter("reading back", self.handed)
+        async with self._target.client() as reader:
+            await read_back(self._parent, reader, ledger, range(len(self._workload.names)), self.verdict)
+
+    def report(self, kind: type[ReportType], **more: Any) -> ReportType:
+        """Build a report of type `kind`. `more` adds or overrides fields."""
+        common: dict[str, Any] = {
+            "messages": self.handed - self.first,
+            "seconds": self.seconds,
+            "cpu_s": self.cpu_s,
+            "verdict": self.verdict,
+            "began_ns": self.began_ns,
+            "timed_every": self.timed_every,
+            "handed_ns": np.array(self.handed_ns),
+            "acked_ns": np.array(self.acked_ns),
+        }
+        return kind(**common | more)
+
+
+async def read_back(
+    parent: Parent,
+    client: Client,
+    ledger: Ledger,
+    sessions: Iterable[int],
+    verdict: Verdict,
+    rows: Callable[[Sequence[Any]], Rows] = rows_of,
+) -> None:
+    """Read these sessions in full, without assuming a page size, and check them against the ledger."""
+    left = iter(sessions)
+
+    async def some() -> None:
+        for session in left:
+            expected, after = ledger.session(session), 0
+            reading = Reading(expected, verdict)
+            while page := await client.history(expected.name, after, limits.PAGE_MESSAGES):
+                reading.take(rows(page))
+                parent.done += len(page)
+                if page[-1].seq <= after:
+                    break  # the seqs did not advance: the checker reports that, and continuing would loop forever
+                after = page[-1].seq
+            reading.end()
+
+    await asyncio.gather(*(some() for _ in range(limits.READ_AT_ONCE_SESSIONS)))
+
+
+# ------------------------------------------------------------------ entry points of a load subprocess
+
+
+async def send_all(
+    parent: Parent,
+    target: Target,
+    workload: Workload,
+    *,
+    warm_up: int = 0,
+    one_by_one: bool = False,
+    outbox: str | None = None,
+    burst_messages: int = limits.BURST_MESSAGES,
+    is_read_back: bool = True,
+) -> Report:
+    """Send the whole workload. The first `warm_up` messages are verified but not measured."""
+    every = 1 if one_by_one else None
+    async with Load(parent, target, workload, outbox=outbox, burst_messages=burst_messages, timed_every=every) as load:
+        parent.enter("warming up", warm_up)
+        await load.pour(warm_up)
+        async with load.clock("sending", workload.messages - warm_up):
+            await (load.drip if one_by_one else load.pour)(workload.messages)
+        await (load.verify if is_read_back else load.judged_acks)()
+        return load.report(Report)
+
+
+async def send_on(parent: Parent, target: Target, workload: Workload, per_s: int, in_flight_max: int) -> SteadyReport:
+    """Send `per_s` messages per second until the parent requests a stop."""
+    async with Load(parent, target, workload, timed_every=1) as load:
+        async with load.clock("sending"):
+            await load.pace(per_s, limits.MESSAGES_MAX, lambda: parent.is_enough, in_flight_max)
+        await load.verify()
+        return load.report(SteadyReport, numbers=np.array(load.numbers), epochs=np.array(load.acks.epochs))
+
+
+async def first_ack(parent: Parent, target: Target) -> int:
+    """Send one message as soon as the system accepts it, and return the monotonic time of its ack, in ns."""
+    parent.enter("waiting for the first ack")
+    while True:
+        try:
+            async with target.client() as client:
+                await client.send("first", b"hello")
+                return time.monotonic_ns()
+        except Unavailable:
+            parent.done += 1  # a retry counts as progress while the system starts
+            await asyncio.sleep(limits.TICK_S)
+
+
+class Woken(NamedTuple):
+    """The latencies of the first read and the first send of cold sessions, and the totals read back afterwards."""
+
+    pages_ns: Ints
+    sends_ns: Ints
+    sessions: int
+    messages: int
+    verdict: Verdict
+
+
+async def wake(
+    parent: Parent, target: Target, workload: Workload, filled: int, asked: Sequence[int], also: Sequence[int]
+) -> Woken:
+    """Time the first access to sessions that have not been used since the system started.
+
+    The workload's first `filled` messages are already stored. Reads the first page of each session in `asked`, and sends each
+    remaining message to a different session. Then checks the heads of all sessions, and all messages of the accessed sessions
+    and of `also`.
+    """
+    verdict, pages_ns, sends_ns = Verdict(), list[int](), list[int]()
+    held = np.bincount(workload.order, minlength=len(workload.names)).tolist()
+    woken = workload.order[filled:].tolist()
+
+    def rows(page: Sequence[Message]) -> Rows:
+        by_columns = rows_of(page)
+        return by_columns._replace(ns=by_columns.seqs)  # two clients have sent, and each numbered its messages from 1
+
+    async with target.client() as client:
+        await client.send("first", b"warm")
+        ledger = Ledger(workload, filled)
+        parent.enter("reading cold sessions", len(asked))
+        for session in asked:
+            expected = ledger.session(session)
+            began_ns = time.monotonic_ns()
+            page = await client.history(expected.name)
+            pages_ns.append(time.monotonic_ns() - began_ns)
+            reading = Reading(expected, verdict)
+            reading.take(rows(page))
+            reading.end()
+            parent.done += 1
+        parent.enter("sending to cold sessions", len(woken))
+        for session, (name, body, sender) in zip(woken, workload.items(filled, workload.messages), strict=True):
+            began_ns = time.monotonic_ns()
+            ack = await client.send(name, body, sender=sender)
+            sends_ns.append(time.monotonic_ns() - began_ns)
+            if (ack.session, ack.seq, ack.copies >= target.copies) != (name, held[session], True):
+                verdict.found("lost", f"{name} seq {held[session]} was acked as {ack}")
+            parent.done += 1
+        parent.enter("checking the heads of all sessions", len(held))
+        for first in range(0, len(held), limits.HEADS_SESSIONS):
+            names = workload.names[first : first + limits.HEADS_SESSIONS].tolist()
+            heads = await client.heads(names)
+            for name, messages in zip(names, held[first:], strict=False):
+                if heads[name] != messages:
+                    verdict.found(
+                        "lost" if heads[name] < messages else "duplicated", f"{name} is at {heads[name]}, not {messages}"
+                    )
+            parent.done += len(names)
+        parent.enter("reading back")
+        sessions = [*asked, *woken, *also]
+        await read_back(parent, client, Ledger(workload, workload.messages), sessions, verdict, rows)
+    return Woken(np.array(pages_ns), np.array(sends_ns), len(sessions), parent.done, verdict)

@@ -1,0 +1,87 @@
+"""Describes the machine and the code version behind a result, and measures the CPU time of processes.
+
+A fact that cannot be determined is reported as unknown and never aborts a measurement.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import subprocess
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from trilogue.actors.runtime.locks import filesystem_of
+
+SPAN_S_MIN: Final = 0.2  # the kernel counts the CPU time of other processes in 10 ms ticks
+
+
+class CpuMeter:
+    """Measures the CPU time of this process (`client`) and of others, by role, from construction until `stop`."""
+
+    def __init__(self, pids: Mapping[str, Sequence[int]]) -> None:
+        self._pids = pids
+        self._before = {role: cpu_s_of(of_it) for role, of_it in pids.items()}
+        self._own_ns, self._began = time.process_time_ns(), time.monotonic()
+
+    def stop(self) -> dict[str, float | None]:
+        """Return CPU seconds by role, or None if the role has no local process, one exited, or the span was too short."""
+        used: dict[str, float | None] = {"client": (time.process_time_ns() - self._own_ns) / 1e9}
+        is_long = time.monotonic() - self._began >= SPAN_S_MIN
+        for role, pids in self._pids.items():
+            before, after = self._before[role], cpu_s_of(pids)
+            used[role] = after - before if is_long and before is not None and after is not None else None
+        return used
+
+
+def cpu_s_of(pids: Iterable[int]) -> float | None:
+    """Return the total CPU time of these processes, or None if `pids` is empty or a process has exited."""
+    try:
+        times = [psutil.Process(pid).cpu_times() for pid in pids]
+    except psutil.Error:
+        return None
+    return sum(each.user + each.system for each in times) if times else None
+
+
+def cpu_model() -> str:
+    """Return the CPU model name, or the architecture if the model is unknown."""
+    try:
+        for line in Path("/proc/cpuinfo").read_text().splitlines():
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    except OSError:
+        pass
+    return platform.processor() or platform.machine()
+
+
+def machine_facts(data: Path) -> dict[str, Any]:
+    """Return the machine description included in results. `data` is the directory that the stores write to."""
+    return {
+        "cpu": cpu_model(),
+        "cores": os.cpu_count() or 0,
+        "memory_gib": round(psutil.virtual_memory().total / (1 << 30), 1),
+        "kernel": f"{platform.system()} {platform.release()}",
+        "python": platform.python_version(),
+        "filesystem": filesystem_of(data) or "unknown",
+    }
+
+
+def commit() -> str:
+    """Return `git describe` of the source tree, or the installed package's version outside a checkout."""
+    # Only a checkout holds pyproject.toml beside the package; inside site-packages git would describe someone else's tree.
+    here = Path(__file__).resolve().parents[1]
+    if (here / "pyproject.toml").is_file():
+        command = ["git", "-C", str(here), "describe", "--always", "--dirty", "--tags"]
+        try:
+            return subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
+        except (OSError, subprocess.SubprocessError):
+            pass
+    try:
+        return f"trilogue {metadata.version('trilogue')}"
+    except metadata.PackageNotFoundError:
+        return "unknown"

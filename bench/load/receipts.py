@@ -1,0 +1,77 @@
+"""Records what one workload sent to any log and what was acked, and checks it against what is read back.
+
+lost         sent, and not read back with its body at the acked position; acked with too few copies; or missing from a
+             read of recent messages
+duplicated   read back twice, or never sent
+reordered    a session's messages or positions do not follow the order of sending
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.endpoint import TOO_FEW_COPIES
+from trilogue.bench.load.workload import Noise
+
+
+class Receipts:
+    """Messages are numbered in the order of sending, and each body starts with its number."""
+
+    def __init__(self, noise: Noise, *, counts_from_one: bool) -> None:
+        self.sessions: list[str] = []  # by message number
+        self.positions = array("q")  # by message number; the sender sets each entry from its ack
+        self._noise, self._counts_from_one = noise, counts_from_one
+        self._verdict = Verdict()
+        self._seen = bytearray()
+        self._last_read: dict[str, tuple[int, int]] = {}
+
+    def issue(self, session: str) -> tuple[int, bytes]:
+        """Return the number and the body of the next message."""
+        number = len(self.sessions)
+        self.sessions.append(session)
+        self.positions.append(TOO_FEW_COPIES)
+        return number, self._noise((number,))[0]
+
+    def issue_many(self, sessions: Sequence[str]) -> list[tuple[str, int, bytes]]:
+        """Return the session, number and body of one message for each entry."""
+        numbers = range(len(self.sessions), len(self.sessions) + len(sessions))
+        self.sessions += sessions
+        self.positions.extend([TOO_FEW_COPIES] * len(sessions))
+        return list(zip(sessions, numbers, self._noise(numbers), strict=True))
+
+    def check_recent(self, session: str, expected: list[bytes], returned: list[bytes]) -> None:
+        """Compare a read of the last messages with what had been acked before it."""
+        if returned != expected:
+            self._verdict.found("lost", f"{session}: a read of the last {len(expected)} messages returned something else")
+
+    def check_stored(self, session: str, position: int, body: bytes) -> None:
+        """Check the next message that is read back from `session`. Call this only after the last ack."""
+        if not self._seen:
+            self._seen = bytearray(len(self.sessions))
+        number = int.from_bytes(body[:8], "little")
+        last_number, last_position = self._last_read.get(session, (-1, 0))
+        if number >= len(self.sessions) or self.sessions[number] != session or self._noise((number,))[0] != body:
+            self._verdict.found("duplicated", f"{session} has a message at {position} that was not sent to it")
+            return
+        self._last_read[session] = number, position
+        if self._seen[number]:
+            self._verdict.found("duplicated", f"{session} has message {number} again at {position}")
+            return
+        self._seen[number] = 1
+        if self.positions[number] == TOO_FEW_COPIES:
+            self._verdict.found("lost", f"{session}: message {number} was acked with too few copies")
+        elif self.positions[number] != position:
+            self._verdict.found("lost", f"{session}: message {number} was acked at {self.positions[number]}, not {position}")
+        if number < last_number or position <= last_position or (self._counts_from_one and position != last_position + 1):
+            self._verdict.found("reordered", f"{session}: message {number} at {position} follows position {last_position}")
+
+    def verdict(self) -> Verdict:
+        """Return all findings. Every message that has not been read back counts as lost."""
+        verdict = Verdict()
+        verdict.add(self._verdict)
+        if missing := len(self.sessions) - self._seen.count(1):
+            first = max(0, self._seen.find(0))
+            verdict.found("lost", f"{self.sessions[first]}: message {first} was not read back", missing)
+        return verdict

@@ -1,0 +1,320 @@
+"""Plots an outcome as a self-contained PNG or SVG.
+
+The functions here return the panels from which a scenario composes its plot. Every axis has a unit, and every plot shows the
+headline, the verdict, the commit and the machine.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
+from pathlib import Path
+from typing import Any, Final
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.colors import LinearSegmentedColormap
+from matplotlib.figure import Figure
+from matplotlib.layout_engine import ConstrainedLayoutEngine
+from matplotlib.patheffects import withStroke
+from matplotlib.ticker import FixedFormatter, FixedLocator, FuncFormatter, MaxNLocator, NullLocator
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.bench.load.workload import Floats, Ints
+from trilogue.bench.output.report import Outcome, Result
+from trilogue.bench.output.report import figure as format_figure
+
+INK, QUIET, GRID = "#1f2733", "#6b7684", "#e4e8ed"
+BLUE, AMBER, GREEN, RED = "#2f6fde", "#e09f2c", "#3a9d6e", "#c8453b"
+ROLE_COLOURS: Final = {"client": AMBER, "session": BLUE, "store": GREEN}
+BARS_MAX: Final = 24
+BARS_ROOM_MIN: Final = 8  # minimum number of bar slots, which limits bar thickness
+FAULTS_NAMED_MAX: Final = 25
+STALL_GOAL_MS: Final = 250.0
+STYLE: Final[Any] = {
+    "figure.facecolor": "white", "axes.facecolor": "white", "axes.edgecolor": QUIET, "axes.labelcolor": INK,
+    "axes.titlecolor": INK, "axes.titlesize": 11, "axes.titlelocation": "left", "axes.titleweight": "bold", "axes.titlepad": 10,
+    "axes.spines.top": False, "axes.spines.right": False, "axes.grid": True, "axes.axisbelow": True, "grid.color": GRID,
+    "grid.linewidth": 0.8, "xtick.color": QUIET, "ytick.color": QUIET, "xtick.labelcolor": INK, "ytick.labelcolor": INK,
+    "font.size": 10, "legend.frameon": False, "legend.labelcolor": INK, "text.color": INK, "svg.fonttype": "none",
+}  # fmt: skip
+NINES: Final = {0.0: "0", 50.0: "50", 90.0: "90", 99.0: "99", 99.9: "99.9", 99.99: "99.99", 99.999: "99.999"}
+MARKED: Final = (50.0, 99.0, 99.9)
+
+Panel = Callable[[Axes], None]
+
+
+def save(outcome: Outcome, path: Path) -> None:
+    """Save the outcome's panels with the headline above and the machine details below. Raises `UsageError`."""
+    height = outcome.height
+    with mpl.rc_context(STYLE):
+        # Reserve a fixed number of inches for the header and the footer.
+        top, bottom = 0.86 / height, 0.36 / height
+        layout = ConstrainedLayoutEngine(rect=(0.01, bottom, 0.98, 1 - top - bottom), wspace=0.06, hspace=0.1)
+        figure = Figure(figsize=(11, height), layout=layout)
+        answer, _, verdict = outcome.headline.partition(" · ")
+        colour = RED if outcome.failed else INK
+        figure.text(0.018, 1 - 0.14 / height, answer, va="top", fontsize=14, weight="bold", color=colour)
+        figure.text(0.018, 1 - 0.48 / height, verdict, va="top", fontsize=9.5, color=QUIET)
+        columns = [panel if isinstance(panel, list) else [panel] for panel in outcome.panels]
+        grid = figure.add_gridspec(1, len(columns), width_ratios=outcome.widths[: len(columns)])
+        for number, column in enumerate(columns):
+            places = grid[number].subgridspec(len(column), 1)
+            for axes, panel in zip(places.subplots(squeeze=False)[:, 0], column, strict=True):
+                panel(axes)
+        machine = outcome.result.machine
+        small = f"trilogue bench {outcome.result.command} · commit {outcome.result.commit} · {machine['cpu']}, "
+        small += f"{machine['cores']} cores · {machine['kernel']} · {machine['filesystem']}"
+        figure.text(0.018, 0.1 / height, small, va="bottom", fontsize=7.5, color=QUIET)
+        with warnings.catch_warnings():
+            # Session names may use scripts that the font lacks. A placeholder box does not merit a warning.
+            warnings.filterwarnings("ignore", message="Glyph .* missing", category=UserWarning)
+            try:
+                figure.savefig(path, dpi=160)
+            except OSError as error:
+                raise UsageError(f"{path} cannot be written: {error.strerror}") from None
+
+
+def _legend(axes: Axes) -> None:
+    """Place the legend at the right end of the title row, clear of the curves."""
+    axes.legend(
+        ncols=3, loc="lower right", bbox_to_anchor=(1, 1), borderaxespad=0.3, handlelength=1.4, columnspacing=1.4, fontsize=9
+    )
+
+
+# ------------------------------------------------------------------ latencies
+
+
+def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentile") -> Panel:
+    """Plot latencies by percentile, on an axis where each additional nine takes equal space. The baseline is grey."""
+    colours = iter((BLUE, AMBER, GREEN))
+    curves = [
+        (name, *_curve(waits), QUIET if name.startswith("floor") else next(colours))
+        for name, waits in waits_ns.items()
+        if len(waits)
+    ]
+
+    def draw(axes: Axes) -> None:
+        for name, shares, milliseconds, colour in curves:
+            axes.plot(shares, milliseconds, color=colour, linewidth=2, label=name)
+        for marked in (100 / (100 - percentile) for percentile in MARKED):
+            known = [(np.interp(marked, shares, ms), colour) for _, shares, ms, colour in curves if shares[-1] >= marked]
+            for rank, (value, colour) in enumerate(sorted(known, reverse=True)):
+                _mark(axes, marked, float(value), colour, above=rank == 0 and len(known) > 1)
+        axes.set(xscale="log", yscale="log", title=title, xlabel="percentile", ylabel="milliseconds")
+        longest = max((shares[-1] for _, shares, _, _ in curves), default=1.0)
+        ticks = {100 / (100 - at): label for at, label in NINES.items() if 100 / (100 - at) <= longest}
+        axes.xaxis.set_major_locator(FixedLocator(list(ticks)))
+        axes.xaxis.set_major_formatter(FixedFormatter(list(ticks.values())))
+        axes.xaxis.set_minor_locator(NullLocator())
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
+        axes.yaxis.set_minor_formatter(FuncFormatter(lambda value, _: f"{value:g}" if f"{value:.0e}"[0] in "25" else ""))
+        # The range must include at least one of the ticks 1, 2 and 5.
+        values = [value for _, _, milliseconds, _ in curves for value in (milliseconds[0], milliseconds[-1])] or [1.0]
+        axes.set_ylim(min(values) / 1.6, max(values) * 1.6)
+        if len(curves) > 1:
+            _legend(axes)
+
+    return draw
+
+
+def _curve(waits_ns: Ints) -> tuple[Floats, Floats]:
+    """Return log-spaced values of 1 / (1 - quantile), and the latency in ms at each."""
+    ordered = np.sort(waits_ns) / 1e6
+    shares = 2 ** np.arange(0, math.log2(len(ordered)) + 1e-9, 1 / 8)
+    shares = np.unique(np.append(shares, [at for at in (100 / (100 - marked) for marked in MARKED) if at <= len(ordered)]))
+    return shares, ordered[np.minimum(len(ordered) - 1, (len(ordered) * (1 - 1 / shares)).astype(int))]
+
+
+def _mark(axes: Axes, x: float, milliseconds: float, colour: str, *, above: bool) -> None:
+    """Mark and label a point on a curve. The label goes to the lower right, or to the upper left if `above`."""
+    axes.plot([x], [milliseconds], "o", color=colour, markersize=5)
+    value = f"{milliseconds:.3g} ms" if milliseconds < 1000 else f"{milliseconds / 1000:.3g} s"
+    axes.annotate(
+        value, (x, milliseconds), (-6, 6) if above else (6, -13), textcoords="offset points",
+        ha="right" if above else "left", color=colour, weight="bold", fontsize=9,
+        path_effects=[withStroke(linewidth=3, foreground="white")],
+    )  # fmt: skip
+
+
+# ------------------------------------------------------------------ rates, bars
+
+
+def over_time(result: Result, acked_at_s: Floats, messages_each: int) -> Panel:
+    """Plot the rate over time from sampled ack times, each of which represents `messages_each` messages."""
+
+    def draw(axes: Axes) -> None:
+        steps = min(40, max(1, len(acked_at_s) // 20))
+        counts, edges = np.histogram(acked_at_s, bins=steps, range=(0, result.seconds))
+        unit, word = (1000, "thousand messages/s") if result.messages_per_s >= 10_000 else (1, "messages/s")
+        rates = counts * messages_each / (edges[1] - edges[0]) / unit
+        seconds, mean = (edges[1:] + edges[:-1]) / 2, result.messages_per_s / unit
+        axes.fill_between(seconds, rates, color=BLUE, alpha=0.15, linewidth=0)
+        axes.plot(seconds, rates, color=BLUE, linewidth=1.6, label="acks")
+        axes.axhline(
+            mean,
+            color=AMBER,
+            linewidth=1.6,
+            linestyle=(0, (4, 3)),
+            label=f"mean {mean:,.0f}" if mean >= 100 else f"mean {mean:.3g}",
+        )
+        axes.set(title="Acks over time", xlabel="seconds since the first send", ylabel=word)
+        axes.set_ylim(0, max(*rates, mean) * 1.1)
+        axes.set_xlim(0, result.seconds)
+        axes.xaxis.set_major_locator(MaxNLocator(5))
+        _legend(axes)
+
+    return draw
+
+
+def memory(mib: Mapping[str, Sequence[float]]) -> Panel:
+    """Plot each role's memory use, sampled every second."""
+
+    def draw(axes: Axes) -> None:
+        for role, values in mib.items():
+            axes.plot(values, color=ROLE_COLOURS.get(role, AMBER), linewidth=1.6, label=role)
+        axes.set(title="Memory under load", xlabel="seconds", ylabel="MiB of one process")
+        axes.set_ylim(bottom=0)
+        axes.margins(x=0)
+        _legend(axes)
+
+    return draw
+
+
+def bars(title: str, unit: str, values: Mapping[str, float], colours: Sequence[str] = (BLUE,), form: str = "{:,.0f}") -> Panel:
+    """Draw a labelled horizontal bar for each of the first `BARS_MAX` values."""
+    shown = dict(list(values.items())[:BARS_MAX])
+
+    def draw(axes: Axes) -> None:
+        drawn = axes.barh(list(shown), list(shown.values()), color=list(colours), height=0.7)
+        axes.bar_label(drawn, [form.format(value) for value in shown.values()], padding=4, fontsize=8, color=INK)
+        axes.set_ylim(max(len(shown), BARS_ROOM_MIN) - 0.4, -0.6)
+        axes.tick_params(axis="y", labelsize=8, length=0)
+        axes.grid(visible=False, axis="y")
+        axes.set(title=title, xlabel=unit)
+        axes.margins(x=0.12)
+
+    return draw
+
+
+def ranking(title: str, values: Mapping[str, float | None], colours: Sequence[str] = (BLUE,)) -> Panel:
+    """Draw labelled horizontal bars that fill the panel. The title carries the unit. None is shown as "n/a"."""
+
+    def draw(axes: Axes) -> None:
+        drawn = axes.barh(list(values), [value or 0 for value in values.values()], color=list(colours), height=0.7)
+        labels = ["n/a" if value is None else format_figure(value) for value in values.values()]
+        axes.bar_label(drawn, labels, padding=4, fontsize=8, color=INK)
+        axes.invert_yaxis()
+        axes.tick_params(axis="y", labelsize=8, length=0)
+        axes.grid(visible=False)
+        axes.spines["bottom"].set_visible(False)
+        axes.set_title(title, fontsize=9.5)
+        axes.set(xticks=[], xlim=(0, 1.25 * max(value or 1e-9 for value in values.values())))
+
+    return draw
+
+
+def cpu_by_partitions(rows: Sequence[Result]) -> Panel:
+    """Plot CPU time per message by role, for each partition count."""
+    names = [str(row.own["partitions"]) for row in rows]
+    used = {role: [getattr(row.cpu_us_per_message, role) or 0.0 for row in rows] for role in ROLE_COLOURS}
+    bases = list(accumulate(used.values(), lambda below, more: [a + b for a, b in zip(below, more, strict=True)]))
+
+    def draw(axes: Axes) -> None:
+        below = [0.0] * len(names)
+        for (role, heights), upto in zip(used.items(), bases, strict=True):
+            drawn = axes.bar(names, heights, bottom=below, width=0.62, color=ROLE_COLOURS[role], label=role)
+            axes.bar_label(drawn, [f"{each:.1f}" for each in heights], label_type="center", color="white", fontsize=9)
+            below = upto
+        _totals(axes, below, "{:.1f}")
+        axes.set(title="CPU time per message", xlabel="partitions", ylabel="µs per message, all processes of the role")
+        _legend(axes)
+
+    return draw
+
+
+def rate_by_partitions(rows: Sequence[Result]) -> Panel:
+    """Plot the rate for each partition count."""
+
+    def draw(axes: Axes) -> None:
+        rates = [row.messages_per_s / 1000 for row in rows]
+        axes.bar([str(row.own["partitions"]) for row in rows], rates, width=0.62, color=BLUE)
+        _totals(axes, rates, "{:.0f}")
+        title = f"Rate, all on the same {rows[0].machine['cores']} cores"
+        axes.set(title=title, xlabel="partitions", ylabel="thousand messages/s")
+
+    return draw
+
+
+def _totals(axes: Axes, heights: Sequence[float], form: str) -> None:
+    """Label each column with its height."""
+    for position, height in enumerate(heights):
+        axes.annotate(form.format(height), (position, height), (0, 4), textcoords="offset points", ha="center", weight="bold")
+    axes.set_ylim(0, max(heights) * 1.12 or 1)
+    axes.grid(visible=False, axis="x")
+
+
+# ------------------------------------------------------------------ faults
+
+
+def strips(
+    word: str, acks: Sequence[Sequence[float]], step_ms: float, before_ms: float, offered_per_s: int, stalls_ms: Sequence[float]
+) -> Panel:
+    """Draw a heat map of the acks around each fault, one row per fault, starting `before_ms` before it.
+
+    White means no acks, darker means more, and grey (NaN) marks the time after the next fault.
+    """
+    faults = range(1, len(stalls_ms) + 1)
+    colours = LinearSegmentedColormap.from_list("acks", ["white", BLUE, INK]).with_extremes(bad=GRID)
+
+    def draw(axes: Axes) -> None:
+        upto_ms = len(acks[0]) * step_ms - before_ms
+        axes.imshow(
+            np.array(acks), cmap=colours, vmin=0, vmax=2 * offered_per_s * step_ms / 1000, aspect="auto",
+            interpolation="nearest", extent=(-before_ms, upto_ms, len(acks) + 0.5, 0.5),
+        )  # fmt: skip
+        axes.hlines([k + 0.5 for k in faults[:-1]], -before_ms, upto_ms, color="white", linewidth=1.2)
+        axes.axvline(0, color=RED, linewidth=1.6)
+        axes.axvline(STALL_GOAL_MS, color=QUIET, linewidth=1.2, linestyle=(0, (1, 2)))
+        axes.plot(stalls_ms, faults, "|", color=AMBER, markersize=0.9 * _row_points(axes, len(faults)), markeredgewidth=2)
+        axes.set(title=f"Acks around each {word}, by {step_ms:g} ms", ylabel=word)
+        axes.set_xlabel(f"ms since the {word}; amber: first ack of a later message; dotted: {STALL_GOAL_MS:g} ms")
+        axes.yaxis.set_major_locator(FixedLocator(list(faults[:: -(-len(faults) // FAULTS_NAMED_MAX)])))
+        axes.grid(visible=False)
+        axes.spines["left"].set_visible(False)
+        axes.tick_params(axis="y", length=0)
+
+    return draw
+
+
+def stalls(word: str, stalls_ms: Sequence[float]) -> Panel:
+    """Plot the stall caused by each fault."""
+    faults = range(1, len(stalls_ms) + 1)
+
+    def draw(axes: Axes) -> None:
+        points = _row_points(axes, len(faults))
+        middle, longest = sorted(stalls_ms)[len(stalls_ms) // 2], max(stalls_ms)
+        for at, name, colour, dashes in (
+            (STALL_GOAL_MS, f"{STALL_GOAL_MS:g} ms", QUIET, (0, (1, 2))),
+            (middle, f"p50 {middle:,.0f}", BLUE, (0, (4, 3))),
+            (longest, f"longest {longest:,.0f}", RED, (0, (4, 3))),
+        ):
+            axes.axvline(at, color=colour, linewidth=1.6, linestyle=dashes, label=name)
+        axes.hlines(faults, 0, stalls_ms, color=GRID, linewidth=min(6.0, points / 3))
+        axes.plot(stalls_ms, faults, "o", color=BLUE, markersize=min(7.0, points * 0.7), zorder=3)
+        axes.set(title="Stalls", xlabel=f"ms from the {word} to the first ack of a later message")
+        axes.set_xlim(0, max(longest, STALL_GOAL_MS) * 1.08)
+        axes.set_ylim(len(faults) + 0.5, 0.5)
+        axes.tick_params(axis="y", labelleft=False, length=0)
+        axes.grid(visible=False, axis="y")
+        _legend(axes)
+
+    return draw
+
+
+def _row_points(axes: Axes, rows: int) -> float:
+    """Return the height in points of one row out of `rows`."""
+    return (axes.get_figure(root=True).get_figheight() - 2.2) * 72 / rows  # type: ignore[union-attr]

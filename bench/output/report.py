@@ -1,0 +1,280 @@
+"""Benchmark output: a headline, a table and a plot for people, and a JSON object with stable keys for programs.
+
+Every rate is printed with the verification result of the same run. A run with anomalies reports them first.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+import numpy as np
+from rich.console import Console, RenderableType
+from rich.progress import BarColumn, MofNCompleteColumn, SpinnerColumn, TaskID, TextColumn, TimeElapsedColumn
+from rich.progress import Progress as Bars
+from rich.table import Table
+from rich.text import Text
+
+from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.workload import Ints
+from trilogue.cluster.commands.show import Paper
+
+
+@dataclass(frozen=True, slots=True)
+class Latency:
+    """The 50th, 99th and 99.9th percentiles and the maximum, in ms. All are 0 if nothing was timed."""
+
+    p50: float = 0.0
+    p99: float = 0.0
+    p999: float = 0.0
+    max: float = 0.0
+
+    @classmethod
+    def of(cls, waits_ns: Ints) -> Latency:
+        """Compute the percentiles without interpolation, by rounding up to the next observed latency."""
+        if not len(waits_ns):
+            return cls()
+        return cls(*(round(float(ns) / 1e6, 4) for ns in np.percentile(waits_ns, (50, 99, 99.9, 100), method="higher")))
+
+
+def spread(values: Sequence[float]) -> dict[str, float]:
+    """Return the median (the higher middle value for an even count) and the maximum."""
+    return {"p50": sorted(values)[len(values) // 2], "max": max(values)}
+
+
+@dataclass(frozen=True, slots=True)
+class CpuUs:
+    """User plus system CPU time per message, in µs, summed over each role's processes, or None if unknown."""
+
+    client: float | None
+    session: float | None
+    store: float | None
+
+    @property
+    def total(self) -> float | None:
+        """The sum over all roles, or None if any is unknown."""
+        parts = (self.client, self.session, self.store)
+        return None if None in parts else sum(part for part in parts if part is not None)
+
+
+@dataclass(frozen=True, slots=True)
+class FloorFigures:
+    """The hardware baseline measured in the same run."""
+
+    latency_ms_p50: float
+    messages_per_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The result that `--json` writes. `seconds` runs from the first send to the last ack; `own` has command-specific keys."""
+
+    command: str
+    commit: str
+    machine: Mapping[str, Any]
+    settings: Mapping[str, Any]
+    messages: int
+    seconds: float
+    messages_per_s: float
+    latency_ms: Latency
+    lost: int
+    duplicated: int
+    reordered: int
+    cpu_us_per_message: CpuUs
+    floor: FloorFigures
+    rows: Sequence[Result] = ()
+    own: Mapping[str, Any] = field(default_factory=dict)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the JSON object, with the `own` keys appended at the top level."""
+        values = {one.name: _plain(getattr(self, one.name)) for one in fields(self) if one.name not in ("rows", "own")}
+        return {**values, "rows": [row.as_row() for row in self.rows], **_plain(self.own)}
+
+    def as_row(self) -> dict[str, Any]:
+        """Return the JSON object without `rows`, for nesting in another result."""
+        values = self.as_json()
+        del values["rows"]
+        return values
+
+    @property
+    def of_the_floor(self) -> float:
+        """The rate as a fraction of the baseline rate."""
+        return self.messages_per_s / self.floor.messages_per_s
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _plain(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(one) for one in value]
+    return asdict(value) if hasattr(value, "__dataclass_fields__") else value
+
+
+# ------------------------------------------------------------------ for people
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """A result and its human-readable presentation.
+
+    `answer` is the headline, and `read` describes what was verified. `rows` are (name, value, explanation) and precede the
+    standard rows, unless `tables` replaces them all. `span` describes the interval over which the rate was measured. `also`
+    counts additional anomalies. `panels` are plotted from left to right, and a nested list is stacked vertically.
+    """
+
+    result: Result
+    answer: str
+    read: str = ""
+    rows: Sequence[tuple[str, str | Text, str]] = ()
+    span: str = "first send to last ack"
+    roles: Mapping[str, str] = field(default_factory=lambda: {"client": "client", "session": "session", "store": "store"})
+    also: Mapping[str, int] = field(default_factory=dict)
+    examples: Sequence[str] = ()
+    tables: Sequence[RenderableType] = ()
+    panels: Sequence[Any] = ()
+    widths: Sequence[int] = (3, 2)
+    height: float = 4.6
+
+    @property
+    def failed(self) -> bool:
+        """Whether verification found an anomaly, which invalidates all figures of the run."""
+        return any((self.result.lost, self.result.duplicated, self.result.reordered, *self.also.values()))
+
+    @property
+    def headline(self) -> str:
+        """The main figure and the verdict on one line, separated by " · "."""
+        result = self.result
+        found = {"lost": result.lost, "duplicated": result.duplicated, "reordered": result.reordered, **self.also}
+        verdict = ", ".join(f"{name} {count}" for name, count in found.items())
+        if self.failed:
+            return f"FAILED: {verdict} · of {counted(result.messages, 'message')}. No figure of this run counts."
+        return f"{self.answer} · {self.read}: {verdict}" if self.read else self.answer
+
+
+def write_json(result: Result, path: Path) -> None:
+    """Write the result as one JSON object. Raises `UsageError` if the file cannot be written."""
+    try:
+        path.write_text(json.dumps(result.as_json(), indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+    except OSError as error:
+        raise UsageError(f"{path} cannot be written: {error.strerror}") from None
+
+
+def show(outcome: Outcome, console: Console) -> None:
+    """Print the outcome."""
+    result = outcome.result
+    console.print(Text(outcome.headline, "bold red" if outcome.failed else "bold green"), soft_wrap=True)
+    for example in outcome.examples:
+        console.print(Text(f"  {example}", style="red"), soft_wrap=True)
+    console.print()
+    for table in outcome.tables:
+        console.print(table)
+        console.print()
+    if not outcome.tables:
+        console.print(_several(result.rows) if result.rows else _one(outcome))
+    settings = " · ".join(
+        f"{name.replace('_per_s', '/s').replace('_', ' ')} {value}" for name, value in result.settings.items()
+    )
+    for line in (settings, machine_line(result.machine), f"commit {result.commit}"):
+        console.print(Text(line, style="dim"), soft_wrap=True)
+
+
+def machine_line(machine: Mapping[str, Any]) -> str:
+    """Format the machine description as one line."""
+    return (
+        f"{machine['cpu']} · {machine['cores']} cores · {machine['memory_gib']} GiB · {machine['kernel']} · "
+        f"Python {machine['python']} · {machine['filesystem']}"
+    )
+
+
+def _one(outcome: Outcome) -> Table:
+    table = Table(show_header=False, box=None, pad_edge=False, padding=(0, 3, 0, 0))
+    for row in outcome.rows:
+        table.add_row(*row)
+    result, latency, cpu = outcome.result, outcome.result.latency_ms, outcome.result.cpu_us_per_message
+    seconds = f"{result.seconds:.2f} s" if result.seconds >= 1 else f"{result.seconds * 1000:.3g} ms"
+    table.add_row("rate", f"{result.messages_per_s:,.0f} messages/s", f"{result.messages:,} in {seconds}, {outcome.span}")
+    if latency.max:
+        rest = f"p99 {latency.p99:.2f}, p99.9 {latency.p999:.2f}, longest {latency.max:.2f}"
+        table.add_row("latency", f"{latency.p50:.2f} ms p50", rest)
+    if result.command != "floor":
+        floor = result.floor
+        table.add_row("floor", f"{floor.messages_per_s:,.0f} messages/s", f"{floor.latency_ms_p50:.3f} ms p50, in this run")
+        shares = [f"{name} {microseconds(getattr(cpu, role))}" for role, name in outcome.roles.items()]
+        total = microseconds(cpu.total)
+        table.add_row("processor", total if cpu.total is None else f"{total} per message", ", ".join(shares))
+    return table
+
+
+def _several(rows: Sequence[Result]) -> Table:
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
+    for heading in ("partitions", "messages/s", "× floor", "client", "session", "store", "sum µs", "lost/dup/reord"):
+        table.add_column(heading, justify="right", no_wrap=True)
+    for row in rows:
+        cpu = row.cpu_us_per_message
+        found = f"{row.lost}/{row.duplicated}/{row.reordered}"
+        table.add_row(
+            str(row.own["partitions"]),
+            f"{row.messages_per_s:,.0f}",
+            f"{row.of_the_floor:.2f}",
+            *("–" if used is None else f"{used:.2f}" for used in (cpu.client, cpu.session, cpu.store, cpu.total)),
+            Text(found, "green" if found == "0/0/0" else "bold red"),
+        )
+    return table
+
+
+def table_of(label: str, *headings: str) -> Table:
+    """Return an empty table with a column of labels, and columns of figures."""
+    table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
+    table.add_column(label)
+    for heading in headings:
+        table.add_column(heading, justify="right", no_wrap=True)
+    return table
+
+
+def figure(value: float | None) -> str:
+    """Format a figure with at least three significant digits from 1 upwards. An unknown one is a dash."""
+    return "–" if value is None else f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
+
+
+def verdict_cell(verdict: Verdict) -> Text:
+    """Format the counts of lost, duplicated and reordered messages."""
+    found = f"{verdict.lost}/{verdict.duplicated}/{verdict.reordered}"
+    return Text(found, "green" if found == "0/0/0" else "bold red")
+
+
+def microseconds(used: float | None) -> str:
+    """Format a CPU time given in µs. None is shown as "not known", never as 0."""
+    return "not known" if used is None else f"{used:.2f} µs" if used < 100 else f"{used:.0f} µs"
+
+
+class Progress:
+    """A one-line progress bar on stderr, shown only on a terminal. Use it as a context manager."""
+
+    def __init__(self) -> None:
+        console = Paper(stderr=True)
+        columns = SpinnerColumn(), TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
+        self._bars = Bars(*columns, console=console, transient=True, disable=not console.is_terminal)
+        self._task: TaskID | None = None
+        self.about = ""  # prefix of each phase name
+        self.now = "starting"
+
+    def phase(self, name: str, done: int = 0, total: int = 0) -> None:
+        """Show phase `name` at `done` of `total` steps. A `total` of 0 means unknown."""
+        if self.about + name != self.now or self._task is None:
+            self.now = self.about + name
+            if self._task is not None:
+                self._bars.remove_task(self._task)
+            self._task = self._bars.add_task(self.now, total=total or None)
+        self._bars.update(self._task, completed=done, total=total or None)
+
+    def __enter__(self) -> Progress:
+        self._bars.start()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._bars.stop()

@@ -1,0 +1,1 @@
+"""The benchmarks, one for each module."""

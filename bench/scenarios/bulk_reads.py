@@ -1,0 +1,125 @@
+"""Bulk reads: a session as Arrow tables (`bench table`), and everything as Parquet files (`bench export`).
+
+An export runs in a fresh process, and its memory use is the peak growth in resident size. Its files are verified with pyarrow
+alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import pyarrow as pa
+from pyarrow.dataset import dataset, field
+
+from trilogue.bench import limits
+from trilogue.bench.load.checker import Expected, Ledger, Reading, Rows, Verdict
+from trilogue.bench.load.driver import Load, Report, Target
+from trilogue.bench.load.subprocesses import Parent
+from trilogue.bench.load.workload import Workload
+from trilogue.cluster.export.exporting import Chosen, export
+from trilogue.cluster.locate import Known
+from trilogue.cluster.status import gather
+
+COLUMNS = ["seq", "sender", "n", "body"]
+BATCH_ROWS = 64 * 1024
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExportReport(Report):
+    """The memory growth of the exporting process, and the number and total size of its files."""
+
+    grew_bytes: int
+    files: int
+    file_bytes: int
+
+
+async def read_tables(parent: Parent, target: Target, workload: Workload) -> Report:
+    """Populate the workload's single session, then read it as a table `TABLES` times and check each table."""
+    async with Load(parent, target, workload) as load:
+        parent.enter("filling the session", workload.messages)
+        await load.pour(workload.messages)
+        expected = Ledger(workload, workload.messages, await load.judged_acks()).session(0)
+        parent.enter("warming the store up")
+        await load.client.table(expected.name)
+        for _ in range(limits.TABLES):
+            async with load.clock("reading a table"):
+                began_ns = time.monotonic_ns()
+                table = await load.client.table(expected.name)
+                load.timed(began_ns)
+            compare(expected, table.to_batches(BATCH_ROWS), load.verdict)
+            del table
+        return load.report(Report, messages=limits.TABLES * workload.messages)
+
+
+async def export_all(parent: Parent, target: Target, workload: Workload, directory: str, *, by_name: bool) -> ExportReport:
+    """Time and verify an export. `by_name` restricts it to the workload's sessions, for a shared system."""
+    known = Known(target.address.split(","), target.token or "", None, tls=target.tls)
+    chosen = Chosen(workload.names.tolist() if by_name else [], None, 0)
+
+    def moved(_: object) -> None:
+        parent.done += 1
+
+    async with Load(parent, target, workload) as load:
+        parent.enter("waiting for the stores to finish indexing")
+        await _until_indexed(known)
+        async with load.clock("exporting"):
+            before = _reset_peak()
+            told = await export(known, directory, chosen, moved)
+        grew_bytes = _memory_bytes("VmHWM") - before
+        files = sorted(Path(directory).glob("partition=*/*.parquet"))
+        judge_files(parent, workload, files, load.verdict)
+        if told["messages"] != workload.messages:
+            load.verdict.found(
+                "lost", f"{told['messages']} of {workload.messages} messages were exported, according to the export"
+            )
+        file_bytes = sum(file.stat().st_size for file in files)
+        return load.report(
+            ExportReport, messages=workload.messages, grew_bytes=grew_bytes, files=len(files), file_bytes=file_bytes
+        )
+
+
+def judge_files(parent: Parent, workload: Workload, files: list[Path], verdict: Verdict) -> None:
+    """Compare the rows of Parquet files, session by session, with what was sent."""
+    parent.enter("reading the files back", len(workload.names))
+    if not files:
+        verdict.found("lost", "no file was written", workload.messages)
+        return
+    ledger, written = Ledger(workload, workload.messages), dataset(list(map(str, files)))
+    for index, name in enumerate(workload.names):
+        batches = written.to_batches(columns=COLUMNS, filter=field("session") == name, batch_size=BATCH_ROWS)
+        compare(ledger.session(index), batches, verdict)
+        parent.done += 1
+    if (more := written.count_rows() - workload.messages) > 0:
+        verdict.found("duplicated", "the files have more rows than there were messages", more)
+
+
+def compare(expected: Expected, batches: Iterable[pa.RecordBatch], verdict: Verdict) -> None:
+    """Check one session's record batches against its expected rows."""
+    reading = Reading(expected, verdict)
+    for batch in batches:
+        reading.take(Rows(*(batch.column(name).to_pylist() for name in COLUMNS)))
+    reading.end()
+
+
+async def _until_indexed(known: Known) -> None:
+    """Wait until every store has indexed its committed frames, for at most `STORES_REST_TIMEOUT_S`."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limits.STORES_REST_TIMEOUT_S):
+            while any(one["index"]["percent"] < 100 for one in (await gather(known))["stores"]):  # noqa: ASYNC110
+                await asyncio.sleep(limits.TELL_S)
+
+
+def _reset_peak() -> int:
+    """Reset the kernel's peak resident size, and return the current resident size in bytes."""
+    Path("/proc/self/clear_refs").write_text("5")
+    return _memory_bytes("VmRSS")
+
+
+def _memory_bytes(name: str) -> int:
+    lines = Path("/proc/self/status").read_text().splitlines()
+    return int(next(line for line in lines if line.startswith(f"{name}:")).split()[1]) * 1024

@@ -1,0 +1,99 @@
+"""`trilogue bench chat`: callers that wait for each response, and open-loop latency at fractions of their maximum rate."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack
+from typing import Any, Final
+
+from rich.table import Table
+
+from trilogue.actors.protocol.errors import counted
+from trilogue.bench.harness.baseline import measure_floor
+from trilogue.bench.harness.trial import CALLERS, CLOSED_LOOPS, LONE, WARM_UP, Measurement, Trial, combined
+from trilogue.bench.load.callers import BODY_BYTES, Shape
+from trilogue.bench.load.endpoint import TrilogueEndpoint
+from trilogue.bench.output import plots
+from trilogue.bench.output.report import Latency, Outcome, figure, table_of, verdict_cell
+from trilogue.bench.scenarios.all import Bench
+
+LOAD_PERCENTS: Final = (10, 50, 80)
+ROLES: Final = ("client", "session", "store")
+
+
+def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: int) -> Outcome:
+    """Run the named workloads. `open-loop` also runs `lone` and `callers`, which its figures refer to."""
+    is_open = "open-loop" in workloads
+    shapes = [shape for shape in CLOSED_LOOPS if shape.name in workloads or (is_open and shape in (LONE, CALLERS))]
+    with bench.system() as system, ExitStack() as stack:
+        bench.progress.phase("measuring the floor")
+        floor = measure_floor(system.scratch)
+        endpoint, pids = TrilogueEndpoint(system.target), system.target.pids
+        trial = Trial(stack, endpoint, pids, bench.progress, seed=bench.seed, processes=processes, prefix=system.prefix)
+        trial.run(WARM_UP, seconds / 3)
+        closed = {shape: trial.run(shape, seconds) for shape in shapes}
+        opened = {percent: trial.run(_open_loop(percent, closed[CALLERS]), seconds) for percent in LOAD_PERCENTS if is_open}
+        verdict = trial.verify()
+        settings = {
+            "seconds_each": seconds, "processes": processes, "body_bytes": BODY_BYTES, "seed": bench.seed,
+            "partitions": system.partitions, "copies": system.target.copies, "nodes": system.nodes,
+        }  # fmt: skip
+        measurements = [*closed.values(), *opened.values()]
+        run = combined(measurements, verdict, floor.and_also(measure_floor(system.scratch)), system.scratch, settings)
+    ratio = round(opened[50].latency_ms.p99 / closed[LONE].latency_ms.p50, 2) if is_open else None
+    result = run.result(
+        "chat",
+        workloads=[one.as_json() for one in closed.values()],
+        open_loop=[_open_loop_json(percent, one) for percent, one in opened.items()],
+        p99_at_half_load_over_lone_p50=ratio,
+    )
+    first = closed.get(CALLERS, measurements[0])
+    answer = f"{first.per_s:,.0f}/s ({first.shape.title})"
+    if ratio is not None:
+        answer += f"; at half that rate, p99 is {ratio:.1f} × a lone send's p50"
+    return Outcome(
+        result=result,
+        answer=answer,
+        read=f"{counted(result.messages, 'message')} read back",
+        examples=verdict.examples,
+        tables=[_table(measurements), *([_schedule_table(opened)] if opened else [])],
+        panels=_panels(list(closed.values()), opened),
+        widths=(1, 1),
+        height=5.4,
+    )
+
+
+def _open_loop(percent: int, maximum: Measurement) -> Shape:
+    return Shape("open-loop", f"open loop, {percent} %", "open", 64, 64, maximum.per_s * percent / 100)
+
+
+def _open_loop_json(percent: int, one: Measurement) -> dict[str, Any]:
+    schedule = {"percent": percent, "scheduled_per_s": round(one.shape.per_s, 1), "send_delay_ms": Latency.of(one.delays_ns)}
+    return one.as_json() | schedule
+
+
+def _table(measurements: Sequence[Measurement]) -> Table:
+    table = table_of("workload", "per s", "p50\nms", "p99\nms", *(f"{role}\nµs" for role in ROLES), "lost/dup\n/reord")
+    for one in measurements:
+        latency, cpu_us = one.latency_ms, one.cpu_us
+        figures = (one.per_s, latency.p50, latency.p99, *(cpu_us.get(role) for role in ROLES))
+        table.add_row(one.shape.title, *map(figure, figures), verdict_cell(one.verdict))
+    return table
+
+
+def _schedule_table(opened: Mapping[int, Measurement]) -> Table:
+    table = table_of("open loop", "scheduled per s", "p99.9 ms", "longest ms", "generator's delay, p99 ms")
+    for percent, one in opened.items():
+        figures = (one.shape.per_s, one.latency_ms.p999, one.latency_ms.max, Latency.of(one.delays_ns).p99)
+        table.add_row(f"{percent} %", *map(figure, figures))
+    return table
+
+
+def _panels(closed: Sequence[Measurement], opened: Mapping[int, Measurement]) -> list[Any]:
+    labels = {one.shape.title.replace(", ", ",\n", 1): one for one in closed}
+    rates = plots.ranking("Closed loop: operations per second", {label: one.per_s for label, one in labels.items()})
+    medians = plots.ranking("Closed loop: p50 in ms", {label: one.latency_ms.p50 for label, one in labels.items()})
+    if not opened:
+        return [rates, medians]
+    curves = {f"{percent} %": one.latencies_ns for percent, one in opened.items()}
+    return [[rates, medians], plots.percentiles(curves, title="Open loop")]

@@ -1,0 +1,261 @@
+"""Kills one actor after another under load, waits for recovery, and measures the stalls.
+
+Victims are chosen from the current `trilogue status`, not by actor name. Rules:
+
+1. The next fault waits for full recovery: as many actors of each role respond as at the start, the killed process is not among
+   them, every partition is open with all its copies, and all messages submitted so far are acked.
+2. Only local Ray actor processes are signalled. A suspended process is always resumed.
+3. A stall lasts from the fault to the first ack of a message submitted after it, in every partition that the victim served.
+   Timing errors lengthen it: it starts before the signal is sent, and only messages submitted after the signal count.
+4. A partition's epoch never decreases from ack to ack, and a killed writer acks no message submitted after the kill. A
+   violation is a stale ack, which fails the run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import signal
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import numpy as np
+import psutil
+
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
+from trilogue.bench import limits
+from trilogue.bench.harness.measure import show_words
+from trilogue.bench.harness.system import LOOPBACK, Status, System, is_here
+from trilogue.bench.load.driver import SteadyReport
+from trilogue.bench.load.subprocesses import Worker
+from trilogue.bench.load.workload import Ints
+from trilogue.bench.output.report import Progress
+
+MS: Final = 1_000_000
+STEP_MS: Final = 10.0
+BEFORE_MS: Final = 200.0
+AFTER_MS: Final = (400.0, 20_000.0)  # minimum and maximum time plotted after a fault
+MARGIN_NS: Final = 250 * MS  # long enough for every partition to be sent a message
+
+
+class Victim(NamedTuple):
+    """The target of a fault: its process, the partitions it serves, and its epoch if it is a writer (otherwise 0)."""
+
+    name: str
+    pid: int
+    partitions: list[int]
+    epoch: int = 0
+
+
+class Fault(NamedTuple):
+    """A signal sent between `before_ns` and `after_ns`. Recovery took `whole_s` from the kill or from the end of the pause."""
+
+    victim: Victim
+    before_ns: int
+    after_ns: int
+    whole_s: float = 0.0
+
+
+# ------------------------------------------------------------------ injecting faults
+
+
+def choose(status: Status, kind: str, turn: int) -> Victim:
+    """Return the victim of fault number `turn`, cycling through all writers or all replicas.
+
+    Raises `Unavailable` if no actor of this kind exists now, and `UsageError` if the victim runs on another machine.
+    """
+    actors, partitions = status["actors"], status["partitions"]
+    serves: dict[str, list[int]] = {}
+    if kind == "session":
+        one = partitions[turn % len(partitions)]
+        serves = {one["actor"]: [one["partition"]]} if one["state"] == "open" else {}
+    elif kind == "store":
+        for one in partitions:
+            for name in set(one["stores"]) & set(actors):
+                serves.setdefault(name, []).append(one["partition"])
+    else:
+        serves = {name: list(range(len(partitions))) for name, one in actors.items() if one.get("role") == kind}
+    if not serves:
+        raise Unavailable(f"there is no {kind} to kill: see `trilogue status`")
+    name = sorted(serves)[turn % len(serves)]
+    actor = actors[name]
+    if not str(actor.get("address", "")).startswith(LOOPBACK):
+        raise UsageError(f"{name} does not run on this machine: failover sends signals, and can only send them here")
+    if not is_here(actor):
+        raise Unavailable(f"{name}, process {actor.get('pid')}, has exited, or runs in another container")
+    return Victim(name, actor["pid"], serves[name], int(actor.get("epoch") or 0) if kind == "session" else 0)
+
+
+def lacks(status: Status, before: Status, copies: int, killed_pid: int = 0) -> str:
+    """Describe the first way in which the system has not recovered to `before`, or return "" if it has recovered."""
+    actors = status["actors"].values()
+    if missing := sorted(set(status["missing"]) - set(before["missing"])):
+        return f"{', '.join(missing)} does not answer"
+    if any(one.get("pid") == killed_pid for one in actors):
+        return f"process {killed_pid} still seems to answer"
+    there, needed = (Counter(one.get("role") for one in of_it["actors"].values()) for of_it in (status, before))
+    for role, count in needed.items():
+        if there[role] < count:
+            return f"{there[role]} of {count} actors with the role {role} answer"
+    for one in status["partitions"]:
+        if one["state"] != "open" or one["copies"] < copies:
+            return f"partition {one['partition']} is {one['state']}, with {one['copies']} of {copies} copies"
+    if len([one for one in actors if one.get("role") == "session" and one["state"] == "open"]) > len(status["partitions"]):
+        return "two SessionActors serve the same partition"
+    for one in actors:
+        if one.get("role") in ("session", "store") and not str(one["state"]).startswith(("open", "spare")):
+            return f"{one['name']} is {one['state']}"
+    return ""
+
+
+def strike(victim: Victim, number: signal.Signals) -> Fault:
+    """Send the signal and record the time before and after. Raises `Unavailable` unless the process is a Ray actor."""
+    with contextlib.suppress(psutil.Error):
+        if not "".join(psutil.Process(victim.pid).cmdline()[:1]).startswith("ray::"):
+            raise Unavailable(f"process {victim.pid} is not a Ray actor: {victim.name} exited or runs in another container")
+    before_ns = time.monotonic_ns()
+    try:
+        os.kill(victim.pid, number)
+    except OSError as error:
+        raise Unavailable(f"{victim.name}, process {victim.pid}, cannot be signalled: {error.strerror}") from None
+    return Fault(victim, before_ns, time.monotonic_ns())
+
+
+class Faults:
+    """Injects faults while it monitors a load. `made` lists the faults so far."""
+
+    def __init__(self, system: System, kind: str, count: int, *, pause: bool, seed: int) -> None:
+        self.made: list[Fault] = []
+        self._system, self._kind, self._count, self._pause = system, kind, count, pause
+        self._random = random.Random(seed)
+        self._acked_upto_ns = 0
+
+    def __call__(self, worker: Worker, progress: Progress) -> None:
+        """Inject all faults. Raises `Unavailable` if the system does not recover."""
+        status = self._system.status()
+        progress.phase("waiting for the first acks")
+        self._until_whole(worker, status, "the start", time.monotonic_ns())
+        for turn in range(self._count):
+            progress.phase(f"{'pausing' if self._pause else 'killing'} a {self._kind}", turn, self._count)
+            self._wait(worker, self._random.uniform(*limits.STEADY_S))
+            fault = self._strike_next(worker, turn)
+            if self._pause:
+                try:
+                    self._wait(worker, limits.PAUSE_S)
+                finally:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(fault.victim.pid, signal.SIGCONT)
+            since_ns = time.monotonic_ns()
+            what = f"{'the pause' if self._pause else 'kill -9'} of {fault.victim.name}"
+            self._until_whole(worker, status, what, fault.after_ns, 0 if self._pause else fault.victim.pid)
+            self.made.append(fault._replace(whole_s=(time.monotonic_ns() - since_ns) / 1e9))
+        worker.enough()
+        show_words(worker, progress)
+
+    def _wait(self, worker: Worker, seconds: float) -> None:
+        """Wait while reading the load's progress reports, so that a failed load raises here."""
+        until = time.monotonic() + seconds
+        while (left := until - time.monotonic()) > 0:
+            if worker.ended:
+                raise Unavailable("the load finished before all faults were injected: reduce --kills")
+            for word in worker.words(left):
+                self._acked_upto_ns = word.acked_upto_ns
+                break
+
+    def _looks(self, worker: Worker) -> Iterator[bool]:
+        """Yield once per poll until the recovery timeout. Only the last value is True."""
+        deadline = time.monotonic() + limits.WHOLE_TIMEOUT_S
+        while time.monotonic() < deadline:
+            yield False
+            self._wait(worker, limits.POLL_S)
+        yield True
+
+    def _strike_next(self, worker: Worker, turn: int) -> Fault:
+        """Signal the next victim. Retry if the status, still stale from the last fault, names no victim or a dead one."""
+        for is_last in self._looks(worker):
+            try:
+                victim = choose(self._system.status(), self._kind, turn)
+                return strike(victim, signal.SIGSTOP if self._pause else signal.SIGKILL)
+            except Unavailable:
+                if is_last:
+                    raise
+        raise AssertionError("the last poll returns or raises")
+
+    def _until_whole(self, worker: Worker, before: Status, what: str, since_ns: int, killed_pid: int = 0) -> None:
+        for is_last in self._looks(worker):
+            try:
+                why = lacks(self._system.status(), before, self._system.target.copies, killed_pid)
+            except TrilogueError as error:
+                why = str(error)
+            if not why and self._acked_upto_ns > since_ns + MARGIN_NS:
+                return
+            if is_last:
+                why = why or "some messages submitted since then are not acked"
+                raise Unavailable(f"the system had not recovered {limits.WHOLE_TIMEOUT_S:.0f} s after {what}: {why}")
+
+
+# ------------------------------------------------------------------ measuring the impact
+
+
+@dataclass(frozen=True, slots=True)
+class Felt:
+    """The impact of the faults. For each, `stalls_ms` has the stall and `ended_by` the epoch of the ack that ended it.
+
+    `strips` are ack counts per `STEP_MS`, from `BEFORE_MS` before each fault, and NaN after the next fault. `epochs` lists the
+    epochs seen in each partition's acks.
+    """
+
+    stalls_ms: list[float]
+    ended_by: list[int]
+    strips: list[list[float]]
+    longest_gap_ms: float
+    epochs: list[list[int]]
+    stale: list[str]
+
+
+def felt(faults: Sequence[Fault], report: SteadyReport, partition_of: Ints, *, paused: bool = False) -> Felt:
+    """Compute the stalls and find stale acks. Message k went to partition ``partition_of[k % len(partition_of)]``.
+
+    Raises `Unavailable` if a partition acked no message submitted after one of the faults.
+    """
+    handed_ns, acked_ns, epochs = report.handed_ns, report.acked_ns, report.epochs[report.numbers]  # in the order of the acks
+    partitions = partition_of[report.numbers % len(partition_of)]
+    by_partition = [np.flatnonzero(partitions == partition) for partition in range(int(partition_of.max()) + 1)]
+    ends, stale = [], []
+    for number, fault in enumerate(faults, 1):
+        later = [acks[handed_ns[acks] > fault.after_ns] for acks in (by_partition[one] for one in fault.victim.partitions)]
+        for partition, acks in zip(fault.victim.partitions, later, strict=True):
+            if not len(acks):
+                raise Unavailable(f"fault {number}: partition {partition} acked nothing that was submitted afterwards")
+            if fault.victim.epoch and not paused and (dead := epochs[acks] <= fault.victim.epoch).any():
+                stale += [f"stale ack: epoch {fault.victim.epoch} acked after kill {number}"] * int(dead.sum())
+        ends.append(max(acks[0] for acks in later))
+    for partition, acks in enumerate(by_partition):
+        falls = epochs[acks] < np.maximum.accumulate(epochs[acks])
+        stale += [f"stale ack: partition {partition}: epoch {epoch} after a higher one" for epoch in epochs[acks][falls]]
+    stalls_ms = [round(float(acked_ns[end] - fault.before_ns) / MS, 3) for fault, end in zip(faults, ends, strict=True)]
+    return Felt(
+        stalls_ms=stalls_ms,
+        ended_by=[int(epochs[end]) for end in ends],
+        strips=_strips(faults, partitions, acked_ns, max(stalls_ms, default=0.0)),
+        longest_gap_ms=round(max(float(np.diff(acked_ns[acks]).max(initial=0)) for acks in by_partition) / MS, 3),
+        epochs=[np.unique(epochs[acks]).tolist() for acks in by_partition],
+        stale=stale,
+    )
+
+
+def _strips(faults: Sequence[Fault], partitions: Ints, acked_ns: Ints, longest_ms: float) -> list[list[float]]:
+    after_ms = min(max(AFTER_MS[0], longest_ms * 1.12), AFTER_MS[1])
+    edges = np.arange(-BEFORE_MS, after_ms + STEP_MS, STEP_MS)
+    ends_ns = [*(fault.before_ns for fault in faults[1:]), int(acked_ns[-1])]
+    strips = []
+    for fault, end_ns in zip(faults, ends_ns, strict=True):
+        acks_ms = (acked_ns[np.isin(partitions, fault.victim.partitions)] - fault.before_ns) / MS
+        counts = np.histogram(acks_ms, edges)[0].astype(float)
+        counts[edges[1:] > (end_ns - fault.before_ns) / MS] = np.nan
+        strips.append(counts.tolist())
+    return strips

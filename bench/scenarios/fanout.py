@@ -1,0 +1,243 @@
+"""The loads of `bench fanout` (many readers of one session) and `bench catchup` (one lagging reader).
+
+The writer and each group of readers run in separate processes. Each reader checks every message that it receives, which is how
+these benchmarks are verified. Rules:
+
+1. Without a target rate, the writer stays a bounded distance ahead of the slowest reader.
+2. Readers that make no progress after all messages are acked are stopped, and their missing messages count as lost.
+3. A delivery is timed when the reader's application code receives it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from array import array
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+
+from trilogue.bench import limits
+from trilogue.bench.load.checker import Ledger, Reading, Verdict, rows_of
+from trilogue.bench.load.driver import Load, Report, Target, hold_garbage
+from trilogue.bench.load.subprocesses import Parent, Worker
+from trilogue.bench.load.workload import Ints, Workload
+from trilogue.client import Subscription
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeliveryReport(Report):
+    """The deliveries made in `delivery_s`, their lag, and the slowest reader's largest backlog of acked messages.
+
+    `alone_ns` are the writer's latencies before the lagging reader started.
+    """
+
+    deliveries: int
+    delivery_s: float
+    lags_ns: Ints
+    behind_messages_max: int
+    readers_cpu_s: float
+    alone_ns: Ints
+
+
+class At(NamedTuple):
+    """The progress of one reader process: its slowest reader's offset, and its total deliveries."""
+
+    at: int
+    deliveries: int
+
+
+class Found(NamedTuple):
+    """The final result of one reader process. `got` is each reader's message count.
+
+    `taken` holds the number of the oldest message in each batch, and `taken_ns` the time at which a reader received it.
+    """
+
+    got: list[int]
+    verdict: Verdict
+    taken: Ints
+    taken_ns: Ints
+    cpu_s: float
+    last_ns: int
+
+
+async def read_live(parent: Parent, target: Target, workload: Workload, messages: int, readers: int) -> Found:
+    """Run `readers` subscriptions to the session until each has all messages or the parent requests a stop."""
+    verdict = Verdict()
+    expected = Ledger(workload, messages).session(0)
+    readings = [Reading(expected, verdict) for _ in range(readers)]
+    taken, taken_ns, last_ns, deliveries = array("q"), array("q"), 0, 0
+
+    async def follow(subscription: Subscription, reading: Reading) -> None:
+        nonlocal last_ns, deliveries
+        while reading.at < messages:
+            batch = await subscription.batch()
+            last_ns = time.monotonic_ns()
+            deliveries += len(batch)
+            if len(taken) < limits.LAGS_MAX:
+                taken.append(batch[0].seq - 1)
+                taken_ns.append(last_ns)
+            reading.take(rows_of(batch))
+
+    async with target.client() as client:
+        subscriptions = [client.subscribe(expected.name, after=0) for _ in readings]
+        for subscription in subscriptions:
+            await subscription.__aenter__()
+        hold_garbage()
+        parent.say(At(0, 0))
+        began_ns = time.process_time_ns()
+        all_read = asyncio.gather(*map(follow, subscriptions, readings))
+        while not all_read.done() and not parent.is_enough:
+            await asyncio.wait([all_read], timeout=limits.READERS_TELL_S)
+            parent.say(At(min(reading.at for reading in readings), deliveries))
+        cpu_s = (time.process_time_ns() - began_ns) / 1e9
+        all_read.cancel()
+        with suppress(asyncio.CancelledError):
+            await all_read
+    return Found([reading.got for reading in readings], verdict, np.array(taken), np.array(taken_ns), cpu_s, last_ns)
+
+
+class Crowd:
+    """Manages all reader processes. Use it as a context manager."""
+
+    def __init__(self, parent: Parent, target: Target, workload: Workload, messages: int, readers: int, processes: int) -> None:
+        self.progress: list[tuple[int, int]] = []  # (time in ns, the slowest reader's offset)
+        self._parent, self._ends = parent, ExitStack()
+        shares = [readers // processes + (number < readers % processes) for number in range(processes)]
+        self._workers = [Worker(read_live, target, workload, messages, share) for share in shares]
+        self._ats: list[At | None] = [None] * processes
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether all readers have subscribed."""
+        return None not in self._ats
+
+    @property
+    def at(self) -> int:
+        """The number of messages that the slowest reader has received."""
+        return min(one.at if one is not None else 0 for one in self._ats)
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Collect progress reports until `condition` is true. Raises `Unavailable` if a process exits early."""
+        while not condition():
+            await asyncio.sleep(limits.TICK_S)
+            for number, worker in enumerate(self._workers):
+                for word in worker.words(0):
+                    self._ats[number] = word
+                    self.progress.append((time.monotonic_ns(), self.at))
+            self._parent.done = sum(one.deliveries for one in self._ats if one is not None)
+
+    async def found(self) -> list[Found]:
+        """Return the results of all processes, once they have received everything or have stopped making progress."""
+        seen, since = -1, time.monotonic()
+
+        def ended() -> bool:
+            nonlocal seen, since
+            if self._parent.done != seen:
+                seen, since = self._parent.done, time.monotonic()
+            elif time.monotonic() - since > limits.READERS_PATIENCE_S:
+                self.enough()
+                since = time.monotonic()
+            return all(worker.ended for worker in self._workers)
+
+        await self.until(ended)
+        return [worker.result for worker in self._workers]
+
+    def enough(self) -> None:
+        """Ask all reader processes to stop."""
+        for worker in self._workers:
+            worker.enough()
+
+    def __enter__(self) -> Crowd:
+        for worker in self._workers:
+            self._ends.enter_context(worker)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._ends.close()
+
+
+async def fan_out(
+    parent: Parent, target: Target, workload: Workload, *, warm_up: int, readers: int, processes: int, per_s: int
+) -> DeliveryReport:
+    """Send to a session with many live readers, at `per_s` messages per second, or at the slowest reader's pace if 0."""
+    messages = workload.messages
+    with Crowd(parent, target, workload, messages, readers, processes) as crowd:
+        async with Load(parent, target, workload, burst_messages=32) as load:
+            parent.enter("starting readers")
+            await crowd.until(lambda: crowd.is_ready)
+
+            def turn() -> Awaitable[None]:
+                return crowd.until(lambda: load.handed - crowd.at < limits.READERS_AHEAD_MESSAGES)
+
+            parent.enter("warming up", warm_up * readers)
+            await load.pour(warm_up, turn)
+            await crowd.until(lambda: crowd.at >= warm_up)
+            async with load.clock("delivering", messages * readers):
+                await (load.pace(per_s, messages) if per_s else load.pour(messages, turn))
+                found = await crowd.found()
+            await load.judged_acks()
+            delivery_s = (max(one.last_ns for one in found) - load.began_ns) / 1e9
+            return _delivered(load, crowd, found, (messages - warm_up) * readers, delivery_s)
+
+
+async def catch_up(parent: Parent, target: Target, workload: Workload, *, per_s: int) -> DeliveryReport:
+    """Populate a session, then time a writer at `per_s`, first alone and then while one reader catches up."""
+    async with Load(parent, target, workload) as load:
+        parent.enter("filling the session", workload.messages)
+        await load.pour(workload.messages)
+        load.take_acks()
+        hold_garbage()
+        load.timed_every = 1
+        load.forget_times()
+        parent.enter("the writer alone")
+        until = time.monotonic() + limits.ALONE_S
+        await load.pace(per_s, limits.MESSAGES_MAX, lambda: time.monotonic() > until)
+        alone_ns = load.waits_ns
+        behind = load.handed
+        most = behind + min(per_s * limits.MEANWHILE_S, limits.MEANWHILE_MESSAGES_MAX)
+        with Crowd(parent, target, workload, most, 1, 1) as crowd:
+            # Start the reader's process before the timed span, so that interpreter startup is not measured.
+            pace = asyncio.create_task(load.pace(per_s, most, lambda: crowd.at >= behind))
+            await crowd.until(lambda: crowd.is_ready)
+            async with load.clock("catching up", behind):
+                await crowd.until(lambda: crowd.at >= behind)
+            await pace
+            await crowd.until(lambda: crowd.at >= load.handed)
+            crowd.enough()
+            found = await crowd.found()
+        await load.judged_acks()
+        report = _delivered(load, crowd, found, behind, load.seconds)
+        return replace(report, messages=workload.messages, behind_messages_max=behind, alone_ns=alone_ns)
+
+
+def _delivered(load: Load, crowd: Crowd, found: list[Found], deliveries: int, delivery_s: float) -> DeliveryReport:
+    """Combine the writer's and the readers' results into one report."""
+    for number, one in enumerate(found):
+        load.verdict.add(one.verdict)
+        if missing := sum(load.handed - got for got in one.got):
+            load.verdict.found("lost", f"readers of process {number} lack messages", missing)
+    numbers, handed_ns, acked_ns = np.array(load.numbers), np.array(load.handed_ns), np.array(load.acked_ns)
+    # Estimate when each batch's oldest message was submitted from the nearest earlier timed message.
+    taken, taken_ns = (np.concatenate(each) for each in zip(*((one.taken, one.taken_ns) for one in found), strict=True))
+    timed = np.searchsorted(numbers, taken, side="right") - 1
+    taken_ns, timed = taken_ns[timed >= 0], timed[timed >= 0]
+    behind = [
+        load.first + int(np.searchsorted(acked_ns, now_ns)) * load.timed_every - at
+        for now_ns, at in crowd.progress
+        if now_ns > load.began_ns
+    ]
+    readers_cpu_s = sum(one.cpu_s for one in found)
+    load.cpu_s["client"] = (load.cpu_s["client"] or 0.0) + readers_cpu_s
+    return load.report(
+        DeliveryReport,
+        deliveries=deliveries,
+        delivery_s=delivery_s,
+        lags_ns=taken_ns - handed_ns[timed],
+        behind_messages_max=max(0, *behind),
+        readers_cpu_s=readers_cpu_s,
+        alone_ns=np.zeros(0, np.int64),
+    )

@@ -1,0 +1,220 @@
+"""The loads of `bench gateway`, and the gateway subprocess that they run against.
+
+They use a minimal HTTP client, because httpx takes longer per request than the gateway and the system together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import resource
+import secrets
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.limits import KIB
+from trilogue.bench import limits
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.driver import Load, Report, Target, hold_garbage
+from trilogue.bench.load.subprocesses import Parent
+from trilogue.bench.load.workload import Workload
+from trilogue.cluster.admin.gateway_launcher import wish_of
+from trilogue.cluster.files import write_whole
+
+ENDLESS: Final = 10**9
+_LENGTH: Final = re.compile(rb"content-length: (\d+)")
+
+
+@dataclass(frozen=True, slots=True)
+class Served:
+    """A running gateway and a token for it."""
+
+    pid: int
+    port: int
+    token: str = field(repr=False)
+
+
+@contextlib.contextmanager
+def running(target: Target, scratch: Path) -> Iterator[Served]:
+    """Run `trilogue gateway` with a new key for the duration of the block, and issue a token without limits."""
+    secret, key, token_file = secrets.token_hex(32), scratch / "gateway.key", scratch / "gateway.token"
+    for file, text in ((key, secret), (token_file, target.token or "")):
+        write_whole(file, text.encode(), mode=0o600)
+    wish_of("0", [key], None)
+    import jwt
+
+    rights = {"read": ["*"], "write": ["*"], **dict.fromkeys(("requests_per_s", "bytes_per_s", "connections_max"), ENDLESS)}
+    token = jwt.encode({"sub": "bench", "exp": time.time() + ENDLESS, "trilogue": rights}, secret)
+    command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--port=0", f"--key={key}", f"--address={target.address}"]
+    with subprocess.Popen(
+        command, env=os.environ | {"TRILOGUE_TOKEN_FILE": str(token_file)}, stdout=subprocess.PIPE
+    ) as process:
+        try:
+            if process.stdout is None or not (said := process.stdout.readline()):
+                raise Unavailable("the gateway has not started")
+            yield Served(process.pid, int(said.rpartition(b":")[2]), token)
+        finally:
+            process.kill()
+
+
+class Http:
+    """A minimal HTTP/1.1 client connection."""
+
+    async def open(self, served: Served) -> Http:
+        """Connect to the gateway."""
+        self._reader, self._writer = await asyncio.open_connection("127.0.0.1", served.port)
+        self._headers = f"host: bench\r\nauthorization: Bearer {served.token}\r\ncontent-type: application/json\r\n"
+        return self
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._writer.close()
+
+    async def ask(self, method: str, path: str, body: bytes = b"", headers: str = "") -> bytes:
+        """Send a request and return the response body, which is empty for a stream. Raises `Unavailable` unless 2xx."""
+        head = f"{method} /v1/{path} HTTP/1.1\r\n{self._headers}{headers}content-length: {len(body)}\r\n\r\n"
+        self._writer.write(head.encode() + body)
+        said = await self._reader.readuntil(b"\r\n\r\n")
+        answer = await self._reader.readexactly(int(size[1])) if (size := _LENGTH.search(said)) else b""
+        if not said.startswith(b"HTTP/1.1 2"):
+            raise Unavailable(f"{method} {path} was refused: {answer.decode()}")
+        return answer
+
+    async def values(self) -> list[Any]:
+        """Return the values in the next chunk of an SSE stream."""
+        if not (size := int(await self._reader.readline() or b"0", 16)):
+            raise Unavailable("a stream has ended")
+        lines = (await self._reader.readexactly(size + 2)).splitlines()
+        return [value for line in lines if line.startswith(b"data:[") for value in json.loads(line[5:])]
+
+
+def judge_numbers(who: str, got: list[int], count: int, verdict: Verdict) -> None:
+    """Record anomalies in `got`, which should equal ``range(count)``."""
+    if lost := len({*range(count)} - {*got}):
+        verdict.found("lost", f"{who} lacks {lost} of {count}", lost)
+    if twice := len(got) + lost - count:
+        verdict.found("duplicated", f"{who} has {twice} too many", twice)
+    if got != sorted(got):
+        verdict.found("reordered", f"{who} has them in another order")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PostedReport(Report):
+    """A report on the POSTs. `sends_ns` are the latencies of the plain sends interleaved with them."""
+
+    sends_ns: list[int]
+
+
+async def post_in_turn(parent: Parent, target: Target, served: Served, workload: Workload) -> PostedReport:
+    """Alternate between batches of `send` calls and of producer POSTs, with one message in flight."""
+    http, count, clock, sends_ns = await Http().open(served), workload.messages, time.monotonic_ns, list[int]()
+    await http.ask("PUT", "stream/posted")
+    async with Load(parent, target, workload, timed_every=1) as load:
+        for first in range(0, count, limits.PROBES_IN_A_TURN):
+            numbers = range(first, min(count, first + limits.PROBES_IN_A_TURN))
+            bodies = [b'{"number":%9d,"text":"%b"}' % (number, b"x" * 226) for number in numbers]
+            for body in bodies:
+                began_ns = clock()
+                await load.client.send("sent", body)
+                sends_ns.append(clock() - began_ns)
+            async with load.clock("POST and send, in turn", count):
+                parent.done = first
+                for number, body in zip(numbers, bodies, strict=True):
+                    producer, began_ns = f"producer-id: p\r\nproducer-epoch: 0\r\nproducer-seq: {number}\r\n", clock()
+                    await http.ask("POST", "stream/posted", body, producer)
+                    load.timed(began_ns)
+        for session in ("posted", "sent"):
+            stored = await load.client.history(session, limit=2 * count)
+            judge_numbers(session, [json.loads(one.body)["number"] for one in stored], count, load.verdict)
+        return load.report(PostedReport, messages=count, sends_ns=sends_ns)
+
+
+@contextlib.asynccontextmanager
+async def _readers(parent: Parent, served: Served, sessions: list[str]) -> AsyncIterator[list[Http]]:
+    parent.enter("connecting readers", len(sessions))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    with contextlib.ExitStack() as stack:
+        readers = []
+        for session in sessions:
+            readers.append(http := stack.enter_context(contextlib.closing(await Http().open(served))))
+            await http.ask("PUT", f"stream/{session}")
+            await http.ask("GET", f"stream/{session}?offset=-1&live=sse")
+            parent.done += 1
+        yield readers
+
+
+async def idle_readers(
+    parent: Parent, target: Target, served: Served, count: int, seconds: int
+) -> tuple[float, float, Verdict]:
+    """Hold one idle reader per session. Return the gateway's KiB per reader, its CPU use in percent, and the verdict."""
+    process, verdict = psutil.Process(served.pid), Verdict()
+    before = process.memory_info().rss
+    async with _readers(parent, served, [f"idle-{k}" for k in range(count)]) as readers, target.client() as client:
+        parent.enter("idle readers", seconds)
+        await asyncio.sleep(1)
+        process.cpu_percent()
+        for parent.done in range(seconds):
+            await asyncio.sleep(1)
+        percent, kib = process.cpu_percent(), (process.memory_info().rss - before) / KIB / count
+        await asyncio.gather(*(client.post(f"idle-{k}", b"0") for k in range(count)))
+        for k, reader in enumerate(readers):
+            while not (got := await reader.values()):
+                pass
+            judge_numbers(f"idle reader {k}", got, 1, verdict)
+    return round(kib, 1), percent, verdict
+
+
+async def fan_out(parent: Parent, served: Served, count: int, messages: int) -> tuple[list[int], Verdict]:
+    """POST to a session with `count` readers. Return each delivery's latency in ns from the start of its POST."""
+    waits_ns, verdict = list[int](), Verdict()
+    hold_garbage()
+
+    async def read(k: int, reader: Http) -> None:
+        got: list[int] = []
+        while messages - 1 not in got[-1:]:
+            for value in await reader.values():
+                got.append(value["number"])
+                waits_ns.append(time.monotonic_ns() - value["ns"])
+        judge_numbers(f"reader {k}", got, messages, verdict)
+
+    async def write(http: Http) -> None:
+        parent.enter("one session, many readers", messages)
+        for parent.done in range(messages):
+            await http.ask("POST", "stream/crowd", b'{"number":%d,"ns":%d}' % (parent.done, time.monotonic_ns()))
+            await asyncio.sleep(limits.CROWD_GAP_S)
+
+    async with _readers(parent, served, ["crowd"] * count) as readers:
+        await asyncio.gather(write(await Http().open(served)), *map(read, range(count), readers))
+    return waits_ns, verdict
+
+
+async def unread(parent: Parent, target: Target, served: Served, count: int, times: int) -> tuple[list[int], Verdict]:
+    """Time `GET /v1/unread` in ns. Before each request, one message is sent and one read position advances."""
+    parent.enter("unread", times)
+    heads, positions = {f"room-{k}": 1 + k % 3 for k in range(count)}, {f"room-{k}": k % 2 for k in range(count)}
+    http, waits_ns, verdict = await Http().open(served), list[int](), Verdict()
+    async with target.client() as client:
+        await asyncio.gather(*(client.post(session, b"1") for session, head in heads.items() for _ in range(head)))
+        await http.ask("POST", "read", json.dumps(positions).encode())
+        for parent.done in range(times):
+            sent, seen = f"room-{parent.done % count}", f"room-{parent.done * 7 % count}"
+            heads[sent] = (await client.send(sent, b"1")).seq
+            positions[seen] = heads[seen]
+            await client.read(seen, heads[seen], member="bench")
+            began_ns = time.monotonic_ns()
+            answer = await http.ask("GET", "unread")
+            waits_ns.append(time.monotonic_ns() - began_ns)
+            if wrong := json.loads(answer).items() ^ {(name, head - positions[name]) for name, head in heads.items()}:
+                verdict.found("lost", f"the count of {min(wrong)[0]} is wrong", len(dict(wrong)))
+    return waits_ns, verdict

@@ -1,0 +1,229 @@
+"""The handlers that `bench handlers` runs, and their loads.
+
+A session's state is a count and a CRC of its message numbers, which reveals lost, duplicated and reordered messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import signal
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final
+from zlib import crc32
+
+import psutil
+
+from trilogue.actors.protocol.errors import ProofOfLoss, SessionParked
+from trilogue.actors.protocol.limits import MIB
+from trilogue.bench import limits
+from trilogue.bench.load.checker import Verdict
+from trilogue.bench.load.driver import Load, Report, Target, hold_garbage
+from trilogue.bench.load.subprocesses import Parent
+from trilogue.bench.load.workload import Workload
+from trilogue.client import Client
+from trilogue.client.handlers import operating
+from trilogue.client.handlers.access import Access
+from trilogue.client.handlers.calls import Context, Event
+from trilogue.client.handlers.commits import Names, commit_of, unpack
+from trilogue.client.reading.bulk import Span
+from trilogue.cluster.app import App
+
+PREFIX: Final = "handled/"
+PROBE: Final = f"{PREFIX}probe"
+BODY: Final = bytes(256)
+NAMES: Final = Names("bench", 0, 1)  # the system has one partition
+
+app = App(NAMES.group, begin="now")
+
+
+@app.on(f"{PREFIX}*")
+def count(event: Event, ctx: Context) -> None:
+    """Add the message to the state."""
+    state = ctx.state
+    state["count"] = state.get("count", 0) + 1
+    state["crc"] = crc32(event.body[: limits.BODY_BYTES_MIN], state.get("crc", 0))
+
+
+@app.on("trouble/*")
+async def trouble(event: Event, _: Context) -> None:
+    """Sleep for the number of seconds in the message body, or fail if the body is not a number."""
+    await asyncio.sleep(float(event.body))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HandledReport(Report):
+    """`seconds` runs from the first send to the last commit. `memory_mib` samples each role's largest process every second."""
+
+    commits: int
+    memory_mib: dict[str, list[float]]
+
+
+async def worker_pids(client: Client) -> list[int]:
+    """Wait for both workers and return their PIDs, the active worker's first."""
+    while True:
+        workers = await operating.workers_of(Access(client, 0), NAMES)
+        if sorted(workers.values()) == [False, True]:
+            return [int(name.rpartition(":")[2]) for name in sorted(workers, key=workers.__getitem__, reverse=True)]
+        await asyncio.sleep(limits.POLL_S)
+
+
+async def pour(parent: Parent, target: Target, workload: Workload, warm_up: int) -> HandledReport:
+    """Send like `load.send_all`, wait until all messages are handled, and check each state against what was sent."""
+    async with Load(parent, target, workload) as load:
+        worker = psutil.Process((await worker_pids(load.client))[0])
+        roles = {"worker": [worker.pid], **target.pids}
+        memory_mib: dict[str, list[float]] = {role: [] for role in roles}
+
+        async def watch() -> None:
+            while True:
+                for role, pids in roles.items():
+                    memory_mib[role].append(max(map(_memory_mib, pids)))
+                parent.done += worker.cpu_percent() > 100 * limits.QUIET_CORES  # a busy worker counts as progress
+                await asyncio.sleep(1.0)
+
+        async def until_handled(upto: int) -> None:
+            await load.pour(upto)
+            await app.state(load.client, PROBE, after=await load.client.send(PROBE, BODY), timeout_s=None)
+
+        watching = asyncio.create_task(watch())
+        parent.enter("warming up", warm_up)
+        await until_handled(warm_up)
+        async with load.clock("handling", workload.messages - warm_up):
+            began_s = time.time()
+            await until_handled(workload.messages)
+            seconds = time.time() - began_s
+        watching.cancel()
+        await load.judged_acks()
+        commits, last_us = await _judge(parent, load.client, workload, load.verdict)
+        seconds = max(seconds, last_us / 1e6 - began_s)  # the probe may have overtaken sessions that were behind
+        return load.report(HandledReport, seconds=seconds, commits=commits, memory_mib=memory_mib)
+
+
+def _memory_mib(pid: int) -> float:
+    """Return the resident size without shared pages, which the kernel reclaims at will, or 0 if the process has exited."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        memory = psutil.Process(pid).memory_info()
+        return round(float(memory.rss - memory.shared) / MIB, 1)
+    return 0.0
+
+
+async def _judge(parent: Parent, client: Client, workload: Workload, verdict: Verdict) -> tuple[int, int]:
+    """Check all states against the workload. Return the number of commits and the time of the last one, in µs."""
+    parent.enter("reading the states", len(workload.names))
+    wanted: dict[str, tuple[int, int]] = {}
+    for session, body, _ in workload.items(0, workload.messages):
+        messages, crc = wanted.get(session, (0, 0))
+        wanted[session] = messages + 1, crc32(body[: limits.BODY_BYTES_MIN], crc)
+    access, left, commits, last_us = Access(client, 0), sorted(wanted), 0, 0
+    while left:  # if a session never finishes, the progress timeout stops the benchmark
+        some = {NAMES.commits(session): session for session in left[-limits.HEADS_SESSIONS :]}
+        del left[-len(some) :]
+        heads = await access.heads(some)
+        for runs in await access.read([Span(name, head - 1, head) for name, head in heads.items() if head]):
+            if runs and (commit := commit_of(runs[0].bodies[0])).cursor >= wanted[some[runs[0].session]][0]:
+                session = some.pop(runs[0].session)
+                judge_state(session, unpack(commit.state), *wanted[session], verdict)
+                commits, last_us = commits + runs[0].first_seq, max(last_us, runs[0].stored_at_us)
+                parent.done += 1
+        left += some.values()
+    return commits, last_us
+
+
+def judge_state(session: str, state: dict[str, int], messages: int, crc: int, verdict: Verdict) -> None:
+    """Record anomalies in a state that should have this message count and CRC."""
+    if more := state["count"] - messages:
+        verdict.found("duplicated" if more > 0 else "lost", f"{session} has counted {state['count']} of {messages}", abs(more))
+    elif state["crc"] != crc:
+        verdict.found("reordered", f"{session} has handled other messages, or in another order")
+
+
+# ---------------------------------------------------------------------- one message at a time
+
+
+@contextlib.asynccontextmanager
+async def _prober(client: Client) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+    """Yield a function that sends a message and returns once a subscriber has received the handler's commit."""
+    async with client.subscribe(NAMES.commits(PROBE), after=None) as commits:
+
+        async def probe() -> None:
+            seq = (await client.send(PROBE, BODY)).seq
+            while (commit := commit_of((await anext(commits)).body)).cursor < seq:
+                pass
+            if unpack(commit.state)["count"] != seq:
+                raise ProofOfLoss(f"{PROBE} has {seq} messages, and its state has counted {unpack(commit.state)['count']}")
+
+        yield probe
+
+
+async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: int, gap_s: float = 0.0) -> list[int]:
+    waits_ns = []
+    for _ in range(times):
+        if gap_s:
+            await asyncio.sleep(gap_s)
+        began_ns = time.monotonic_ns()
+        await once()
+        waits_ns.append(time.monotonic_ns() - began_ns)
+        parent.done += 1
+    return waits_ns
+
+
+async def waits(parent: Parent, target: Target, probes: int) -> dict[str, list[int]]:
+    """Return latencies in ns: to the ack (`plain`), to the commit (`handled`), and to the commit `beside` a parked and a slow
+    session. Messages are sent back to back, except in the `_alone` series, where each one reaches an idle system."""
+    parent.enter("handling one by one")
+    hold_garbage()
+    found: dict[str, list[int]] = {"plain": [], "handled": [], "plain_alone": [], "handled_alone": []}
+
+    async def both_ways(name: str, once: Callable[[], Awaitable[object]], times: int) -> None:
+        found[f"{name}_alone"] += await _timed(parent, once, math.ceil(times * limits.ALONE_SHARE), limits.ALONE_GAP_S)
+        found[name] += await _timed(parent, once, times)
+
+    async def in_turn(count: int) -> None:
+        """Interleave both kinds, as machine speed drifts. The worker is suspended so that it cannot slow plain sends."""
+        for done in range(0, count, limits.PROBES_IN_A_TURN):
+            times, worker = min(limits.PROBES_IN_A_TURN, count - done), (await worker_pids(client))[0]
+            os.kill(worker, signal.SIGSTOP)
+            try:
+                await both_ways("plain", lambda: client.send("plain/probe", BODY), times)
+            finally:
+                os.kill(worker, signal.SIGCONT)
+            await probe()
+            await both_ways("handled", probe, times)
+
+    async with target.client() as client, _prober(client) as probe:
+        await in_turn(probes // 2)
+        with contextlib.suppress(SessionParked):
+            await app.state(client, "trouble/parked", after=await client.send("trouble/parked", b"no number"))
+        await asyncio.gather(*(client.post("trouble/slow", b"0.5") for _ in range(limits.SLOW_MESSAGES)))
+        found["beside"] = await _timed(parent, probe, probes)
+        await app.state(client, "trouble/slow", after=1)
+        await operating.order(client, NAMES.group, "trouble/parked", "skip")
+        await operating.order(client, NAMES.group, "trouble/slow", "pause")
+        await in_turn(probes // 2)
+    return found
+
+
+async def stalls(parent: Parent, target: Target, kills: int) -> list[int]:
+    """Repeatedly kill the active worker, and return the time in ns until a later message is handled."""
+    parent.enter("killing workers")
+    stalls_ns: list[int] = []
+    async with target.client() as client, _prober(client) as probe:
+        for _ in range(kills):
+            await worker_pids(client)
+            await _timed(parent, probe, limits.PROBES_BEFORE_A_KILL)
+            os.kill((await worker_pids(client))[0], signal.SIGKILL)
+            stalls_ns += await _timed(parent, probe, 1)
+    return stalls_ns
+
+
+async def first_handled(parent: Parent, target: Target) -> list[int]:
+    """Wait until a new message is handled, and return the workers' PIDs."""
+    parent.enter("waiting for the workers")
+    async with target.client() as client, _prober(client) as probe:
+        await probe()
+        return await worker_pids(client)

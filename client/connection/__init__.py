@@ -1,0 +1,1 @@
+"""Finds the system, and maintains the connections to its partitions."""

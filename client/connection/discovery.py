@@ -1,0 +1,158 @@
+"""Finds the system, trying in order: an argument, the environment, this process's Ray cluster, and the run file of `up`.
+
+Explicit settings always take precedence over discovered ones. Ray is used only if the program has imported it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from trilogue.actors.net.requests import first_answer
+from trilogue.actors.net.tokens import Trust, read_token
+from trilogue.actors.protocol.errors import NotAuthorized, Unavailable
+from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
+from trilogue.actors.text_files import read_text
+from trilogue.client.addresses import split_addresses
+from trilogue.client.paths import users_directory
+
+RAY_NAMESPACE = "trilogue"
+SUPERVISORS = ("supervisor", "supervisor-2")
+
+
+class Found(NamedTuple):
+    """The addresses and credentials of a system. `source` names the setting or place that they came from."""
+
+    addresses: list[str]
+    token: str
+    source: str
+    tls: str = ""
+
+    @property
+    def trust(self) -> Trust:
+        """The credentials for a connection to this system."""
+        return Trust(self.token, tls=self.tls)
+
+
+_known: dict[str, Found] = {}
+"""The systems that this process has found or launched, by namespace. The latest is the default, also in a forked child."""
+
+
+def namespace_of(name: str) -> str:
+    """Return the Ray namespace of the system that was started with `--name`. The default name is empty."""
+    return f"{RAY_NAMESPACE}-{name}" if name else RAY_NAMESPACE
+
+
+def name_of_system(namespace: str) -> str:
+    """Return the system name for a Ray namespace; the inverse of `namespace_of`."""
+    return namespace.partition("-")[2]
+
+
+def own_namespace() -> str:
+    """Return the namespace of the system that this process used last, or else of the system that TRILOGUE_NAME names."""
+    return next(reversed(_known), None) or namespace_of(os.environ.get("TRILOGUE_NAME", ""))
+
+
+def run_file() -> Path | None:
+    """Return the file in which `trilogue up` records the system's addresses, or None if the user has no home."""
+    state = users_directory("XDG_STATE_HOME", ".local/state")
+    return state / "run.json" if state is not None else None
+
+
+async def find(address: str | None, token: str | os.PathLike[str] | None, tls: str | None = None) -> Found:
+    """Return the system's addresses and credentials without connecting to it.
+
+    Raises `Unavailable` if no system is found, `NotAuthorized` if the token is missing, `UsageError` for a malformed address.
+    """
+    source, named = "address=", address
+    if named is None and (named := os.environ.get("TRILOGUE_ADDRESS") or None) is not None:
+        source = "TRILOGUE_ADDRESS"
+    run, tls = _read_run_file(), tls or os.environ.get("TRILOGUE_TLS_DIR", "")
+    if token is None and (file := os.environ.get("TRILOGUE_TOKEN_FILE")):
+        token = Path(file)
+    if isinstance(token, os.PathLike):
+        token = read_token(Path(token))
+    if token == "":  # Possibly an unset variable. It must not fall back to a token with all rights.
+        raise NotAuthorized("token= is empty: pass a token, or omit the argument")
+    if named is not None:
+        addresses = split_addresses(named, source)
+        if run is not None and set(addresses) & set(run["addresses"]):
+            token, tls = token or read_token(run["token_file"]), tls or str(run.get("tls", ""))
+        return Found(addresses, _required(token, source), source, tls)
+    if (found := await _from_ray()) is not None:
+        return Found(found.addresses, token or found.token, found.source, tls or found.tls)
+    if run is not None:
+        return Found(run["addresses"], token or read_token(run["token_file"]), str(run_file()), tls or str(run.get("tls", "")))
+    raise Unavailable(
+        "no trilogue system was named or found: start one with `trilogue up` (or trilogue.cluster.launch), "
+        'or give address="HOST:PORT" and token=, or set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE'
+    )
+
+
+def _required(token: str | None, source: str) -> str:
+    if not token:
+        raise NotAuthorized(f"{source} names the system, but there is no token: pass token= or set TRILOGUE_TOKEN_FILE")
+    return token
+
+
+def _read_run_file() -> dict[str, Any] | None:
+    """Return the contents of the run file, or None if it is missing or malformed."""
+    if (path := run_file()) is None:
+        return None
+    try:
+        run = json.loads(read_text(path))
+    except (OSError, ValueError):
+        return None
+    match run:
+        case {"addresses": [str(), *_] as addresses, "token_file": str()} if all(isinstance(a, str) for a in addresses):
+            return dict(run)
+    return None
+
+
+def remember(found: Found, namespace: str) -> None:
+    """Cache a system that this process has launched or found."""
+    forget(namespace)
+    _known[namespace] = found
+
+
+def forget(namespace: str) -> None:
+    """Remove a stopped system from the cache."""
+    _known.pop(namespace, None)
+
+
+async def _from_ray() -> Found | None:
+    """Query the Supervisors for the system's addresses, if this process is connected to their Ray cluster."""
+    if process.ray_is_inherited:
+        return next(reversed(_known.values()), None)
+    ray = sys.modules.get("ray")
+    if ray is None or not ray.is_initialized():
+        return None
+    namespace = own_namespace()
+    absent: set[str] = set()
+
+    async def ask(name: str) -> Any:
+        try:
+            supervisor = await asyncio.to_thread(ray.get_actor, name, namespace)  # This can block if Ray's head node is down.
+            return await supervisor.where.remote()
+        except ValueError:
+            absent.add(name)
+            raise Unavailable(f"there is no {name}") from None
+        except Exception as error:  # Ray raises various errors when Ray or the Supervisor has just died.
+            raise Unavailable(str(error)) from None
+
+    try:
+        async with asyncio.timeout(RAY_ANSWER_S):
+            where = await first_answer((partial(ask, name) for name in SUPERVISORS), RAY_HEDGE_S)
+    except (Unavailable, TimeoutError):
+        return None if absent == {*SUPERVISORS} else _known.get(namespace)
+    match where:
+        case {"addresses": [_, *_] as addresses, "token": str(token)}:
+            found = Found([str(address) for address in addresses], token, "the Supervisor", str(where.get("tls", "")))
+            remember(found, namespace)
+            return found
+    return None

@@ -1,0 +1,645 @@
+"""The connections to the partitions' SessionActors, and the requests that are sent over them.
+
+A *link* is one partition's connection, which is reopened whenever it is lost. It carries submissions and deliveries. Rules:
+
+1. A link has at most one connection and one connection attempt. It ignores messages from an older connection.
+2. After a loss, the link looks up the partition immediately and then with backoff, and connects as soon as it knows a newer
+   writer. It retries the lost address only if no newer writer appears for a while, since another process may listen there now.
+   A hanging attempt is abandoned when the partition has moved.
+3. A quiet connection is pinged, and closed if there is no reply: within 6 s while a response is due, and within 15 s otherwise.
+   The timer restarts if this process was itself stopped or busy.
+4. While a response is due and nothing arrives, the link looks up the partition every 300 ms, and closes the connection if the
+   partition has moved. While the SessionActor waits for a store, the link does a look-up with each ping.
+5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
+6. A client that has never reached the system still accepts messages. They wait until the partitions are known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.requests import ask_until
+from trilogue.actors.protocol.delivery.fan_out import cost_bytes
+from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.wire_messages import ACKED, SUBMIT, Say, error_of, has_moved, is_final
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import EDITS, Message, Run, messages_of
+from trilogue.actors.protocol.timing.backoff import reconnect_after_s
+from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.connection.routes import Route, Routes
+from trilogue.client.connection.state import Presence
+from trilogue.client.outbox.outbox import Flow, Lane, Outbox
+
+logger = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
+Read = Callable[[Any], Result]
+"""Converts a response into a result. It raises `Unavailable` for an unusable response, which causes a retry elsewhere."""
+
+
+class Delivery(NamedTuple):
+    """Runs of one session that a SessionActor has delivered, unpacked once for all their readers."""
+
+    session: str
+    first_seq: int
+    last_seq: int
+    dense: bool  # True if the runs have no gaps between them.
+    runs: list[Run]
+    messages: list[Message]  # Shared by all readers, and must not be modified.
+    size_bytes: int  # The size that counts against a reader's credit.
+
+
+def runs_of(session: str, raw: Any) -> list[Run]:
+    """Parse the runs of a response. Raises `ValueError` or `TypeError` if they are malformed or of another session."""
+    runs = [Run._make(item) for item in raw]
+    for run in runs:
+        shape = run.kind in EDITS and run.session == session and type(run.first_seq) is int and run.first_seq > 0
+        if not shape or not run.bodies or len(run.bodies) != len(run.sent_at_us):
+            raise ValueError("a run is malformed, or belongs to another session")
+    return runs
+
+
+def delivery_of(raw: Any) -> Delivery:
+    """Parse the runs of a DELIVER message. Raises `ValueError`, `TypeError` or `IndexError` if they are malformed."""
+    session = raw[0][1]
+    runs = runs_of(session, raw)
+    messages: list[Message] = []
+    first_seq = next_seq = runs[0].first_seq
+    dense = True
+    size = 0
+    for run in runs:
+        dense = dense and run.first_seq == next_seq
+        next_seq = run.first_seq + len(run.bodies)
+        messages += messages_of(run)
+        size += cost_bytes(run)
+    return Delivery(session, first_seq, next_seq - 1, dense, runs, messages, size)
+
+
+class Reader(Protocol):
+    """The callbacks through which a link notifies a subscription."""
+
+    def delivered(self, delivery: Delivery) -> None:
+        """Handle committed runs. Other readers may get the same object."""
+
+    def ended(self, code: int, text: str, *gone: Any) -> None:
+        """Handle the end of the subscription. With the code TRIMMED, `gone` is a session and its first available seq."""
+
+    def changed(self, session: str) -> None:
+        """Handle a new revision of the session."""
+
+    def lost(self) -> None:
+        """Handle the loss of the connection."""
+
+
+class Link:
+    """One partition's connection. It calls `on_news` when its `trouble` may have changed."""
+
+    def __init__(self, flow: Flow, routes: Routes, limits: Limits, tasks: Tasks, on_news: Callable[[], None]) -> None:
+        self.flow = flow
+        self.partition = flow.partition
+        self.connection: Connection | None = None
+        self.readers: dict[int, Reader] = {}
+        self.trouble = "not connected yet"
+        self.tried = False  # True once the link has been open or its first attempt has failed.
+        self._route: Route | None = None  # The route of the current or the last connection.
+        self._routes, self._limits, self._tasks, self._on_news = routes, limits, tasks, on_news
+        self._loop = asyncio.get_running_loop()
+        self._requests = 0  # Number of requests in flight.
+        self._polls = 0  # Number of long polls in flight.
+        self._connecting = False
+        self._proven = False  # True once this connection has carried an ack, a delivery or a response.
+        self._gone = asyncio.Event()  # Set when the connection is lost.
+        self._readable = asyncio.Event()
+        self._end: TrilogueError | None = None  # Set when the client is closed.
+        self._draining = False
+        # Detection of unresponsive connections (rules 3 and 4).
+        self._heard_at = self._pinged_at = 0.0
+        self._retry_at = 0.0  # When `Flow.retry` is due.
+        self._look_at = 0.0  # When the timer fires.
+        self._timer = Timer(self._look)
+        self._is_watched = False  # True if the timer runs at the short interval rather than the idle interval.
+        self._leaving: asyncio.Task[None] | None = None  # Polls whether the partition has moved.
+        self._look_s = limits.look_ms / 1000
+        self._tick_s, self._tick_min_s = limits.link_tick_ms / 1000, limits.link_tick_min_ms / 1000
+        flow.submit_now = self._submit_now
+        flow.jitter = random.random()
+        tasks.spawn(self._run(), f"trilogue-link-{self.partition}")
+
+    # ------------------------------------------------------------------ submissions
+
+    def pump(self) -> None:
+        """Submit waiting messages, as far as the in-flight limits and the socket buffer allow."""
+        connection = self.connection
+        if connection is None:
+            return
+        flow = self.flow
+        while flow.waiting:
+            if not connection.writable:
+                if not self._draining:
+                    self._draining = True
+                    self._tasks.spawn(self._pump_when_drained(connection), "trilogue-drain")
+                break
+            taken = flow.take(self._loop.time())
+            if taken is None:
+                break
+            runs, given_up = taken
+            if runs:
+                connection.send([SUBMIT, runs])
+            if given_up:
+                connection.send([Say.GIVE_UP, given_up])
+        if not self._is_watched:
+            self._watch()
+
+    def _submit_now(self, lane: Lane) -> bool:
+        """Submit the client's only pending message directly. Return False if it must take the normal path through `pump`."""
+        connection = self.connection
+        if connection is None or not connection.writable:
+            return False
+        run = self.flow.take_alone(lane, self._loop.time())
+        if run is None:
+            return False
+        connection.send([SUBMIT, [run]])
+        if not self._is_watched:
+            self._watch()
+        return True
+
+    async def _pump_when_drained(self, connection: Connection) -> None:
+        await connection.drained()
+        self._draining = False
+        self.pump()
+
+    # ------------------------------------------------------------------ requests
+
+    async def readable(self, deadline: float) -> Connection:
+        """Return the connection once the SessionActor serves reads, which it also does while it waits for a store.
+
+        Raises `Unavailable` with the reason at `deadline`.
+        """
+        while self.connection is None or not self._readable.is_set():
+            if self._end is not None:
+                raise self._end
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await self._readable.wait()
+            except TimeoutError:
+                raise Unavailable(self.why()) from None
+        return self.connection
+
+    async def ask(self, connection: Connection, read: Read[Result], say: Say, *items: Any) -> Result:
+        """Send a request on a connection from `readable`, and return the response as converted by `read`.
+
+        Raises `Unavailable` if a retry may succeed. Closes the connection if the partition has moved or the response is
+        unusable.
+        """
+        self._requests += 1
+        try:
+            self._watch()
+            answer = await connection.request(say, *items)
+        except Refused as refused:
+            if has_moved(refused.code):
+                self.leave(connection, refused.text)
+            error = error_of(refused.code, refused.text)
+            raise error if is_final(refused.code) else Unavailable(refused.text) from None
+        finally:
+            self._requests -= 1
+        self._heard_at = self._loop.time()
+        self._proven = True
+        try:
+            return read(answer)
+        except Unavailable as error:
+            self.leave(connection, str(error))
+            raise
+        except (ValueError, TypeError) as error:
+            why = f"the response to {say.name} has an unknown shape: {error}"
+            self.leave(connection, why)
+            raise Unavailable(why) from None
+
+    async def poll(self, wait_ms: int, say: Say, *items: Any) -> Any:
+        """Send a long poll that may take `wait_ms`, so a late response triggers no look-up. Raises `Unavailable`."""
+        connection = await self.readable(self._loop.time() + self._limits.answer_s)
+        self._polls += 1
+        try:
+            self._watch()
+            answer = await connection.request(say, *items, timeout_ms=wait_ms + self._limits.request_timeout_ms)
+        except Refused as refused:
+            raise Unavailable(refused.text) from None
+        finally:
+            self._polls -= 1
+        self._heard_at, self._proven = self._loop.time(), True
+        return answer
+
+    def leave(self, connection: Connection | None, why: str) -> None:
+        """Close this connection if it is still current, because its SessionActor no longer owns the partition."""
+        if connection is not None and connection is self.connection:
+            connection.close(why)
+            self._set_trouble(why)
+
+    def why(self) -> str:
+        """Return a message for users that explains why the partition is unavailable."""
+        return f"partition {self.partition} does not answer yet: {self.trouble} (`trilogue status` says more)"
+
+    def close(self, error: TrilogueError) -> None:
+        """Close the connection and fail its waiters with `error`. Call this after the tasks have stopped."""
+        if self.connection is not None:
+            self.connection.close("the client closes")
+        self._end = error
+        self._readable.set()
+
+    def _set_trouble(self, trouble: str) -> None:
+        """Record the current error ("" if there is none), and notify the client."""
+        self.trouble = trouble
+        self.tried = True
+        self._on_news()
+
+    # ------------------------------------------------------------------ connecting
+
+    async def _run(self) -> None:
+        attempt = 0
+        lost_at = 0.0
+        while True:
+            if await self._routes.other(self.partition, self._route, reconnect_after_s(attempt, random.random())):
+                attempt = 0
+            attempt += 1
+            is_new = useful = self._proven = False
+            try:
+                route = await self._next_route(lost_at)
+                if route is None:
+                    continue
+                is_new, self._route = route != self._route, route
+                await self._connect(route)
+                opened_at = self._loop.time()
+                await self._gone.wait()
+                useful = self._proven or self._loop.time() - opened_at > self._limits.link_proven_ms / 1000
+            except TrilogueError as error:
+                self._set_trouble(str(error))
+            except Exception as error:
+                logger.exception("partition %d: connecting failed", self.partition)
+                self._set_trouble(f"{type(error).__name__}: {error}")
+            if useful:
+                attempt = 0
+            elif is_new:
+                attempt = 1
+            if useful or is_new:
+                lost_at = self._loop.time()
+
+    async def _next_route(self, lost_at: float) -> Route | None:
+        """Return the route to connect to, or None if the only known writer is the one that was just lost (rule 2)."""
+        if self._routes.writers.get(self.partition) in (None, self._route):
+            await self._routes.refresh()
+        route = self._routes.writers.get(self.partition)
+        if route is None:
+            raise Unavailable(f"partition {self.partition} has no SessionActor yet: see `trilogue status` for the reason")
+        if route == self._route and self._loop.time() - lost_at < self._limits.old_route_ms / 1000:
+            return None
+        return route
+
+    async def _connect(self, route: Route) -> None:
+        self._gone.clear()
+        self._connecting = True
+        self._heard_at, self._pinged_at = self._loop.time(), 0.0
+        try:
+            connection = await self._reach(route)
+        except BaseException as error:
+            said = self.trouble if self.connection is not None else ""
+            self._lost("")
+            if said and isinstance(error, Unavailable):  # Keep the reason that the peer sent before `connect` returned.
+                raise Unavailable(said) from None
+            raise
+        finally:
+            self._connecting = False
+        if connection.closed:  # The connection was closed before `connect` returned.
+            self._gone.set()
+        elif self.connection is None:
+            self.connection = connection
+            self.trouble = f"{route.address} has not sent OPEN yet"
+        self._watch()
+
+    async def _reach(self, route: Route) -> Connection:
+        """Connect to the writer. Raises `Unavailable` on failure, or if the partition moves while the attempt hangs."""
+        address = route.address
+        connecting = asyncio.ensure_future(
+            self._routes.connect(address, on_message=self._on_message, on_closed=self._on_closed)
+        )
+        moved = asyncio.ensure_future(self._routes.elsewhere(self.partition, route, self._look_s))
+        try:
+            await asyncio.wait((connecting, moved), return_when=asyncio.FIRST_COMPLETED)
+            if not connecting.done():
+                raise Unavailable(f"{address} does not respond, and partition {self.partition} has moved")
+            return connecting.result()
+        finally:
+            moved.cancel()
+            if not connecting.done():
+                connecting.cancel()
+                await asyncio.gather(connecting, return_exceptions=True)
+
+    def _on_closed(self, connection: Connection, reason: str) -> None:
+        if connection is self.connection:
+            self._lost(f"the connection to {connection.peer} ended: {reason}")
+
+    def _lost(self, trouble: str) -> None:
+        self.connection = None
+        self._readable.clear()
+        self.flow.closed()
+        for reader in list(self.readers.values()):
+            reader.lost()
+        self.readers.clear()
+        self._stop_leaving()
+        self._timer.stop()
+        self._is_watched = False
+        self._gone.set()
+        self._set_trouble(trouble or self.trouble)
+
+    # ------------------------------------------------------------------ messages from the SessionActor
+
+    def _on_message(self, connection: Connection, message: list[Any]) -> None:
+        if connection is not self.connection:
+            if self.connection is not None or not self._connecting:
+                return
+            self.connection = connection  # This message arrived before `connect` returned.
+        now = self._heard_at = self._loop.time()
+        try:
+            if message[0] == ACKED:
+                _, epoch, copies, runs, machines = message
+                self.flow.acked(now, epoch, copies, runs, machines)
+                self._proven = True
+                if self.flow.waiting:
+                    self.pump()
+            else:
+                self._take(connection, message)
+        except (ValueError, TypeError, IndexError, KeyError, AttributeError) as error:
+            raise ProtocolError(f"message {message[:1]} has an unknown shape: {error}") from error
+
+    def _take(self, connection: Connection, message: list[Any]) -> None:
+        match message[0]:
+            case Say.DELIVER:
+                _, numbers, raw = message
+                readers = [reader for reader in map(self.readers.get, numbers) if reader is not None]
+                if readers:
+                    self._proven = True
+                    delivery = delivery_of(raw)
+                    for reader in readers:
+                        reader.delivered(delivery)
+            case Say.REFUSED:
+                _, epoch, runs = message
+                if self.flow.refused(self._heard_at, epoch, runs):
+                    self.leave(connection, f"{connection.peer} does not have partition {self.partition} any more")
+                self.pump()
+            case Say.ENDED:
+                _, number, code, text, *gone = message
+                ended = self.readers.pop(number, None)
+                if ended is not None:
+                    ended.ended(code, text, *gone)
+            case Say.CHANGED:
+                _, number, session = message
+                if number in self.readers:
+                    self.readers[number].changed(session)
+            case Say.OPEN:
+                _, partition, epoch, _, _ = message
+                self._on_open(connection, partition, epoch)
+            case Say.WAITING:
+                _, partition, text, readable = message
+                self._on_waiting(connection, partition, text, readable)
+            case _:
+                raise ValueError("the message type is unknown to clients")
+
+    def _on_open(self, connection: Connection, partition: int, epoch: int) -> None:
+        if partition != self.partition:
+            self.leave(connection, f"{connection.peer} has partition {partition} now")
+        elif not self.flow.opened(epoch):
+            self.leave(connection, f"{connection.peer} has lost partition {partition} to epoch {self.flow.epoch}")
+        else:
+            if self._route is None or epoch > self._route.epoch:  # The SessionActor's own epoch is authoritative.
+                self._route = Route(epoch, connection.peer)
+                self._routes.note(partition, self._route)
+            self._routes.dialer.answered()
+            self._set_trouble("")
+            self._readable.set()
+            self.pump()
+
+    def _on_waiting(self, connection: Connection, partition: int, text: str, readable: bool) -> None:
+        if partition != self.partition:
+            self.leave(connection, f"{connection.peer} does not have partition {self.partition}: {text}")
+            return
+        self._routes.dialer.answered()
+        self._set_trouble(f"it waits: {text}")
+        self.flow.closed()
+        if readable:
+            self._readable.set()
+        else:
+            self._readable.clear()
+        self._watch()
+
+    # ------------------------------------------------------------------ unresponsive connections
+
+    @property
+    def _is_expecting(self) -> bool:
+        """Whether the link expects a response, a delivery or an OPEN from the SessionActor."""
+        return bool(self.flow.busy or self.readers or self._requests or self._polls or not self.flow.is_open)
+
+    @property
+    def _is_pinged(self) -> bool:
+        """Whether a ping is still waiting for its reply."""
+        return self._pinged_at > self._heard_at
+
+    def _watch(self) -> None:
+        """Schedule a check of the connection: soon if a response is due, and otherwise after `ping_idle_ms`."""
+        if self.connection is not None and not self._is_watched:
+            self._set_timer(self._look_s)
+
+    def _set_timer(self, seconds: float) -> None:
+        now = self._loop.time()
+        if self._is_expecting or self._is_pinged:
+            if self._retry_at <= now:
+                self._retry_at = now + self._tick_s
+            self._is_watched = True
+            at = min(now + seconds, self._retry_at)
+        else:
+            at = max(self._heard_at + self._limits.ping_idle_ms / 1000, now + self._tick_s)
+        if not self._timer.is_set or at < self._look_at:
+            self._look_at = at
+            self._timer.at(at)
+
+    def _look(self) -> None:
+        connection, now = self.connection, self._loop.time()
+        self._is_watched = False
+        if connection is None:
+            return
+        if now - self._look_at > self._tick_s:  # This process was stopped or busy, so restart the timeout (rule 3).
+            self._heard_at, self._pinged_at = now, 0.0
+        if self._is_pinged:
+            if now - self._pinged_at >= self._limits.pong_ms / 1000:
+                connection.close(f"silent for {now - self._heard_at:.0f} s")
+                return
+        elif now - self._heard_at >= (self._limits.ping_ms if self._is_expecting else self._limits.ping_idle_ms) / 1000:
+            self._pinged_at = now
+            self._tasks.spawn(self._ping(connection), "trilogue-ping")
+        if not self._is_in_doubt(now):
+            self._stop_leaving()
+        elif self._leaving is None:
+            self._leaving = self._tasks.spawn(self._leave_if_elsewhere(connection), "trilogue-look-elsewhere")
+        if now >= self._retry_at:
+            due = self.flow.retry(now) if connection.writable else None
+            self._retry_at = now + self._tick_s if due is None else min(max(due, now + self._tick_min_s), now + self._tick_s)
+        left_s = self._look_s - (now - self._heard_at)
+        self._set_timer(left_s if left_s >= self._tick_min_s else self._look_s)
+        self.pump()
+
+    def _is_in_doubt(self, now: float) -> bool:
+        """Whether the connection has been quiet long enough to check if the partition has moved."""
+        if self.flow.in_flight_messages or self._requests:
+            return now - self._heard_at >= self._look_s
+        return self._is_pinged and (not self.flow.is_open or now - self._pinged_at >= self._look_s)
+
+    async def _leave_if_elsewhere(self, connection: Connection) -> None:
+        assert self._route is not None
+        await self._routes.elsewhere(self.partition, self._route, 0.0)
+        self._leaving = None
+        silent = self._loop.time() - self._heard_at >= self._look_s
+        if connection is self.connection and (silent or not self.flow.is_open):
+            self.leave(connection, f"{connection.peer} does not respond, and partition {self.partition} has moved")
+
+    def _stop_leaving(self) -> None:
+        if self._leaving is not None:
+            self._leaving.cancel()
+            self._leaving = None
+
+    async def _ping(self, connection: Connection) -> None:
+        try:
+            await connection.request(Say.PING, timeout_ms=self._limits.pong_ms + self._limits.link_tick_ms)
+        except (Unavailable, Refused):
+            return
+        if connection is self.connection:
+            self._heard_at = self._loop.time()
+
+
+class Links:
+    """All links of one client. It reports their connectivity and errors to `presence`."""
+
+    def __init__(self, routes: Routes, outbox: Outbox, tasks: Tasks, presence: Presence) -> None:
+        self.routes = routes
+        self.heads = outbox.heads
+        self.limits = outbox.limits
+        self._outbox, self._tasks, self._presence = outbox, tasks, presence
+        self._links: dict[int, Link] = {}
+        self._loop = asyncio.get_running_loop()
+        self._known = asyncio.Event()  # Set once the number of partitions is known.
+        self._trouble = "not connected yet"
+        self._end: TrilogueError | None = None  # Set when the client is closed.
+        outbox.on_trouble = self.note
+
+    def begin(self) -> None:
+        """Start looking up the number of partitions, retrying indefinitely."""
+        if self.routes.partitions is None:
+            self._tasks.spawn(self._learn(), "trilogue-learn")
+        else:
+            self._reached(self.routes.partitions)
+
+    def pump(self) -> None:
+        """Submit the waiting messages of all partitions."""
+        for partition, flow in self._outbox.flows.items():
+            if flow.waiting and self._end is None:
+                self.link(partition).pump()
+
+    def link(self, partition: int) -> Link:
+        """Return the partition's link, creating it on first use."""
+        link = self._links.get(partition)
+        if link is None:
+            flow = self._outbox.flow(partition)
+            link = self._links[partition] = Link(flow, self.routes, self.limits, self._tasks, self.note)
+        return link
+
+    async def partitions(self, deadline: float | None = None) -> int:
+        """Return the number of partitions. Raises `Unavailable` at `deadline` if the system was never reached."""
+        if not self._known.is_set():
+            try:
+                async with asyncio.timeout_at(deadline or self.deadline()):
+                    await self._known.wait()
+            except TimeoutError:
+                raise Unavailable(self.trouble) from None
+        if self._end is not None:
+            raise self._end
+        assert self.routes.partitions is not None
+        return self.routes.partitions
+
+    def deadline(self) -> float:
+        """Return the loop time until which a request that starts now may be retried."""
+        return self._loop.time() + self.limits.answer_s
+
+    async def ask(
+        self, where: str | int, read: Read[Result], say: Say, *items: Any, check: Callable[[Connection], None] | None = None
+    ) -> Result:
+        """Retry a request to the SessionActor of a session or partition until `read` accepts the response; return its result.
+
+        `check` is called with the connection before each attempt, and may raise.
+        """
+        deadline = self.deadline()
+
+        async def once() -> Result:
+            partitions = await self.partitions(deadline)
+            link = self.link(where if isinstance(where, int) else partition_of(where, partitions))
+            connection = await link.readable(deadline)
+            if check is not None:
+                check(connection)
+            return await link.ask(connection, read, say, *items)
+
+        try:
+            return await ask_until(deadline, once)
+        except Unavailable as error:
+            what = f"partition {where}" if isinstance(where, int) else f"session {where!r}"
+            raise Unavailable(f"{say.name} of {what} failed: {error}; try again later") from None
+
+    def close(self, error: TrilogueError) -> None:
+        """Close all connections and fail pending requests with `error`. Call this after the tasks have stopped."""
+        self._end = error
+        self._known.set()
+        for link in self._links.values():
+            link.close(error)
+        self.routes.close()
+
+    # ------------------------------------------------------------------ the client's state
+
+    @property
+    def trouble(self) -> str:
+        """A message for users on why messages cannot be sent, or "" if there is no error."""
+        return self._all_trouble(list(self._links.values()))  # Copy the list, since any thread may read this.
+
+    def note(self) -> None:
+        """Update the client's state, ignoring links that are still on their first connection attempt."""
+        links = [link for link in self._links.values() if link.tried]
+        reached = any(link.connection is not None for link in links) or (self.routes.partitions is not None and not links)
+        self._presence.update(self._all_trouble(links), reached)
+
+    def _all_trouble(self, links: Iterable[Link]) -> str:
+        if self.routes.partitions is None:
+            network = [f"the system was not reached yet: {self._trouble}"]
+        else:
+            network = [link.why() for link in links if link.trouble]
+        return "; ".join([self._outbox.trouble, *network] if self._outbox.trouble else network)
+
+    async def _learn(self) -> None:
+        async def once() -> None:
+            try:
+                await self.routes.refresh()
+            except TrilogueError as error:
+                raise Unavailable(str(error)) from None
+
+        await ask_until(math.inf, once, self._not_reached)
+        assert self.routes.partitions is not None
+        self._reached(self.routes.partitions)
+
+    def _not_reached(self, error: Unavailable) -> None:
+        self._trouble = str(error)
+        self.note()
+
+    def _reached(self, partitions: int) -> None:
+        self._outbox.route(partitions)
+        self._known.set()
+        self.note()
+        self.pump()

@@ -1,0 +1,195 @@
+"""Requests to SessionActors for history pages, heads and trims. A session's *head* is its last seq. Rules:
+
+1. A page may be shorter than requested, and the next page continues from its end. A result never has a gap.
+2. If a head is below a seq that this client saw before the request, the response came from a stale SessionActor. The client
+   looks up the partition and retries.
+3. If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. Only a request for
+   the newest messages returns the remaining ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import compress
+from operator import ne
+from typing import Any, TypeVar
+
+from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.messages import Message, Run, messages_in
+from trilogue.client.connection.links import Links, runs_of
+
+LIMIT_MAX = 1_000_000
+SEQ_MAX = 2**62
+
+Item = TypeVar("Item")
+Decode = Callable[[str, Any, int], list[Item] | None]
+"""Decodes (session, raw runs, after) into items, or returns None if they do not follow `after` without a gap."""
+
+
+def check_count(name: str, value: object, low: int, high: int) -> int:
+    """Return `value` if it is an int within the bounds; raise `InvalidRange` otherwise."""
+    if type(value) is not int:
+        raise InvalidRange(f"{name} must be an int, not {type(value).__name__}: pass {name}={low} or more")
+    if not low <= value <= high:
+        raise InvalidRange(f"{name}={value} is out of range: pass {low} to {high}")
+    return value
+
+
+class History:
+    """Reads and trims sessions for one client."""
+
+    def __init__(self, links: Links) -> None:
+        self.links = links
+        self._messages_max = links.limits.history_messages_max
+
+    async def history(self, session: str, after: int, limit: int, last: int | None) -> list[Message]:
+        """Implement `Client.history`."""
+        check_session(session)
+        check_count("after", after, 0, SEQ_MAX)
+        check_count("limit", limit, 1, LIMIT_MAX)
+        if last is None:
+            return await self._pages(session, after, limit)
+        check_count("last", last, 1, LIMIT_MAX)
+        if after:
+            raise InvalidRange("last= counts from the newest message: leave after= out")
+        read = partial(_read_newest, session, self.links.heads.of(session))
+        newest, head = await self.links.ask(session, read, Say.NEWEST, session, min(last, self._messages_max))
+        self.links.heads.note(session, head)
+        after = max(head - last, 0)
+        if len(newest) == head - after and (not newest or newest[-1].seq == head):
+            return newest
+        return await self.left(session, after, head)
+
+    async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
+        """Return one page of runs that follow `after` without a gap, and the head. The page is empty at the session's end.
+
+        Raises `HistoryTrimmed` if the next message was trimmed. SessionActors of wire version 5 accept a `size` in bytes.
+        """
+        return await self._page(_runs_after, session, after, limit, *size)
+
+    async def _page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
+        seen = self.links.heads.of(session)
+
+        def read(answer: Any) -> tuple[list[Item], int]:
+            raw, head = answer
+            check_head(session, head, seen)
+            if type(raw) is int:
+                if raw <= after + 1:
+                    raise Unavailable(f"session {session!r} begins with {raw}, so nothing after {after} was trimmed")
+                raise HistoryTrimmed(session, after + 1, raw)
+            if (items := decode(session, raw, after)) is None:
+                raise Unavailable(f"the history of session {session!r} after {after} has a gap")
+            if not items and head > after:
+                raise Unavailable(f"the history of session {session!r} after {after} is empty, although its head is {head}")
+            return items, head
+
+        items, head = await self.links.ask(session, read, Say.HISTORY, session, after, min(limit, self._messages_max), *size)
+        self.links.heads.note(session, head)
+        return items, head
+
+    async def trim(self, session: str, before: int) -> int:
+        """Implement `Client.trim`."""
+        check_session(session)
+        check_count("before", before, 1, SEQ_MAX)
+
+        def read(answer: Any) -> int:
+            if type(answer) is not int or answer < before:
+                raise Unavailable(f"TRIM of session {session!r} before {before} got the invalid response {str(answer)[:80]}")
+            return answer
+
+        return await self.links.ask(session, read, Say.TRIM, session, before)
+
+    async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
+        """Implement `Client.heads`."""
+        if isinstance(sessions, str):
+            raise UsageError(f"heads takes a list of sessions: write heads([{sessions!r}])")
+        wanted = list(dict.fromkeys(check_session(session) for session in sessions))
+        if not wanted:
+            return {}
+        partitions = await self.links.partitions()
+        groups: dict[int, list[str]] = {}
+        for session in wanted:
+            groups.setdefault(partition_of(session, partitions), []).append(session)
+        found: dict[str, int] = {}
+        for group, heads in zip(groups.values(), await self.heads_by_partition([*groups.values()]), strict=True):
+            found.update(zip(group, heads, strict=True))
+        return {session: found[session] for session in wanted}
+
+    async def heads_by_partition(self, groups: list[list[str]]) -> list[list[int]]:
+        """Return the heads of sessions with validated names. Each group must be within one partition."""
+
+        async def of(group: list[str]) -> list[int]:
+            size, heads = self.links.limits.heads_sessions_max, list[int]()
+            for at in range(0, len(group), size):
+                heads += await self._heads_chunk(group[at : at + size])
+            return heads
+
+        return await asyncio.gather(*map(of, groups))
+
+    async def _heads_chunk(self, sessions: list[str]) -> list[int]:
+        seen = self.links.heads.of_all(sessions)
+
+        def read(answer: Any) -> list[int]:
+            if type(answer) is not list or len(answer) != len(sessions) or {*map(type, answer)} != {int}:
+                raise Unavailable("the response to HEADS is malformed")
+            for session, head, before in compress(zip(sessions, answer, seen, strict=True), map(ne, answer, seen)):
+                check_head(session, head, before)
+                self.links.heads.note(session, head)
+            return answer
+
+        return await self.links.ask(sessions[0], read, Say.HEADS, sessions)
+
+    async def _pages(self, session: str, after: int, limit: int) -> list[Message]:
+        messages: list[Message] = []
+        while len(messages) < limit:
+            page, head = await self._page(_messages_after, session, after + len(messages), limit - len(messages))
+            messages += page
+            if not page or after + len(messages) >= head:
+                break
+        del messages[limit:]
+        return messages
+
+    async def left(self, session: str, after: int, upto: int) -> list[Message]:
+        """Return the untrimmed messages with `after` < seq <= `upto`."""
+        while after < upto:
+            try:
+                return await self._pages(session, after, upto - after)
+            except HistoryTrimmed as trimmed:
+                after = trimmed.first_available - 1
+        return []
+
+
+def check_head(session: str, head: int, seen: int) -> None:
+    """Raise `Unavailable` if `head` is below a seq that this client saw before the request (rule 2)."""
+    if head < seen:
+        raise Unavailable(f"session {session!r} is reported to end at {head}, but this client has seen {seen}")
+
+
+def _read_newest(session: str, seen: int, answer: Any) -> tuple[list[Message], int]:
+    """Parse a NEWEST response into its messages and the head. The list is empty if there is a gap or a trim."""
+    raw, head = answer
+    check_head(session, head, seen)
+    if type(raw) is int:
+        return [], head
+    messages, dense = messages_in(session, raw)
+    return messages if dense else [], head
+
+
+def _messages_after(session: str, raw: Any, after: int) -> list[Message] | None:
+    messages, dense = messages_in(session, raw)
+    return messages if dense and (not messages or messages[0].seq == after + 1) else None
+
+
+def _runs_after(session: str, raw: Any, after: int) -> list[Run] | None:
+    runs = runs_of(session, raw)
+    for run in runs:
+        if type(run.sender_id) is not str or type(run.first_n) is not int:
+            raise ValueError("a run is malformed")
+        if run.first_seq != after + 1:
+            return None
+        after += len(run.bodies)
+    return runs

@@ -1,0 +1,310 @@
+"""Locates the partitions' writers and opens all connections of a client. Rules:
+
+1. All connections of a client share one backoff (``protocol.timing.backoff``), so during an outage a client with many
+   partitions makes no more attempts than a client with one. Each address has one attempt at a time, and concurrent callers
+   share its failure.
+2. Requests to actors and stores use separate connections, one per address, because on a link they would queue behind messages.
+   These connections stay open for a while.
+3. Any actor responds to WHERE. The client remembers a bounded number of reported addresses, so it depends on no single actor.
+4. If responses differ, a partition's writer is the one with the higher epoch. An OPEN from a SessionActor counts as a response.
+5. One look-up runs at a time. It queries a few addresses concurrently, then more, and finishes at the first valid response.
+   Later responses are also applied. The least recently queried address goes first, and each has one query in flight at most.
+6. That order alternates between machines, since all addresses of a machine fail together. An address is *stale* if it has
+   failed and the last response did not list it. A look-up queries one stale address, and the rest only if no other address
+   responds: they accumulate over time and would use up the attempts that rule 1 allows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, NamedTuple
+
+from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Refused, connect
+from trilogue.actors.net.requests import first_answer
+from trilogue.actors.net.tokens import Trust
+from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.ids import PARTITIONS_MAX
+from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
+from trilogue.actors.protocol.timing.backoff import Pace
+from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.client.connection.discovery import Found
+
+
+class Dialer:
+    """Opens all connections of a client, with a shared backoff (rule 1). `attempts` counts the connection attempts."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.attempts = 0
+        self._limits = limits
+        self._pace = Pace()
+        self._turn = asyncio.Lock()  # The lock is FIFO, so attempts begin in arrival order.
+        self._answer = asyncio.Event()  # Set when the next response arrives.
+        self._under_way: dict[str, asyncio.Future[TrilogueError | None]] = {}
+
+    async def connect(self, address: str, trust: Trust | str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
+        """Wait until the backoff allows an attempt, then call `wire.connect`."""
+        while (ahead := self._under_way.get(address)) is not None:
+            if (error := await asyncio.shield(ahead)) is not None:
+                raise type(error)(*error.args)
+        mine = self._under_way[address] = asyncio.get_running_loop().create_future()
+        failure: TrilogueError | None = None
+        try:
+            await self._wait_for_turn()
+            self.attempts += 1
+            return await connect(address, trust, on_message=on_message, on_closed=on_closed, limits=self._limits)
+        except TrilogueError as error:
+            failure = error
+            raise
+        finally:
+            del self._under_way[address]
+            mine.set_result(failure)
+
+    def answered(self) -> None:
+        """Reset the backoff and release waiting attempts, because a response shows that the network works."""
+        self._pace.answered()
+        if self._turn.locked():
+            self._answer.set()
+
+    async def _wait_for_turn(self) -> None:
+        clock = asyncio.get_running_loop().time
+        async with self._turn:
+            while (left_s := self._pace.wait_s(clock())) > 0:
+                self._answer.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(left_s):
+                        await self._answer.wait()
+            self._pace.began(clock(), random.random())
+
+
+class Route(NamedTuple):
+    """The epoch and address of a partition's writer."""
+
+    epoch: int
+    address: str
+
+
+class Routes:
+    """The client's routing table. It calls `find` for new addresses when none of the known addresses responds."""
+
+    def __init__(self, found: Found, find: Callable[[], Coroutine[Any, Any, Found]], limits: Limits, tasks: Tasks) -> None:
+        self.trust = found.trust
+        self.source = found.source
+        self.addresses: dict[str, None] = dict.fromkeys(found.addresses)  # In query order.
+        self.cluster: str | None = None
+        self.partitions: int | None = None
+        self.writers: dict[int, Route] = {}
+        self.dialer = Dialer(limits)
+        self._find, self._limits, self._tasks = find, limits, tasks
+        self._loop = asyncio.get_running_loop()
+        self._look_up_at = 0.0
+        self._asked: set[str] = set()  # Addresses with a WHERE request in flight, from this or an earlier look-up.
+        self._failed: set[str] = set()  # Addresses whose last request failed.
+        self._named: set[str] = set()  # Addresses that the last response listed.
+        self._news = asyncio.Event()  # set by the next change of `writers`
+        self._kept: dict[str, Connection] = {}  # Connections for requests, by address.
+        self._questions = 0  # Number of requests in flight.
+        self._idle = Timer(self._hang_up)
+
+    # ------------------------------------------------------------------ the routing table
+
+    def note(self, partition: int, route: Route) -> None:
+        """Record the partition's writer, unless a writer with a higher epoch is known."""
+        known = self.writers.get(partition)
+        if known is None or (route.epoch >= known.epoch and route != known):
+            self.writers[partition] = route
+            self._news.set()
+            self._news = asyncio.Event()
+
+    async def other(self, partition: int, than: Route | None, within_s: float) -> bool:
+        """Wait up to `within_s` for a writer other than `than`, without sending requests. Return whether one is known."""
+        try:
+            async with asyncio.timeout(within_s):
+                while self.writers.get(partition) in (None, than):
+                    await self._news.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    async def elsewhere(self, partition: int, than: Route, first_s: float) -> None:
+        """Wait until a writer other than `than` is known. Start polling for it after `first_s`."""
+        wait_s = first_s
+        while not await self.other(partition, than, wait_s):
+            wait_s = self._limits.look_ms / 1000
+            with contextlib.suppress(TrilogueError):
+                await self.refresh()
+
+    async def refresh(self) -> None:
+        """Look up the writers. Raises `NotAuthorized`, or `Unavailable` if no actor responds; `writers` is then unchanged."""
+        await self._tasks.share("the look-up", self._look_up)
+
+    # ------------------------------------------------------------------ one look-up
+
+    async def _look_up(self) -> None:
+        await asyncio.sleep(max(self._look_up_at - self._loop.time(), 0.0))
+        self._look_up_at = self._loop.time() + self._limits.where_gap_ms / 1000
+        try:
+            await self._ask_around()
+        except (Unavailable, NotAuthorized, ProtocolError) as error:
+            try:
+                found = await self._find()  # The system may have moved to other addresses.
+            except TrilogueError:
+                raise error from None
+            if found.trust == self.trust and set(found.addresses) <= set(self.addresses):
+                raise
+            if found.trust != self.trust:
+                self.close()
+            self.trust = found.trust
+            self._named.update(found.addresses)
+            self.addresses = dict.fromkeys([*found.addresses, *self.addresses])
+            await self._ask_around()
+
+    async def _ask_around(self) -> None:
+        """Query known and newly learned addresses until a response is valid. If none is, raise the most severe error."""
+        problems: list[TrilogueError] = []
+
+        async def ask(address: str) -> None:
+            try:
+                await self._tasks.share(f"WHERE of {address}", partial(self._ask_where, address))
+            except TrilogueError as error:
+                problems.append(error)
+                raise Unavailable(str(error)) from None
+
+        asked = set[str]()
+        while addresses := self._next_to_ask(asked):
+            asked.update(addresses)
+            asks = [partial(ask, address) for address in sorted(addresses, key=self._asked.__contains__)]
+            with contextlib.suppress(Unavailable):
+                await first_answer(asks, self._limits.where_next_ms / 1000, at_once=WHERE_AT_ONCE)
+                return
+        if not problems:
+            raise Unavailable('no address is known: pass address="HOST:PORT"')
+        raise max(problems, key=_weight)
+
+    def _next_to_ask(self, asked: set[str]) -> list[str]:
+        """Return the addresses that this look-up has not queried yet, in the order of rule 6."""
+        turns, stale, places = dict[str, int](), list[str](), Counter[str]()
+        for address in self.addresses:
+            if address in asked:
+                continue
+            if address in self._failed and address not in self._named:
+                stale.append(address)
+            else:
+                places[machine := address.rpartition(":")[0]] += 1
+                turns[address] = places[machine]
+        likely = sorted(turns, key=turns.__getitem__)
+        return [*likely[: WHERE_AT_ONCE - 1], *stale[:1], *likely[WHERE_AT_ONCE - 1 :]] if likely else stale
+
+    async def _ask_where(self, address: str) -> None:
+        self.addresses.pop(address, None)
+        self.addresses[address] = None  # Move the address to the end of the query order.
+        self._asked.add(address)
+        try:
+            self._learn(address, await self.ask(address, Say.WHERE, timeout_ms=self._limits.where_timeout_ms))
+        except Refused as refused:
+            raise Unavailable(f"{address} cannot report where the sessions are: {refused.text}") from None
+        except Unavailable:
+            self._failed.add(address)
+            raise
+        finally:
+            self._asked.discard(address)
+
+    def _learn(self, address: str, answer: Any) -> None:
+        match answer:
+            case {"cluster": str(cluster), "partitions": int(partitions)} if isinstance(answer.get("writers", {}), dict):
+                pass
+            case _:
+                raise ProtocolError(f"{address} sent a WHERE response that this version cannot parse: upgrade the older side")
+        if not 0 < partitions <= PARTITIONS_MAX:
+            raise ProtocolError(f"{address} reports {partitions} partitions: the maximum is {PARTITIONS_MAX}")
+        if self.cluster not in (None, cluster) or self.partitions not in (None, partitions):
+            raise ProtocolError(f"{address} belongs to another system than this client's: open a new Client for it")
+        self.cluster, self.partitions = cluster, partitions
+        others = [a for a in answer.get("addresses") or () if isinstance(a, str)]
+        for partition, writer in answer.get("writers", {}).items():
+            match writer:
+                case [int(epoch), str(where)]:
+                    others.append(where)
+                    self.note(partition, Route(epoch, where))
+        new = [where for where in others if where not in self.addresses]
+        self.addresses = dict.fromkeys([*new, *self.addresses][:ADDRESSES_MAX])
+        self._named, self._failed = {*others}, (self._failed & self.addresses.keys()) - {address}
+        if "writers" not in answer:
+            raise Unavailable(f"{address} does not currently know the partitions' writers")
+
+    # ------------------------------------------------------------------ requests
+
+    async def ask(self, address: str, say: Say, *items: Any, timeout_ms: int | None = None) -> Any:
+        """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`."""
+        self._questions += 1
+        try:
+            connection = self._kept.get(address)
+            if connection is None:
+                connection = await self._tasks.share(f"a connection to {address}", partial(self._connect, address))
+            heard = connection.heard
+            try:
+                answer = await connection.request(say, *items, timeout_ms=timeout_ms)
+            except Unavailable:
+                if connection.heard == heard:
+                    connection.close()  # Nothing arrived during the whole request, so the peer is unresponsive.
+                raise
+            self.dialer.answered()
+            return answer
+        finally:
+            self._questions -= 1
+            self._idle.stop()
+            self._idle.after(self._limits.questions_kept_ms / 1000)
+
+    def heard(self, address: str) -> int:
+        """Return the receive counter of the request connection to `address`. It grows while a response is arriving."""
+        connection = self._kept.get(address)
+        return connection.heard if connection is not None else 0
+
+    async def connect(self, address: str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
+        """Connect through the `Dialer`. If the token is refused, reload it from its source and retry if it has changed."""
+        trust = self.trust
+        try:
+            return await self.dialer.connect(address, trust, on_message=on_message, on_closed=on_closed)
+        except NotAuthorized:
+            with contextlib.suppress(TrilogueError):
+                self.trust = (await self._tasks.share("the token", self._find)).trust
+            if self.trust == trust:
+                raise
+        return await self.dialer.connect(address, self.trust, on_message=on_message, on_closed=on_closed)
+
+    async def _connect(self, address: str) -> Connection:
+        connection = await self.connect(
+            address, on_message=self._on_message, on_closed=lambda *_: self._forget(address, connection)
+        )
+        self._kept[address] = connection
+        return connection
+
+    def _forget(self, address: str, connection: Connection) -> None:
+        if self._kept.get(address) is connection:
+            del self._kept[address]
+
+    def _on_message(self, connection: Connection, message: list[Any]) -> None:
+        """Record the route from an OPEN message. A spare SessionActor broadcasts one when it takes over a partition."""
+        match message:
+            case [Say.OPEN, int(partition), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
+                self.note(partition, Route(epoch, connection.peer))
+
+    def _hang_up(self) -> None:
+        if not self._questions:
+            self.close()
+
+    def close(self) -> None:
+        """Close the request connections. The next request opens a new one."""
+        self._idle.stop()
+        for connection in list(self._kept.values()):
+            connection.close("the client closes")
+
+
+def _weight(error: TrilogueError) -> int:
+    """Rank errors for reporting: permanent errors outrank transient ones."""
+    return 2 if isinstance(error, NotAuthorized) else 1 if isinstance(error, ProtocolError) else 0

@@ -1,0 +1,1 @@
+"""Writes that bypass the outbox: conditional writes, mutations and read positions."""

@@ -1,0 +1,132 @@
+"""Read positions and unread counts. Seqs have no gaps, so the unread count is the head minus the position. Rules:
+
+1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. The
+   higher seq wins, and null removes the session from the member's list. Any other content is ignored.
+2. Counts are never stored. Each call reads the new positions first and the heads second, so a count is never too low.
+3. When the session gets long, a writer appends a contiguous snapshot of all positions and trims the older messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+from trilogue.actors.net.requests import ask_until
+from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed, Unavailable
+from trilogue.actors.protocol.ids import POSITIONS, check_sender, check_session, partition_of
+from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Outcome, Relay
+from trilogue.client.connection.queries import SEQ_MAX, History, check_count
+from trilogue.client.direct.mutation_requests import Relays
+
+
+@dataclass(slots=True)
+class Folded:
+    """One member's read positions by partition, accumulated from the messages `first` to `upto`. Pure."""
+
+    partitions: int
+    first: int = 1
+    upto: int = 0
+    positions: dict[int, dict[str, int]] = field(default_factory=dict)
+    count: int = 0
+
+    def take(self, body: bytes, sessions_max: int) -> None:
+        """Apply the next message of the positions session."""
+        self.upto += 1
+        try:
+            said = json.loads(body)
+        except (ValueError, RecursionError):
+            return
+        for session, seq in said.items() if isinstance(said, dict) else ():
+            with contextlib.suppress(InvalidSession):
+                some = self.positions.setdefault(partition_of(check_session(session), self.partitions), {})
+                before = len(some)
+                if seq is None:
+                    some.pop(session, None)
+                elif type(seq) is int and seq <= SEQ_MAX and (session in some or self.count < sessions_max):
+                    some[session] = max(seq, some.get(session, 0))
+                self.count += len(some) - before
+
+    def has(self, session: str) -> bool:
+        """Return whether the member has a position in this session."""
+        return session in self.positions.get(partition_of(session, self.partitions), ())
+
+
+class Positions:
+    """Reads and writes members' read positions for one client."""
+
+    def __init__(self, history: History, relays: Relays) -> None:
+        self._history, self._relays, self._limits = history, relays, history.links.limits
+        self._kept: OrderedDict[str, tuple[Folded, int]] = OrderedDict()  # An LRU cache of (positions, weight) by member.
+        self._weight = 0
+
+    async def unread(self, member: str, may_read: Callable[[str], object] | None) -> dict[str, int]:
+        """Implement `Client.unread`, restricted to the sessions that `may_read` accepts."""
+        folded = await self._folded(member)
+        positions = [some.copy() for some in folded.positions.values()]
+        sessions = [[*filter(may_read, some)] for some in positions]
+        heads = await self._history.heads_by_partition(sessions)
+        return {
+            session: count if (count := head - some[session]) > 0 else 0
+            for some, names, found in zip(positions, sessions, heads, strict=True)
+            for session, head in zip(names, found, strict=True)
+        }
+
+    async def read(self, member: str, positions: Mapping[str, int | None]) -> None:
+        """Implement `Client.read` for several sessions."""
+        for session, seq in positions.items():
+            check_session(session)
+            check_count("seq", 0 if seq is None else seq, 0, SEQ_MAX)
+        for session, head in (await self._history.heads(name for name, seq in positions.items() if seq)).items():
+            if (positions[session] or 0) > head:
+                raise InvalidRange(f"session {session!r} ends at {head}: nobody can have read up to {positions[session]}")
+        folded, limits = await self._folded(member), self._limits
+        new = sum(seq is not None and not folded.has(session) for session, seq in positions.items())
+        if folded.count + new > limits.positions_sessions_max:
+            raise InvalidRange(f"{member} may have at most {limits.positions_sessions_max} sessions: remove some first")
+        if folded.upto - folded.first >= limits.positions_messages_max:
+            await ask_until(self._history.links.deadline(), partial(self._shorten, member))
+        await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or folded.has(name)}, ANY)
+
+    async def _shorten(self, member: str) -> None:
+        folded = await self._folded(member)
+        if (upto := folded.upto) - folded.first >= self._limits.positions_messages_max:
+            await self._append(member, {name: seq for some in folded.positions.values() for name, seq in some.items()}, upto)
+            folded.first = await self._history.trim(POSITIONS + member, upto + 1)
+
+    async def _append(self, member: str, positions: Mapping[str, int | None], if_head: int) -> None:
+        items, size = [*positions.items()], self._limits.positions_message_sessions_max
+        for at in range(0, len(items), size):
+            body = json.dumps(dict(items[at : at + size]), separators=(",", ":")).encode()
+            answer = await self._relays.once(Relay(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
+            if answer.outcome == Outcome.OVERTAKEN:
+                raise Unavailable(f"other writers keep changing the positions of {member}: try again")
+            if answer.outcome != Outcome.DONE:
+                raise SessionClosed(f"session {POSITIONS + member!r} is closed: use another name")
+            if_head = ANY if if_head == ANY else answer.seq
+
+    async def _folded(self, member: str) -> Folded:
+        session, partitions = check_session(POSITIONS + check_sender(member)), await self._history.links.partitions()
+        folded, limits = self._kept[member][0] if member in self._kept else Folded(partitions), self._limits
+        while True:
+            try:
+                runs, head = await self._history.page(session, folded.upto, limits.history_messages_max)
+            except HistoryTrimmed as trimmed:
+                folded = Folded(partitions, trimmed.first_available, trimmed.first_available - 1)
+                continue
+            for run in runs:
+                for body in run.bodies[folded.upto + 1 - run.first_seq :]:  # A concurrent call may have applied some already.
+                    folded.take(body, limits.positions_sessions_max)
+            if folded.upto >= head:
+                self._keep(member, folded)
+                return folded
+
+    def _keep(self, member: str, folded: Folded) -> None:
+        weight = folded.count + 2 * len(folded.positions) + 4  # Measured in positions; a dict takes the memory of two.
+        self._weight += weight - self._kept.pop(member, (folded, 0))[1]
+        self._kept[member] = folded, weight
+        while self._weight > self._limits.positions_kept_max:
+            self._weight -= self._kept.popitem(last=False)[1][1]

@@ -1,0 +1,137 @@
+"""Conditional writes: messages whose number the caller chooses (``protocol.sequencing.conditional_writes``). They bypass the
+outbox. Rules:
+
+1. Runs that are posted for a partition in one event loop iteration are sent in order, in one WRITE as far as they fit.
+2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
+3. If the original message was trimmed, the system reports a duplicate for any body. So `write` verifies the stored body.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable
+from functools import partial
+from time import time_ns
+from typing import Any
+
+from trilogue.actors.protocol.errors import (
+    ClientClosed,
+    ConflictingRetry,
+    Forbidden,
+    HistoryTrimmed,
+    NumberTooHigh,
+    TrilogueError,
+    Unavailable,
+)
+from trilogue.actors.protocol.format.wire_messages import Code, Say, error_of, is_final
+from trilogue.actors.protocol.ids import partition_of, sender_id_of
+from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
+from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.connection.queries import History
+from trilogue.client.ownership import CLOSED
+
+UNKNOWN = "may be stored (repeat the call to find out)"
+Then = Callable[[Written | TrilogueError], object]
+"""A callback that receives a run's outcome, or the error that left the outcome unknown."""
+
+
+class Writes:
+    """The conditional writes of one client."""
+
+    def __init__(self, history: History, tasks: Tasks) -> None:
+        self._history, self._links, self._limits, self._tasks = history, history.links, history.links.limits, tasks
+        self._waiting: defaultdict[int, deque[tuple[list[Any], Then]]] = defaultdict(deque)  # by partition
+        self._under_way: Counter[int] = Counter()
+        self._starting: set[int] = set()  # Partitions with a WRITE task that has not collected its runs yet.
+        self._stored_on = 0, 0, 0  # The epoch, copies and machines of the response that is being dispatched.
+        self._callers: set[asyncio.Future[Any]] = set()
+
+    async def write(self, session: str, sender: str, n: int, body: bytes, outbox_id: str = SHARED_ID) -> Ack:
+        """Implement `Client.write`. The caller has validated the arguments."""
+        partition, sender_id = partition_of(session, await self._links.partitions()), sender_id_of(sender, outbox_id)
+        done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self._callers.add(done)
+        done.add_done_callback(self._callers.discard)
+        self.post(partition, session, sender_id, n, [body], partial(self._tell, done))
+        written, (epoch, copies, machines) = await done
+        what = f"number {n} of {sender!r} in session {session!r}"
+        if isinstance(written, Forbidden):
+            raise written
+        if isinstance(written, TrilogueError):
+            raise type(written)(f"{what} {UNKNOWN}: {written}")
+        if written.code == Code.OUT_OF_ORDER:
+            raise NumberTooHigh(f"{what} would leave a gap: nothing was stored, and {written.number} is next", written.number)
+        if written.code not in (Code.OK, Code.CONFLICTING_RETRY):
+            raise error_of(written.code, f"{what} was refused: {Code(written.code).name}")
+        if written.code or (written.duplicate and not await self._is_stored(session, written.number, body, what)):
+            raise ConflictingRetry(f"{what} is taken: read what is new in the session, and write the number after that")
+        self._links.heads.note(session, written.number)
+        return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)
+
+    def post(self, partition: int, session: str, sender_id: str, first_n: int, bodies: list[bytes], then: Then) -> None:
+        """Enqueue a run of at most `body_bytes_max` for a session of this partition."""
+        self._waiting[partition].append(([session, sender_id, first_n, [time_ns() // 1000] * len(bodies), bodies], then))
+        if partition not in self._starting:
+            self._start(partition)
+
+    def close(self) -> None:
+        """Fail all pending calls. Call this after the tasks have stopped."""
+        for done in self._callers:
+            self._tell(done, ClientClosed(CLOSED))
+
+    def _tell(self, done: asyncio.Future[Any], outcome: Written | TrilogueError) -> None:
+        if not done.done():
+            done.set_result((outcome, self._stored_on))
+
+    async def _is_stored(self, session: str, seq: int, body: bytes, what: str) -> bool:
+        self._links.heads.note(session, seq)
+        try:
+            return [one.body for one in await self._history.history(session, seq - 1, 1, None)] == [body]
+        except HistoryTrimmed:
+            return False
+        except (Unavailable, Forbidden) as error:
+            raise Unavailable(f"{what} {UNKNOWN}: {error}") from None
+
+    def _start(self, partition: int) -> None:
+        has_room = self._under_way[partition] < self._limits.writes_at_once_max
+        if has_room and self._waiting[partition] and partition not in self._starting:
+            self._starting.add(partition)
+            self._under_way[partition] += 1
+            self._tasks.spawn(self._ask(partition), "trilogue-write")
+
+    async def _ask(self, partition: int) -> None:
+        self._starting.remove(partition)
+        runs, thens = self._take(self._waiting[partition])
+        self._start(partition)
+        outcomes: list[Written | TrilogueError]
+        try:
+            self._stored_on, outcomes = await self._links.ask(partition, _read, Say.WRITE, runs)
+        except TrilogueError as error:
+            outcomes = [error] * len(runs)
+        self._under_way[partition] -= 1
+        for then, outcome in zip(thens, outcomes, strict=True):
+            then(outcome)
+        self._start(partition)
+
+    def _take(self, waiting: deque[tuple[list[Any], Then]]) -> tuple[list[list[Any]], list[Then]]:
+        """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""
+        runs: dict[tuple[str, str], list[Any]] = {}
+        thens: list[Then] = []
+        room = self._limits.submit_bytes_max
+        while waiting and room > 0 and (lane := (waiting[0][0][0], waiting[0][0][1])) not in runs:
+            run, then = waiting.popleft()
+            runs[lane] = run
+            thens.append(then)
+            room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(run[4]) + sum(map(len, run[4]))
+        return [*runs.values()], thens
+
+
+def _read(answer: Any) -> tuple[tuple[int, int, int], list[Written | TrilogueError]]:
+    epoch, copies, machines, items = answer
+    for code, _, _ in items:
+        if code and code != Code.OUT_OF_ORDER and not is_final(code):
+            raise Unavailable(f"a write was temporarily refused: {Code(code).name}")
+    return (epoch, copies, machines), [*map(Written._make, items)]

@@ -1,0 +1,1 @@
+"""A handler's steps: side effects whose results are recorded."""

@@ -1,0 +1,272 @@
+"""The steps of one attempt at one event: which of them run, and what is recorded about them. Rules:
+
+1. A result is committed before the handler sees it, and the step never runs again. If the result cannot be stored, that fact is
+   committed instead, and every attempt fails.
+2. A name that has a result, or whose step is running, may be used again only for the same function with equal arguments.
+3. A failure is committed when a different step is requested after it, and before that step runs. Later attempts get a name's
+   committed failures in order, and then its result. A cancellation, as by a time-out, counts as a failure.
+4. Beyond its committed failures, a step without a result runs whenever it is requested.
+
+The records map each name to its result. The empty name holds the *notes*: ``[{name: mark}, {name: [[count, failure] …]}]``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+import msgpack
+
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.client.handlers.commits import pack, unpack
+from trilogue.client.handlers.steps.inputs import Input, Inputs, are_same
+from trilogue.client.handlers.values.value_format import SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
+
+if TYPE_CHECKING:
+    from trilogue.client.handlers.values.codec import ValueCodec
+
+in_step = ContextVar("in_step", default=False)
+_NOTES: Final = ""
+_UNSTORABLE: Final = SEALED + SEALED
+"""The prefix of the record for a result that could not be stored. The reason follows it."""
+_REASON_CHARS_MAX: Final = 400
+_CANCELLATION_MARGIN_S: Final = 5
+
+
+class StepHost(Protocol):
+    """The call's interface to its steps. `event` identifies the event that a step belongs to."""
+
+    async def check_newest(self, event: Any) -> None:
+        """Raise `Superseded` if another worker has continued the session."""
+
+    async def work(self, function: Callable[[], Any]) -> Any:
+        """Call a step's function without blocking other sessions."""
+
+    def check_current(self, event: Any) -> None:
+        """Raise `Superseded` if the call has ended, or has moved on to another event."""
+
+    def record_steps(self, records: Mapping[str, bytes]) -> None:
+        """Put these records into the call's next commit. Raises `MessageTooLarge`, and changes nothing, if they do not fit."""
+
+    async def keep(self, event: Any) -> None:
+        """Commit the records. Raises `Superseded` if the commit fails."""
+
+
+@dataclass
+class _Use:
+    """The state of one step name within an attempt."""
+
+    inputs: list[Input]
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    running: int = 0
+    has_returned: bool = False
+    failures_seen: int = 0
+
+
+@dataclass(eq=False)
+class _Failure:
+    """A failure that is not recorded yet. `record` is the description of an exception, or the seconds until a cancellation."""
+
+    name: str
+    inputs: list[Input]
+    record: Any
+    task: asyncio.Task[Any] | None
+
+    def was_seen(self) -> bool:
+        """Return False while the failure is in a task that was not awaited. Asyncio has no public API for this."""
+        return self.task is None or not (self.task.done() and getattr(self.task, "_log_traceback", False))
+
+
+class StepLog:
+    """The steps of one attempt. `stored` has the records of earlier attempts at the same event."""
+
+    def __init__(self, host: StepHost, event: object, stored: Mapping[str, bytes]) -> None:
+        self._host, self._event = host, event
+        self._records = self._committed = stored
+        self._uses: dict[str, _Use] = {}
+        self._unrecorded: list[_Failure] = []
+        self._inputs, self._memory = Inputs(), Memory()
+        self._mistake: UsageError | None = None
+
+    def run(
+        self, name: str, function: Callable[..., Any], arguments: tuple[Any, ...], options: Mapping[str, Any]
+    ) -> Awaitable[Any]:
+        """Implement `Context.once`."""
+        work = partial(function, *arguments, **options)
+        inputs = self._inputs.observe(work)
+        seen = [one for one in self._unrecorded if one.was_seen()]
+        is_repeat = all(one.name == name and are_same(one.inputs, inputs) for one in seen)
+        return self._run(name, work, inputs, [] if is_repeat else seen)
+
+    def finish(self) -> None:
+        """Raise the `UsageError` of a misused step again, because the handler may have caught it."""
+        if self._mistake is not None:
+            raise self._mistake
+
+    async def _run(self, name: str, work: Callable[[], Any], inputs: list[Input], caught: list[_Failure]) -> Any:
+        self.finish()
+        use = self._uses.setdefault(name, _Use(inputs))
+        if not (use.running or use.has_returned):
+            use.inputs = inputs
+        elif not are_same(use.inputs, inputs):
+            text = "was already used for another function or other arguments: give each step of an event its own name"
+            raise self._fail(f"the step name {name!r} {text}")
+        use.running += 1
+        try:
+            self._record_failures(caught)
+            async with use.lock:
+                await self._replay_failure(name, use)
+                await self._complete(name, use, work)
+                result = self._result(name)
+                use.has_returned = True
+                self._unrecorded = [one for one in self._unrecorded if one.name != name]
+                return result
+        finally:
+            use.running -= 1
+
+    async def _complete(self, name: str, use: _Use, work: Callable[[], Any]) -> None:
+        """Run the step unless it has a result, and commit the records."""
+        task = _current_task()
+        began_s = task.get_loop().time() if task else 0
+        try:
+            if name not in self._records:
+                await self._host.check_newest(self._event)
+                self.finish()
+                self._record_result(name, await self._work(name, use, work))
+            if name not in self._committed:  # Also true if an earlier wait for the commit was cancelled.
+                await self._commit()
+        except asyncio.CancelledError:
+            if task is not None and task.cancelling():
+                self._unrecorded.append(_Failure(name, use.inputs, task.get_loop().time() - began_s, None))
+            raise
+
+    async def _work(self, name: str, use: _Use, work: Callable[[], Any]) -> Any:
+        outside = in_step.set(True)
+        try:
+            return await self._host.work(work)
+        except Exception as error:
+            from trilogue.client.handlers.steps.failures import describe
+
+            self._unrecorded.append(_Failure(name, use.inputs, describe(error), _current_task()))
+            raise
+        finally:
+            with contextlib.suppress(ValueError):  # A dropped call is garbage-collected in another context.
+                in_step.reset(outside)
+            self._inputs.accept_changes(use.inputs)
+
+    def _record_result(self, name: str, result: Any) -> None:
+        self._host.check_current(self._event)
+        try:
+            packed = _results().dump(result, self._memory)
+            _results().load(packed, self._memory)
+            records = {**self._records, name: packed}
+            data, mark = split(packed)
+            if mark is not None and _is_msgpack(result):  # Older workers without type marks can still read the data.
+                marks, failures = self._notes()
+                records |= {name: join(data, None), _NOTES: pack([{**marks, name: pack_mark(mark)}, failures])}
+            self._record(records)
+        except (BadValue, MessageTooLarge) as error:
+            try:
+                self._record({**self._records, name: _UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace")})
+            except MessageTooLarge:
+                self._record({**self._records, name: _UNSTORABLE})
+
+    def _result(self, name: str) -> Any:
+        packed = self._records[name]
+        if packed.startswith(_UNSTORABLE):
+            reason = packed[len(_UNSTORABLE) :].decode(errors="replace") or "the commit is full"
+            raise self._fail(f"step {name!r} succeeded and will not run again, but its result cannot be stored: {reason}")
+        try:
+            mark = unpack_mark(self._notes()[0].get(name))
+            return (
+                _results().load(packed, self._memory) if mark is None else _results().decode(unpack(packed), mark, self._memory)
+            )
+        except BadValue as error:
+            raise self._fail(f"the stored result of step {name!r} cannot be loaded: {error}") from None
+
+    def _record_failures(self, caught: list[_Failure]) -> None:
+        """Record these failures, so that every later attempt takes the branch that this one is about to take."""
+        if not caught:
+            return
+        self._host.check_current(self._event)
+        marks, failures = self._notes()
+        new = [one for one in caught if one in self._unrecorded]
+        for one in new:
+            runs = failures.setdefault(one.name, [])
+            if runs and runs[-1][1] == one.record:
+                runs[-1][0] += 1
+            else:
+                runs.append([1, one.record])
+        if new:
+            try:
+                self._record({**self._records, _NOTES: pack([marks, failures])})
+            except MessageTooLarge as error:
+                raise self._fail(f"the failure of step {new[0].name!r} cannot be recorded: {error}") from None
+        for name, count in Counter(one.name for one in new).items():
+            self._uses[name].failures_seen += count
+        self._unrecorded = [one for one in self._unrecorded if one not in new]
+
+    async def _replay_failure(self, name: str, use: _Use) -> None:
+        """Raise the next committed failure of this name, if there is one. First commit any that are only recorded."""
+        if self._records.get(_NOTES) != self._committed.get(_NOTES):
+            await self._commit()
+        position = 0
+        for count, record in () if use.has_returned else self._notes()[1].get(name, ()):
+            position += count
+            if use.failures_seen < position:
+                use.failures_seen += 1
+                if isinstance(record, list):
+                    from trilogue.client.handlers.steps.failures import restore
+
+                    error = restore(record)
+                else:  # The step was cancelled, so wait for the same cancellation to recur.
+                    await asyncio.sleep(2 * record + _CANCELLATION_MARGIN_S)
+                    error = TimeoutError(f"step {name!r} was cancelled")
+                error.add_note(f"Step {name!r} failed in an earlier attempt, which then continued with another step.")
+                raise error
+
+    def _notes(self) -> tuple[dict[str, Any], dict[str, list[Any]]]:
+        marks, failures = unpack(self._records[_NOTES])[:2] if _NOTES in self._records else ({}, {})
+        return marks, failures
+
+    def _record(self, records: Mapping[str, bytes]) -> None:
+        self._host.record_steps(records)
+        self._records = records
+
+    async def _commit(self) -> None:
+        records = self._records
+        await self._host.keep(self._event)
+        self._committed = {**self._committed, **records}
+
+    def _fail(self, text: str) -> UsageError:
+        self._mistake = UsageError(text)
+        return self._mistake
+
+
+@cache
+def _results() -> ValueCodec:
+    """The codec is imported on first use because it needs pydantic, which would slow down the command line."""
+    from trilogue.client.handlers.values.codec import ValueCodec
+
+    return ValueCodec(Any, "result", msgpack_compatible=True)
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # a host may drive the call without an event loop
+        return None
+
+
+def _is_msgpack(value: Any) -> bool:
+    try:
+        unpack(msgpack.packb(value))
+    except (TypeError, ValueError, OverflowError):
+        return False
+    return True

@@ -1,0 +1,1 @@
+"""Keeps each message until it is acked, in memory or in an SQLite file."""

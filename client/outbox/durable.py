@@ -1,0 +1,559 @@
+"""The durable outbox: decides which messages go into which commit, and when they can be deleted from the file. Pure.
+
+The shell executes each commit that is passed to `start`, and then calls `committed`. Messages that are committed together form
+a *batch*. A `Lane` is the queue of one sender in one session. Rules:
+
+1. A message is submitted only after its commit has returned, so a number is never reused for another body after a crash (G5).
+2. One commit is in flight at a time. Messages that are enqueued meanwhile go into the next commit. There is no timer.
+3. A batch is deleted once all its messages are settled, in or after the transaction that records the numbers of its queues.
+   Deletes join the next commit. If there is nothing to save, they get their own commit after a short delay.
+4. A number that was given up is recorded in or after the commit of its message, and before its waiter gets the error.
+5. When a queue is renumbered, a single commit has all its messages and the end of the old numbering.
+6. A commit that finds the disk full is retried until there is space, and its messages wait. From the fourth failure on, all
+   messages that are not in the file are refused: no copy of them is stored, and their numbers can be reused (G8).
+7. A reader's cursor never moves backwards: the higher of two confirmations is written.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.errors import ClientClosed, OutboxDiskFull, OutboxUnusable, TrilogueError, counted
+from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TRIES, Limits
+from trilogue.client.outbox.outbox import GIVEN_UP_BEFORE, Lane, OnDurable, Outbox, logger
+
+RIDING_LANES_MAX = 64
+
+LaneRow = tuple[str, str, str, int, int]  # session, sender, outbox_id, next_n, retired
+NumberRow = tuple[str, str, str, int]  # session, sender, outbox_id, n
+CursorRow = tuple[str, str, int]  # name, session, the last confirmed seq
+StoredRun = list[Any]
+"""[session, sender, outbox_id, first_n, [sent_at_us …], [body …]], followed by [key or None …] if any message has a key."""
+
+
+class Commit(NamedTuple):
+    """One transaction on the outbox file."""
+
+    batch_id: int  # The id under which `runs` is stored, or 0 if there are no runs.
+    runs: list[StoredRun]
+    lanes: list[LaneRow]
+    delete: list[int]
+    outbox_id: str | None  # The outbox id for new sender queues, or None to keep the current id.
+    forget_retired: bool  # Delete the rows of retired sender queues, because no batch refers to them any more.
+    cursors: tuple[CursorRow, ...] = ()
+    given_up: tuple[NumberRow, ...] = ()
+    settled: tuple[NumberRow, ...] = ()  # Rows of `given_up` below these numbers can be deleted.
+
+
+class Stored(NamedTuple):
+    """The contents of an outbox file at the time it was opened."""
+
+    outbox_id: str
+    lanes: list[LaneRow]
+    batches: list[tuple[int, list[StoredRun]]]  # In commit order.
+    given_up: tuple[NumberRow, ...] = ()
+    log_is_lost: bool = False  # True if the WAL file was lost, so the last commits may be missing.
+
+
+class FileBatch:
+    """A batch in the file. `unsettled` counts the sender queues that still have a pending message in it."""
+
+    __slots__ = ("bytes", "id", "lanes", "messages", "unsettled")
+
+    def __init__(self, number: int) -> None:
+        self.id = number
+        self.unsettled = 0
+        self.lanes: list[Lane] = []
+        self.messages = self.bytes = 0
+
+    def add(self, lane: Lane, last_n: int, messages: int, size: int) -> None:
+        """Record that the batch holds `messages` messages of this sender queue, up to number `last_n`."""
+        self.unsettled += 1
+        self.lanes.append(lane)
+        self.messages += messages
+        self.bytes += size
+        if lane.batches is None:
+            lane.batches = deque()
+        lane.batches.append((last_n, self))
+
+
+class Saving(NamedTuple):
+    """The messages of one sender queue in the commit that is in flight."""
+
+    lane: Lane
+    outbox_id: str
+    messages: int
+    size_bytes: int
+
+
+class GivenUpNumbers:
+    """Tracks which given-up message numbers must be written to the file, and which can be deleted from it."""
+
+    def __init__(self) -> None:
+        self._waiting: list[tuple[Lane, int, OnDurable]] = []  # Holds `n + lane.shift`, which survives renumbering.
+        self._under_way: list[tuple[Lane, int, OnDurable]] = []
+        self._in_file: dict[tuple[str, str, str], int] = {}  # The highest given-up number of each sender queue.
+
+    @property
+    def due(self) -> bool:
+        """Whether any number is waiting to be written."""
+        return bool(self._waiting)
+
+    def add(self, lane: Lane, n: int, tell: OnDurable) -> None:
+        """Schedule this number for a later commit, and call `tell` when it is durable."""
+        self._waiting.append((lane, n + lane.shift, tell))
+
+    def found(self, rows: Iterable[NumberRow]) -> None:
+        """Record that these numbers are in the file."""
+        for session, sender, outbox_id, n in rows:
+            key = (session, sender, outbox_id)
+            self._in_file[key] = max(n, self._in_file.get(key, 0))
+
+    def take(self, saving: Mapping[Lane, int]) -> tuple[NumberRow, ...]:
+        """Return the rows for the next commit. `saving` maps each sender queue to its number of messages in that commit."""
+        rows: list[NumberRow] = []
+        waiting, self._waiting = self._waiting, []
+        for lane, place, tell in waiting:
+            n = place - lane.shift
+            if n < lane.first_n:
+                continue  # The message is already settled.
+            if n < lane.first_n + lane.saved + saving.get(lane, 0):
+                rows.append((lane.session, lane.sender, lane.outbox_id, n))
+                self._under_way.append((lane, place, tell))
+            else:
+                self._waiting.append((lane, place, tell))
+        self.found(rows)
+        return tuple(rows)
+
+    def settled(self, lanes: Iterable[LaneRow]) -> tuple[NumberRow, ...]:
+        """Return the rows that can be deleted, given the first unsettled number of each sender queue."""
+        rows: list[NumberRow] = []
+        for session, sender, outbox_id, next_n, _ in lanes if self._in_file else ():
+            key = (session, sender, outbox_id)
+            if key in self._in_file:
+                rows.append((*key, next_n))
+                if self._in_file[key] < next_n:
+                    del self._in_file[key]
+        return tuple(rows)
+
+    def tell_unsaved(self) -> None:
+        """On a full disk, notify the waiters whose message is unsaved too, since both will be written together."""
+        for entries in (self._waiting, self._under_way):
+            for at, (lane, place, tell) in enumerate(entries):
+                if place - lane.shift >= lane.first_n + lane.saved:
+                    entries[at] = (lane, place, _nobody)
+                    tell(None)
+
+    def drop(self) -> None:
+        """Forget the given-up numbers of unsaved messages that were removed from their sender queues."""
+        self._waiting = [one for one in self._waiting if one[1] - one[0].shift < one[0].next_n]
+
+    def committed(self, error: TrilogueError | None) -> None:
+        """Notify the waiters of the finished commit. After an error nothing more is written, so all waiters get the error."""
+        told, self._under_way = self._under_way, []
+        if error is not None:
+            told, self._waiting = told + self._waiting, []
+        for _, _, tell in told:
+            tell(error)
+
+
+def _nobody(_: TrilogueError | None) -> None:
+    """Do nothing. Serves as the `OnDurable` callback when there is no waiter."""
+
+
+class FileOutbox(Outbox):
+    """An outbox that is backed by a file. `start` begins a commit, and `tidy_soon` schedules a call of `tidy`."""
+
+    durable = True
+
+    def __init__(
+        self,
+        limits: Limits,
+        fresh_id: Callable[[], str],
+        wake: Callable[[], object],
+        start: Callable[[Commit], object],
+        tidy_soon: Callable[[], object],
+        sender: str | None = None,
+    ) -> None:
+        super().__init__(limits, fresh_id, wake, sender)
+        self.path = ""
+        self.failed: TrilogueError | None = None  # Set after a disk failure; nothing more is written.
+        self.disk_tries = 0  # How many times the commit in flight has found the disk full.
+        self._start, self._tidy_soon = start, tidy_soon
+        self._stored_id = self.outbox_id
+        self._next_batch = 1
+        self._live = 0  # Number of batches in the file.
+        # The commit in flight, the messages that it saves, and how many sender queues it removes from `dirty`.
+        self._under_way: tuple[Commit, list[Saving], int] | None = None
+        self._is_resting = False  # True while a commit that found the disk full waits for its retry.
+        self._marks_done = 0  # Total number of sender queues that commits have removed from `dirty`.
+        self._savers: deque[tuple[int, OnDurable]] = deque()  # `when_saved` callbacks, with their target `_marks_done`.
+        self._rows: list[LaneRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
+        self._retired = False  # True if the file has rows of retired sender queues.
+        self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
+        self._renamed: set[Lane] = set()  # Renumbered sender queues for the next commit.
+        self._renaming: set[Lane] = set()  # Renumbered sender queues in the commit in flight.
+        self._deletable: list[FileBatch] = []
+        self._deletable_lanes: dict[Lane, None] = {}
+        self._deletable_messages = self._deletable_bytes = 0
+        self._cursors: dict[tuple[str, str], int] = {}  # confirmed seqs for the next commit, by name and session
+        self._confirmers: list[OnDurable] = []  # `confirm` callbacks that wait for the next commit.
+        self._confirming: list[OnDurable] = []  # `confirm` callbacks that wait for the commit in flight.
+        self._given_up = GivenUpNumbers()
+
+    # ------------------------------------------------------------------ opening
+
+    def restore(self, path: str, stored: Stored) -> None:
+        """Restore the state that a previous process saved. Raises `OutboxUnusable` if a message number is missing."""
+        self.path = path
+        self.outbox_id = self._stored_id = stored.outbox_id
+        numbers: dict[tuple[str, str, str], int] = {}
+        for session, sender, outbox_id, next_n, retired in stored.lanes:
+            numbers[(session, sender, outbox_id)] = next_n
+            self._retired |= bool(retired)
+            if not retired:
+                self._adopt(Lane(session, sender, outbox_id, next_n))
+        for number, runs in stored.batches:
+            batch = FileBatch(number)
+            self._live += 1
+            self._next_batch = number + 1
+            for run in runs:
+                self._restore_run(batch, run, numbers)
+            if not batch.unsettled:
+                self._now_deletable(batch)
+        self._given_up.found(stored.given_up)
+        for session, sender, outbox_id, n in stored.given_up:
+            given = self.lanes.get((session, sender))
+            if given is not None and given.outbox_id == outbox_id and given.first_n <= n < given.next_n:
+                given.refusals[n] = GIVEN_UP_BEFORE
+        for lane in self.lanes.values():
+            lane.submitted_n = lane.next_n - 1  # A previous process may have submitted all these messages.
+            self.saved(lane, len(lane.bodies), lane.size_bytes)
+            self.messages += lane.saved
+            self.bytes += lane.saved_bytes + lane.key_bytes
+        if stored.log_is_lost:
+            self._number_anew()
+
+    def _number_anew(self) -> None:
+        """Start a new numbering, because the next numbers may have been used by messages that were lost with the WAL."""
+        text = f"the outbox {self.path} was not closed, and its log ({self.path}-wal) is gone"
+        self.conflicts.append(f"{text}: messages that the previous process had accepted may be lost")
+        logger.warning("%s", self.conflicts[-1])
+        self.forget_idle()
+        for lane in self.lanes.values():
+            lane.conflicted = True  # Queued messages keep their numbers; later messages get a new outbox id.
+
+    def _adopt(self, lane: Lane) -> None:
+        if (lane.session, lane.sender) in self.lanes:
+            text = f"the outbox {self.path} has two numberings for sender {lane.sender!r} in session {lane.session!r}"
+            raise OutboxUnusable(f"{text}: use another file (this one is left as it is)")
+        self.lanes[(lane.session, lane.sender)] = lane
+
+    def _restore_run(self, batch: FileBatch, run: StoredRun, numbers: dict[tuple[str, str, str], int]) -> None:
+        session, sender, outbox_id, first_n, times, bodies, *keys = run
+        settled = numbers.get((session, sender, outbox_id), 1)
+        last_n = first_n + len(bodies) - 1
+        if last_n < settled:
+            return
+        lane = self.lanes.get((session, sender))
+        if lane is None or lane.outbox_id != outbox_id:
+            lane = Lane(session, sender, outbox_id, max(first_n, settled))
+            self._adopt(lane)
+        known = max(settled - first_n, 0)
+        if first_n + known != lane.next_n:
+            text = f"the outbox {self.path} lacks number {lane.next_n} of sender {sender!r} in session {session!r}"
+            raise OutboxUnusable(f"{text}: restore the file, or use another one (this one is left as it is)")
+        size = lane.restore(times[known:], bodies[known:], keys[0][known:] if keys else ())
+        batch.add(lane, last_n, len(bodies) - known, size)
+
+    # ------------------------------------------------------------------ commits
+
+    def save(self) -> None:
+        """Begin a commit if there is anything to write. If a commit is in flight, its completion begins the next one."""
+        self._is_woken = False
+        if self._under_way is None and self.failed is None and self._is_due:
+            self._begin()
+
+    def tidy(self) -> None:
+        """Delete settled batches in a separate commit."""
+        if self._under_way is None and self.failed is None and (self._deletable or self._rows or self._released):
+            self._begin(tidying=True)
+
+    @property
+    def _is_due(self) -> bool:
+        return bool(self.dirty or self._rows or self._cursors or self._given_up.due)
+
+    @property
+    def idle(self) -> bool:
+        """Whether no commit is in flight or due, so that the file can be closed."""
+        is_due = self._is_due or self._released or self._deletable
+        return self._under_way is None and (self.failed is not None or not is_due)
+
+    def _begin(self, tidying: bool = False) -> None:
+        for released in self._released:
+            self._settle_part(released)
+        self._released = []
+        batch = FileBatch(self._next_batch)
+        saving, marks = self._take_dirty(batch)
+        rows, self._rows = self._rows, []
+        delete = self._take_deletable(rows) if tidying or not saving or self._deletes_ride else []
+        forget = self._retired and self._live == 0 and not saving
+        self._retired = (self._retired or any(row[4] for row in rows)) and not forget
+        if saving:
+            self._next_batch += 1
+            self._live += 1
+        runs: list[StoredRun] = []
+        for lane, outbox_id, messages, _ in saving:
+            first, end = lane.saved, lane.saved + messages
+            run = [lane.session, lane.sender, outbox_id, lane.first_n + first, lane.times[first:end], lane.bodies[first:end]]
+            if keys := lane.keys_of(first, end):
+                run.append(keys)
+            runs.append(run)
+        cursors, self._cursors = self._cursors, {}
+        self._confirming, self._confirmers = self._confirmers, []
+        commit = Commit(
+            batch_id=batch.id if saving else 0,
+            runs=runs,
+            lanes=rows,
+            delete=delete,
+            outbox_id=self.outbox_id if self.outbox_id != self._stored_id else None,
+            forget_retired=forget,
+            cursors=tuple((name, session, seq) for (name, session), seq in cursors.items()),
+            given_up=self._given_up.take({one.lane: one.messages for one in saving}) if self._given_up.due else (),
+            settled=self._given_up.settled(rows),
+        )
+        self._under_way = (commit, saving, marks)
+        self._start(commit)
+
+    def _take_dirty(self, batch: FileBatch) -> tuple[list[Saving], int]:
+        """Select about `outbox_commit_bytes_max` of messages to save. Also return how many queues that saves completely."""
+        saving: list[Saving] = []
+        room = self.limits.outbox_commit_bytes_max
+        dirty, done = self.dirty, 0
+        for lane in dirty:
+            if room <= 0 and lane not in self._renamed:
+                break
+            messages, size = len(lane.bodies) - lane.saved, lane.size_bytes - lane.saved_bytes
+            if messages > 0 and size > room and lane not in self._renamed:
+                messages, size = lane.fit(lane.saved, len(lane.bodies), messages, room)
+            if messages > 0:
+                saving.append(Saving(lane, lane.outbox_id, messages, size))
+                batch.add(lane, lane.first_n + lane.saved + messages - 1, messages, size)
+                room -= size + lane.overhead_bytes
+                if lane.saved + messages < len(lane.bodies):
+                    break
+            lane.dirty = False
+            done += 1
+        self._renaming, self._renamed = self._renamed, set()
+        self.dirty = dirty[done:]
+        return saving, done
+
+    def committed(self, error: TrilogueError | None) -> None:
+        """Handle the result of the commit. After `OutboxDiskFull` it stays in flight, and the caller must `retry` later."""
+        assert self._under_way is not None
+        self._say(str(error) if error is not None else "")
+        if isinstance(error, OutboxDiskFull):
+            self.disk_tries += 1
+            self._is_resting = True
+            self._given_up.tell_unsaved()
+            if self.disk_tries >= OUTBOX_DISK_TRIES:
+                self._refuse_what_is_unsaved()
+            return
+        commit, saving, marks = self._under_way
+        self._under_way = None
+        self.disk_tries = 0
+        if error is not None:
+            self._fail(error)
+            return
+        if commit.outbox_id is not None:
+            self._stored_id = commit.outbox_id
+        for lane, outbox_id, messages, size in saving:
+            if lane.outbox_id == outbox_id and lane.stopped is None:  # Skip queues that were renumbered or stopped meanwhile.
+                self.saved(lane, messages, size)
+        self._marks_done += marks
+        while self._savers and self._savers[0][0] <= self._marks_done:
+            self._savers.popleft()[1](None)
+        confirming, self._confirming = self._confirming, []
+        for tell in confirming:
+            tell(None)
+        self._given_up.committed(None)
+        self.save()
+        if self._under_way is None and self._deletable:
+            self._tidy_soon()
+
+    def when_saved(self, tell: OnDurable) -> None:
+        """Call `tell` once all messages enqueued so far are in the file, or with the error that prevents this."""
+        under_way = self._under_way[2] if self._under_way is not None else 0
+        target = self._marks_done + under_way + len(self.dirty)
+        if self.failed is not None or target == self._marks_done:
+            tell(self.failed)
+        else:
+            self._savers.append((target, tell))
+
+    def confirm(self, name: str, session: str, seq: int, tell: OnDurable) -> None:
+        """Advance the named reader's cursor to `seq`, and call `tell` when that is durable."""
+        if self.failed is not None:
+            tell(self.failed)
+            return
+        self._cursors[(name, session)] = max(seq, self._cursors.get((name, session), 0))
+        self._confirmers.append(tell)
+        self.save()
+
+    def give_up(self, lane: Lane, n: int, tell: OnDurable) -> None:
+        """Record that number `n` was given up, and call `tell` when that is durable."""
+        if self.failed is not None:
+            tell(self.failed)
+            return
+        self._given_up.add(lane, n, tell)
+        if self._is_resting:
+            self._given_up.tell_unsaved()
+        self.save()
+
+    # ------------------------------------------------------------------ a full or broken disk
+
+    def retry(self) -> None:
+        """Retry the commit that found the disk full."""
+        assert self._under_way is not None
+        commit, saving, marks = self._under_way
+        if self._given_up.due:
+            more = self._given_up.take({one.lane: one.messages for one in saving})
+            commit = commit._replace(given_up=commit.given_up + more)
+            self._under_way = commit, saving, marks
+        self._is_resting = False
+        self._start(commit)
+
+    def give_up_disk(self) -> int:
+        """Refuse all unsaved messages because the client is closing on a full disk, and return their count."""
+        refused = self._refuse_what_is_unsaved()
+        self.failed, self._under_way = OutboxDiskFull(self.trouble), None
+        return refused
+
+    def _refuse_what_is_unsaved(self) -> int:
+        """Refuse all unsaved messages and return their count. The rest of the commit will still be retried."""
+        assert self._under_way is not None
+        commit, saving, marks = self._under_way
+        error = OutboxDiskFull(f"{self.trouble}; unsaved messages are not stored: send them again afterwards")
+        in_file = self._renamed | self._renaming  # The file has the messages of these queues under their old numbers.
+        kept: list[tuple[Saving, StoredRun]] = []
+        for one, run in zip(saving, commit.runs, strict=True):
+            if one.lane in in_file or one.lane.outbox_id != one.outbox_id or not one.lane.batches:
+                kept.append((one, run))
+            else:
+                self._settle_part(one.lane.batches.pop()[1])
+        refused = self.refuse_unsaved([lane for lane in self.lanes.values() if lane not in in_file], error)
+        self.dirty = [lane for lane in self.dirty if lane.dirty]
+        self._given_up.drop()
+        ends = {(lane.session, lane.sender, lane.outbox_id): lane.next_n for lane in self.lanes.values()}
+        commit = commit._replace(
+            batch_id=commit.batch_id if kept else 0,
+            runs=[run for _, run in kept],
+            given_up=tuple(row for row in commit.given_up if row[3] < ends.get(row[:3], row[3] + 1)),
+            outbox_id=commit.outbox_id or self._stored_id,  # Force a write: only a write shows whether there is space.
+        )
+        self._under_way = commit, [one for one, _ in kept], marks
+        self._tell_waiting(error)
+        self.wake()
+        return refused
+
+    def _fail(self, error: TrilogueError) -> None:
+        """After a disk failure, fail all unsaved messages and accept no new ones. Saved messages are still sent."""
+        self.failed = error
+        self.refusal = self.refusal or error
+        self._named.clear()
+        self.refuse_unsaved(self.lanes.values(), error)
+        self.dirty = []
+        self._tell_waiting(error)
+        self._given_up.committed(error)
+
+    def _tell_waiting(self, error: TrilogueError) -> None:
+        """Fail all callbacks that wait for a commit. Confirmed cursors are still written once there is space."""
+        told = [*(tell for _, tell in self._savers), *self._confirming, *self._confirmers]
+        self._savers.clear()
+        self._confirming, self._confirmers = [], []
+        for tell in told:
+            tell(error)
+
+    def _say(self, trouble: str) -> None:
+        if trouble != self.trouble:
+            self.trouble = trouble
+            self.on_trouble()
+
+    # ------------------------------------------------------------------ deleting settled batches
+
+    def settled(self, lane: Lane) -> None:
+        """Release the batches in which all messages of this sender queue are now settled."""
+        batches, first_n = lane.batches, lane.first_n
+        while batches and batches[0][0] < first_n:
+            self._settle_part(batches.popleft()[1])
+
+    def _settle_part(self, batch: Any) -> None:
+        assert isinstance(batch, FileBatch)
+        batch.unsettled -= 1
+        if batch.unsettled == 0:
+            self._now_deletable(batch)
+
+    def _now_deletable(self, batch: FileBatch) -> None:
+        if not self._deletable:
+            self._tidy_soon()
+        self._deletable.append(batch)
+        self._deletable_lanes.update(dict.fromkeys(batch.lanes))
+        self._deletable_messages += batch.messages
+        self._deletable_bytes += batch.bytes
+
+    @property
+    def _deletes_ride(self) -> bool:
+        """Whether deletes should join the next commit: they update few sender queues, or they free a lot of data."""
+        return (
+            len(self._deletable_lanes) <= RIDING_LANES_MAX
+            or self._deletable_messages >= OUTBOX_DELETABLE_MAX
+            or self._deletable_bytes >= self.limits.outbox_commit_bytes_max
+        )
+
+    def _take_deletable(self, rows: list[LaneRow]) -> list[int]:
+        """Return the batch ids to delete, and append the first unsettled number of each affected queue to `rows`."""
+        delete = [batch.id for batch in self._deletable]
+        rows += [
+            (lane.session, lane.sender, lane.outbox_id, lane.first_n, 0)
+            for lane in self._deletable_lanes
+            if lane.stopped is None and self.lanes.get((lane.session, lane.sender)) is lane
+        ]
+        self._live -= len(delete)
+        self._deletable, self._deletable_lanes = [], {}
+        self._deletable_messages = self._deletable_bytes = 0
+        return delete
+
+    # ------------------------------------------------------------------ message numbering
+
+    def retire(self, lane: Lane) -> None:
+        """Record the end of this queue's numbering in the next commit, after which its batches can be deleted."""
+        self._rows.append((lane.session, lane.sender, lane.outbox_id, lane.next_n, 1))
+        if lane.batches:
+            self._released += [batch for _, batch in lane.batches if isinstance(batch, FileBatch)]
+            lane.batches.clear()
+        self._tidy_soon()
+
+    def rename(self, lane: Lane) -> None:
+        """Renumber the sender queue, and put all its messages at the front of the next commit."""
+        super().rename(lane)
+        for n in lane.refusals:
+            self._given_up.add(lane, n, _nobody)
+        if lane.bodies:
+            self._renamed.add(lane)
+            self.dirty.remove(lane)
+            self.dirty.insert(0, lane)
+            waiting, self._savers = self._savers, deque()
+            for _, tell in waiting:  # The order has changed, so each waiter must wait for all dirty queues.
+                self.when_saved(tell)
+
+    def abandon(self, lane: Lane) -> None:
+        """Stop the sender queue. Its batches stay in the file for the next process and its operator."""
+        super().abandon(lane)
+        self._rows.append((lane.session, lane.sender, lane.outbox_id, lane.first_n, 0))
+        lane.batches = None
+
+    def left_behind(self, messages: int) -> TrilogueError:
+        """Return the error for messages that are still pending at close. They remain in the file."""
+        kept = f"{self.path} keeps {counted(messages, 'message')} for the next client to send"
+        return ClientClosed(f"the client was closed; {kept}")

@@ -1,0 +1,1201 @@
+"""The outbox: tracks pending messages, decides which to submit next, and interprets the responses.
+
+Pure: events are method calls that receive `now`, and `Flow.take` returns what to submit. Each message has a `Waiter`, usually a
+future, for its outcome. A `Lane` is the queue of one sender in one session; only this module and ``durable`` modify it. Its
+messages are numbered 1, 2, 3, … (n), and pass through these stages:
+
+    enqueued              saved                    in flight             settled: stored, skipped or refused
+    bodies[saved:]  ──▶   bodies[sent:saved]  ──▶  bodies[:sent]   ──▶   removed from the front
+
+An `Outbox` has all queues of a client, and a `Flow` those of one partition. ``durable`` adds a file. Rules:
+
+*Numbers*
+1. No number is used for two bodies. `submitted_n` is the highest number that a SessionActor may have seen. After a conflict,
+   the messages above `submitted_n` are renumbered under a new outbox id, once all others are settled.
+2. Idle queues are evicted when there are too many. Their numbering is never continued: new queues get a new outbox id.
+
+*Submissions*
+3. A message is submitted only after it is saved: immediately in memory, and after its commit returns with a file.
+4. Nothing is submitted before the SessionActor sends OPEN, or if its epoch is below the highest seen. After each OPEN, a queue
+   restarts from its lowest unsettled number.
+5. An unacked queue is resubmitted after 1, 3, 5, 5 … seconds, and any outcome resets this backoff. While earlier submissions
+   are still being acked, the delay counts from the last such ack. Acks of later submissions have no effect, because sessions in
+   the SessionActor's cache overtake sessions that it must look up.
+6. A submission has at most one run per queue, and queues are served round-robin, so each queue is submitted in order. A flow
+   with a `Pacer` lets new messages accumulate while its last submission has no response (``submit_pacing``).
+
+*Responses*
+7. Each number has one outcome (G5). Outcomes are reported in the order of n, so an early outcome is buffered. Responses from an
+   older epoch are ignored, including buffered ones.
+8. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: instead of
+   resubmitting it, the client asks the SessionActor to skip its number, so that later messages can follow. If the message turns
+   out to be stored, that is its outcome. A refused session or sender name stops the queue.
+9. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops.
+
+*Giving up*
+10. A message is also given up at its deadline, or by `cancel` if it was never submitted. If it was never submitted, its waiter
+    gets `GivenUp` immediately. Otherwise the client waits `settle_ms` for the outcome, and then reports `GivenUp` with
+    `may_be_stored` (G8).
+11. With an outbox file, `GivenUp` is reported only after it is recorded, because the next process must not send the message
+    (G10).
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from heapq import heapify, heappop, heappush
+from itertools import count, repeat
+from math import inf, isfinite
+from typing import Any, NamedTuple, Protocol
+
+from trilogue.actors.protocol.errors import (
+    ConflictingRetry,
+    Forbidden,
+    GivenUp,
+    InvalidRange,
+    MessageTooLarge,
+    Overloaded,
+    ProofOfLoss,
+    ProtocolError,
+    TrilogueError,
+    Unsent,
+    UsageError,
+)
+from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, error_of, has_moved, is_final
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable, partition_of, sender_id_of
+from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, CONFLICTS_KEPT_MAX, HEADS_KEPT_MAX, Limits
+from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.client.outbox.submit_pacing import Pacer
+
+logger = logging.getLogger(__name__)
+
+MESSAGE_OVERHEAD_BYTES = 16
+RUN_OVERHEAD_BYTES = 48
+DEADLINES_PRUNED_FROM = 1024
+
+GIVEN_UP_BEFORE = GivenUp("a previous process gave up this message, and has reported that", False)
+"""The entry in `refusals` for a number that the outbox file records as given up."""
+
+OnDurable = Callable[[TrilogueError | None], None]
+"""A callback that receives None once a change is durable, or the error that prevents this."""
+
+_new = tuple.__new__
+
+
+class Waiter(Protocol):
+    """Receives the outcome of a message. It is an asyncio future or a `concurrent.futures.Future`."""
+
+    def done(self) -> bool:
+        """Return whether the future has an outcome or was cancelled."""
+
+    def set_result(self, result: Any, /) -> None:
+        """Resolve the future with the `Ack`."""
+
+    def set_exception(self, exception: Any, /) -> None:
+        """Fail the future with the error."""
+
+
+class Outcome(NamedTuple):
+    """The outcome of `messages` consecutive numbers: stored from `first_seq` (0 if skipped), or refused with `error`."""
+
+    messages: int
+    first_seq: int
+    duplicate: int  # The duplicate flag of the ACKED message.
+    copies: int
+    epoch: int
+    error: TrilogueError | None
+    machines: int = 1
+
+
+class Batch(Protocol):
+    """Messages that were committed to the file together. `unsettled` counts the queues with a pending message in it."""
+
+    unsettled: int
+
+
+class Flush:
+    """A `flush` call, which waits until all earlier messages are settled, and fails if any of them was refused."""
+
+    def __init__(self, waiter: Waiter) -> None:
+        self.error: TrilogueError | None = None
+        self.lanes_left = 0
+        self._waiter = waiter
+
+    def passed(self) -> None:
+        """Record that one more sender queue has settled all messages that this flush waits for."""
+        self.lanes_left -= 1
+        if self.lanes_left <= 0 and not self._waiter.done():
+            self._waiter.set_result(None) if self.error is None else self._waiter.set_exception(self.error)
+
+
+class Lane:
+    """The sender queue: the pending messages of one sender in one session, and the next message number.
+
+    `bodies`, `times` and `futures` are parallel lists, because an object per message would be too slow. A message's `place` is
+    its number plus `shift`, and stays the same when the queue is renumbered.
+    """
+
+    __slots__ = (
+        "back_to", "batches", "bodies", "conflicted", "dirty", "early", "first_n", "flow", "flushes", "futures", "held", "keys",
+        "outbox_id", "overhead_bytes", "queued", "refusals", "retried_n", "saved", "saved_bytes", "sender", "sender_id", "sent",
+        "sent_bytes", "session", "shift", "size_bytes", "stopped", "submitted_n", "times", "tried_at", "tries", "watched",
+    )  # fmt: skip
+
+    def __init__(self, session: str, sender: str, outbox_id: str, first_n: int = 1) -> None:
+        self.session = session
+        self.sender = sender
+        self.flow: Flow | None = None  # The flow of the session's partition, once the partition is known.
+        self.rename(outbox_id)
+        self.overhead_bytes = RUN_OVERHEAD_BYTES + len(session.encode()) + len(self.sender_id.encode())
+        self.first_n = first_n  # The lowest unsettled number, which is that of bodies[0].
+        self.shift = 0
+        self.submitted_n = first_n - 1
+        self.retried_n = 0  # Messages up to this number may have been submitted more than once.
+        self.bodies: list[bytes] = []
+        self.times: list[int] = []
+        self.futures: list[Waiter | None] = []
+        self.keys: dict[int, str] = {}  # Idempotency keys by place; most messages have none.
+        self.size_bytes = self.saved_bytes = self.sent_bytes = 0
+        self.saved = self.sent = 0
+        # Membership in the work lists.
+        self.dirty = False  # In `Outbox.dirty`: has messages to save.
+        self.queued = False  # In `Flow.waiting`: has messages to submit.
+        self.watched = False  # In `Flow._watched`: has messages in flight or held.
+        # Retry and error state.
+        self.held = False  # True after a transient refusal, until the next retry.
+        self.back_to = 0  # The number that the queue last rewound to, or 0 after progress.
+        self.tried_at = 0.0
+        self.tries = 0
+        self.conflicted = False
+        self.stopped: TrilogueError | None = None
+        self.refusals: dict[int, TrilogueError] = {}  # Given-up numbers, with the errors for their waiters.
+        self.early: dict[int, Outcome] = {}  # Out-of-order outcomes, by their first n.
+        self.flushes: list[tuple[int, Flush]] | None = None  # Each with the place of the last message that it waits for.
+        self.batches: deque[tuple[int, Batch]] | None = None  # File batches, each with this queue's last n in it.
+
+    def rename(self, outbox_id: str) -> None:
+        """Use this outbox id for all further submissions."""
+        self.outbox_id = outbox_id
+        self.sender_id = sender_id_of(self.sender, outbox_id)
+
+    def number_anew(self) -> None:
+        """Renumber the queued messages from 1. None of them may have been submitted."""
+        before = self.first_n - 1
+        self.shift += before
+        self.refusals = {n - before: error for n, error in self.refusals.items()}
+        self.first_n, self.submitted_n, self.retried_n = 1, 0, 0
+
+    @property
+    def next_n(self) -> int:
+        """The number that the next enqueued message gets."""
+        return self.first_n + len(self.bodies)
+
+    # ------------------------------------------------------------------ contents
+
+    def fit(self, at: int, upto: int, messages_max: int, bytes_max: int) -> tuple[int, int]:
+        """Return the count and bytes of the messages from index `at` that fit the limits. The last may exceed `bytes_max`."""
+        messages = size = 0
+        for body in self.bodies[at : min(upto, at + messages_max)]:
+            messages += 1
+            size += len(body) + MESSAGE_OVERHEAD_BYTES
+            if size >= bytes_max:
+                break
+        return messages, size
+
+    def bytes_of(self, messages: int) -> int:
+        """Return the size in bytes of the first `messages` messages."""
+        if messages == len(self.bodies):
+            return self.size_bytes
+        return sum(map(len, self.bodies[:messages])) + MESSAGE_OVERHEAD_BYTES * messages
+
+    def keys_of(self, start: int, end: int) -> list[str | None]:
+        """Return the keys of the messages from index `start` to `end`, or [] if none of them has a key."""
+        if not self.keys:
+            return []
+        place = self.first_n + self.shift
+        keys = [self.keys.get(place + k) for k in range(start, end)]
+        return keys if any(key is not None for key in keys) else []
+
+    @property
+    def key_bytes(self) -> int:
+        """The total size of the queue's keys, which `size_bytes` does not include."""
+        return sum(len(key.encode()) for key in self.keys.values())
+
+    def restore(self, times: Sequence[int], bodies: Sequence[bytes], keys: Sequence[str | None]) -> int:
+        """Append messages that a previous process left in the file, and return their size without keys."""
+        for place, key in enumerate(keys, self.next_n + self.shift):
+            if key is not None:
+                self.keys[place] = key
+        self.bodies += bodies
+        self.times += times
+        self.futures += [None] * len(bodies)
+        size = sum(map(len, bodies)) + MESSAGE_OVERHEAD_BYTES * len(bodies)
+        self.size_bytes += size
+        return size
+
+    # ------------------------------------------------------------------ removing messages
+
+    def recall(self, messages: int) -> tuple[int, int]:
+        """Mark all but the first `messages` messages as no longer in flight, and return their count and bytes."""
+        if messages >= self.sent:
+            return 0, 0
+        self.retried_n = self.submitted_n
+        kept_bytes = self.bytes_of(messages) if messages else 0
+        recalled = self.sent - messages, self.sent_bytes - kept_bytes
+        self.sent, self.sent_bytes = messages, kept_bytes
+        return recalled
+
+    def pop(self, messages: int) -> tuple[list[Waiter | None], int]:
+        """Remove the first `messages` messages, and return their waiters and their size including keys."""
+        futures = self.futures
+        key_bytes = self._pop_keys(0, messages) if self.keys else 0
+        if messages == len(futures):
+            size = self.size_bytes
+            self.futures = []
+            self.bodies.clear()
+            self.times.clear()
+            self.size_bytes = self.saved_bytes = self.sent_bytes = self.saved = self.sent = 0
+        else:
+            size = sum(map(len, self.bodies[:messages])) + MESSAGE_OVERHEAD_BYTES * messages
+            futures = futures[:messages]
+            del self.bodies[:messages], self.times[:messages], self.futures[:messages]
+            self.size_bytes -= size
+            if messages >= self.saved:
+                self.saved = self.saved_bytes = 0
+            else:
+                self.saved -= messages
+                self.saved_bytes -= size
+            if messages >= self.sent:
+                self.sent = self.sent_bytes = 0
+            else:
+                self.sent -= messages
+                self.sent_bytes -= size
+        self.first_n += messages
+        if self.flushes:
+            self._tell_flushes()
+        return futures, size + key_bytes
+
+    def drop_unsaved(self, error: TrilogueError) -> tuple[list[Waiter | None], int]:
+        """Remove the unsaved messages, and return their waiters and their size including keys."""
+        saved, futures = self.saved, self.futures[self.saved :]
+        size = self.size_bytes - self.saved_bytes + (self._pop_keys(saved, len(self.bodies)) if self.keys else 0)
+        del self.bodies[saved:], self.times[saved:], self.futures[saved:]
+        self.refusals = {n: error for n, error in self.refusals.items() if n < self.next_n}
+        self.size_bytes = self.saved_bytes
+        if self.flushes:
+            last = self.next_n - 1 + self.shift
+            for place, flush in self.flushes:
+                flush.error = flush.error or (error if place > last else None)
+            self.flushes = [(min(place, last), flush) for place, flush in self.flushes]
+            self._tell_flushes()
+        return futures, size
+
+    def _pop_keys(self, start: int, end: int) -> int:
+        """Remove the keys of the messages from index `start` to `end`, and return their size."""
+        place = self.first_n + self.shift
+        keys = [self.keys.pop(place + k, "") for k in range(start, end)]
+        return sum(len(key.encode()) for key in keys)
+
+    def _tell_flushes(self) -> None:
+        assert self.flushes is not None
+        first = self.first_n + self.shift
+        while self.flushes and self.flushes[0][0] < first:
+            self.flushes.pop(0)[1].passed()
+
+
+class Heads:
+    """A cache of the highest seq that this client has seen in each session, used to reject stale responses.
+
+    Two generations keep at least the last `sessions_max / 2` sessions. Hot paths write to `recent` directly and then call
+    `bound`.
+    """
+
+    __slots__ = ("_older", "half", "recent")
+
+    def __init__(self, sessions_max: int = HEADS_KEPT_MAX) -> None:
+        self.recent: dict[str, int] = {}
+        self._older: dict[str, int] = {}
+        self.half = max(sessions_max // 2, 1)
+
+    def of(self, session: str) -> int:
+        """Return the highest seq seen in the session, or 0 if it is not cached."""
+        return max(self.recent.get(session, 0), self._older.get(session, 0))
+
+    def of_all(self, sessions: list[str]) -> list[int]:
+        """Return the highest seq seen in each session."""
+        recent = map(self.recent.get, sessions, repeat(0))
+        return [*map(max, recent, map(self._older.get, sessions, repeat(0)))] if self._older else [*recent]
+
+    def note(self, session: str, seq: int) -> None:
+        """Remember that `seq` exists in `session`."""
+        if seq > self.recent.get(session, 0):
+            self.recent[session] = seq
+            self.bound()
+
+    def bound(self) -> None:
+        """Forget the older generation when the recent one is full."""
+        if len(self.recent) > self.half:
+            self._older = self.recent
+            self.recent = {}
+
+
+class Outbox:
+    """The in-memory outbox, with all sender queues of a client. `sender` is the default sender name.
+
+    It calls `wake` once when there are messages to save, and the owner must then call `save` soon.
+    """
+
+    durable = False
+
+    def __init__(
+        self, limits: Limits, fresh_id: Callable[[], str], wake: Callable[[], object], sender: str | None = None
+    ) -> None:
+        self.limits = limits
+        self.outbox_id = fresh_id()
+        self.lanes: dict[tuple[str, str], Lane] = {}
+        self.flows: dict[int, Flow] = {}  # By partition.
+        self.partitions: int | None = None  # Known once the system has been reached.
+        self.heads = Heads()
+        self.dirty: list[Lane] = []
+        self.messages = 0
+        self.bytes = 0
+        self.refusal: TrilogueError | None = None  # If set, new messages are refused with this error.
+        self.trouble = ""  # The reason why saving currently fails, or "".
+        self.rights: Callable[[], Rights | None] = lambda: None  # Returns the rights of the client's token.
+        self.on_trouble: Callable[[], object] = lambda: None  # Called when `trouble` changes.
+        self.new_pacer: Callable[[], Pacer] = Pacer  # Creates each flow's pacer. The default delays nothing.
+        self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
+        self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
+        self._named: dict[tuple[str, str | None], Lane] = {}  # Cache by a call's (session, sender) arguments.
+        self._sender = sender
+        self._fresh_id, self._wake = fresh_id, wake
+        self._is_woken = False
+        self._size_bytes_max = limits.body_bytes_max + MESSAGE_OVERHEAD_BYTES
+        self._messages_max, self._bytes_max = limits.outbox_messages_max, limits.outbox_bytes_max
+
+    # ------------------------------------------------------------------ enqueueing
+
+    def hand_over(
+        self,
+        session: str,
+        body: bytes,
+        sender: str | None,
+        waiter: Waiter,
+        now_us: int,
+        key: str | None = None,
+        awaited: bool = False,
+    ) -> Lane:
+        """Enqueue a message and return its sender queue. This is the hot path of `post`.
+
+        `awaited` means that the caller waits for the outcome before its next message. `key` must already be validated. Raises
+        the same errors as `Client.post`, without enqueueing anything.
+        """
+        try:
+            lane = self._named.get((session, sender))
+        except TypeError:  # An unhashable session name; `_lane_named` reports it.
+            lane = None
+        if lane is None:
+            lane = self._lane_named(session, sender)
+        if type(body) is not bytes:
+            body = as_bytes(body)
+        size = len(body) + MESSAGE_OVERHEAD_BYTES
+        taken = size if key is None else size + len(key.encode())
+        if size > self._size_bytes_max or self.messages >= self._messages_max or self.bytes + taken > self._bytes_max:
+            self.check_room(0, 0, len(body), taken - size)
+        self.messages += 1
+        self.bytes += taken
+        lane.bodies.append(body)
+        lane.times.append(now_us)
+        lane.futures.append(waiter)
+        lane.size_bytes += size
+        if key is not None:
+            lane.keys[lane.next_n - 1 + lane.shift] = key
+        # Fast path for a single message, which skips a loop iteration, `save` and `take` (3.2 µs instead of 5.5 µs).
+        if awaited and (flow := lane.flow) is not None:
+            if self.messages == 1 and not self.durable and flow.submit_now(lane):
+                return lane
+            flow.pacer.is_awaited = True
+        if not lane.dirty:
+            lane.dirty = True
+            self.dirty.append(lane)
+            if not self._is_woken:
+                self._is_woken = True
+                self._wake()
+        return lane
+
+    def check(self, session: str, body: bytes, sender: str | None) -> bytes:
+        """Validate the names and the body's type, and return the body as bytes. Thread-safe."""
+        try:
+            known = (session, sender) in self._named
+        except TypeError:
+            known = False
+        if not known:
+            self._writer(session, sender)
+        return body if type(body) is bytes else as_bytes(body)
+
+    def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
+        """Raise `MessageTooLarge`, or `Overloaded` if the message does not fit. `more_…` counts posts not yet enqueued."""
+        check_size(body_bytes, self.limits)
+        messages = self.messages + more_messages
+        size = self.bytes + more_bytes + more_messages * MESSAGE_OVERHEAD_BYTES
+        if messages >= self._messages_max or size + body_bytes + key_bytes + MESSAGE_OVERHEAD_BYTES > self._bytes_max:
+            text = f"the outbox is full: {messages} messages, {size} bytes"
+            raise Overloaded(f"{text}; await client.drain(), then send the message again")
+
+    def lane(self, session: str, sender: str) -> Lane:
+        """Return the queue of this sender in this session, creating it if needed. Raises for invalid names."""
+        lane = self.lanes.get((session, sender))
+        if lane is None:
+            check_session(session)
+            check_sender(sender)
+            if len(self.lanes) >= self.limits.lanes_max:
+                self.forget_idle()
+            lane = self.lanes[(session, sender)] = Lane(session, sender, self.outbox_id)
+            if self.partitions is not None:
+                self.flow(partition_of(session, self.partitions)).add(lane)
+        return lane
+
+    def _lane_named(self, session: str, sender: str | None) -> Lane:
+        """Validate the names on their first use, and cache their queue in `_named`."""
+        if self.refusal is not None:
+            raise type(self.refusal)(*self.refusal.args)
+        lane = self.lane(session, self._writer(session, sender))
+        if lane.stopped is not None:
+            raise type(lane.stopped)(*lane.stopped.args)
+        self._named[(session, sender)] = lane
+        return lane
+
+    def _writer(self, session: str, sender: str | None) -> str:
+        """Return the sender name if it may write to the session. This rejects a forbidden message before it is enqueued."""
+        session, name, rights = check_writable(session), self.name(sender), self.rights()
+        if rights is not None and (refusal := rights.write_refusal(session, name)):
+            raise Forbidden(refusal)
+        return name
+
+    def name(self, sender: str | None) -> str:
+        """Return the validated sender name, or the default for None. Raises `InvalidSender` or `UsageError`."""
+        if sender is not None:
+            return check_sender(sender)
+        if self._sender is None:
+            raise UsageError("the message has no sender: use Client(sender=NAME), or sender=NAME in the call")
+        return self._sender
+
+    # ------------------------------------------------------------------ saving and routing
+
+    def save(self) -> None:
+        """Mark all messages as saved, so that they can be submitted. `FileOutbox` commits them first."""
+        self._is_woken = False
+        dirty, self.dirty = self.dirty, []
+        for lane in dirty:
+            lane.dirty = False
+            lane.saved = len(lane.bodies)
+            lane.saved_bytes = lane.size_bytes
+            if (flow := lane.flow) is not None:
+                flow.pacer.has_grown = True
+                if not lane.queued and lane.saved > lane.sent:
+                    lane.queued = True
+                    flow.waiting.append(lane)
+
+    def saved(self, lane: Lane, messages: int, size_bytes: int) -> None:
+        """Mark the next `messages` messages of the queue as saved, so that they can be submitted."""
+        lane.saved += messages
+        lane.saved_bytes += size_bytes
+        if lane.flow is not None:
+            lane.flow.ready(lane)
+
+    def wake(self) -> None:
+        """Request a call of `save`, because there are messages to save or submit."""
+        if not self._is_woken:
+            self._is_woken = True
+            self._wake()
+
+    def mark(self, lane: Lane) -> None:
+        """Record that the sender queue has unsaved messages."""
+        if not lane.dirty:
+            lane.dirty = True
+            self.dirty.append(lane)
+            self.wake()
+
+    def route(self, partitions: int) -> None:
+        """Assign each sender queue to its partition's flow, once the number of partitions is known."""
+        if self.partitions is None:
+            self.partitions = partitions
+            for lane in self.lanes.values():
+                self.flow(partition_of(lane.session, partitions)).add(lane)
+
+    def flow(self, partition: int) -> Flow:
+        """Return the partition's flow, creating it on first use."""
+        flow = self.flows.get(partition)
+        if flow is None:
+            flow = self.flows[partition] = Flow(partition, self)
+        return flow
+
+    # ------------------------------------------------------------------ message numbering
+
+    def forget_idle(self) -> None:
+        """Evict the empty sender queues, and use a new outbox id for new queues."""
+        self.outbox_id = self._fresh_id()
+        idle = [lane for lane in self.lanes.values() if not lane.bodies and lane.stopped is None]
+        for lane in idle:
+            del self.lanes[(lane.session, lane.sender)]
+            self.retire(lane)
+            if lane.flow is not None:
+                lane.flow.remove(lane)
+        self._named.clear()
+
+    def rename(self, lane: Lane) -> None:
+        """Renumber the queue's messages under a new outbox id. None of them may have been submitted."""
+        flow = lane.flow
+        if flow is not None:
+            flow.remove(lane)
+        self.retire(lane)
+        suspect = lane.outbox_id == self.outbox_id
+        lane.rename(self._fresh_id())
+        lane.number_anew()
+        lane.conflicted = False
+        lane.early.clear()
+        lane.saved = lane.saved_bytes = 0
+        if lane.bodies:
+            self.mark(lane)
+        if flow is not None:
+            flow.add(lane)
+        if suspect:
+            self.forget_idle()
+
+    # ------------------------------------------------------------------ hooks for `FileOutbox`
+
+    def settled(self, lane: Lane) -> None:
+        """Handle newly settled messages of this queue, whose batches the file may no longer need."""
+
+    def give_up(self, lane: Lane, n: int, tell: OnDurable) -> None:
+        """Record that number `n` was given up, and call `tell` once the next process would also skip it."""
+        tell(None)
+
+    def retire(self, lane: Lane) -> None:
+        """Record that the queue's numbering under its current outbox id has ended."""
+
+    def abandon(self, lane: Lane) -> None:
+        """Record that the queue has stopped. Its messages fail, but stay in the file if there is one."""
+        self._named.clear()
+
+    def left_behind(self, messages: int) -> TrilogueError:
+        """Return the error for messages that are still pending when the client closes."""
+        return Unsent(messages)
+
+    # ------------------------------------------------------------------ backpressure and closing
+
+    @property
+    def has_room(self) -> bool:
+        """Whether there is room for a message of any size."""
+        return self.messages < self._messages_max and self.bytes + self._size_bytes_max + KEY_BYTES_MAX <= self._bytes_max
+
+    @property
+    def is_half_empty(self) -> bool:
+        """Whether the outbox is at most half full, so that `drain` calls can return."""
+        return self.messages <= self._messages_max // 2 and self.bytes <= self._bytes_max // 2
+
+    def tell_drainers(self) -> None:
+        """Resolve the pending `drain` calls if the outbox is half empty."""
+        if self.is_half_empty:
+            drainers, self.drainers = self.drainers, []
+            for drainer in drainers:
+                if not drainer.done():
+                    drainer.set_result(None)
+
+    def flush(self, waiter: Waiter) -> None:
+        """Resolve `waiter` when all messages enqueued so far are settled, with an error if any was refused."""
+        flush = Flush(waiter)
+        for lane in self.lanes.values():
+            if lane.bodies:
+                flush.lanes_left += 1
+                lane.flushes = [*(lane.flushes or ()), (lane.next_n - 1 + lane.shift, flush)]
+        if not flush.lanes_left:
+            flush.passed()
+
+    @property
+    def given_up(self) -> int:
+        """The number of given-up messages whose numbers the system has not skipped yet."""
+        return sum(len(lane.refusals) for lane in self.lanes.values())
+
+    def unheard(self, lane: Lane, n: int, error: TrilogueError) -> None:
+        """Log the refusal of a previous process's message, which has no future to report it."""
+        text = f"session {lane.session!r}, sender {lane.sender!r}, number {n}: {error}"
+        self.conflicts.append(text)
+        logger.warning("a message of a previous process was not stored: %s", text)
+
+    def refuse_unsaved(self, lanes: Iterable[Lane], error: TrilogueError) -> int:
+        """Fail the unsaved messages of these queues, free their numbers, and return their count."""
+        refused = 0
+        for lane in lanes:
+            futures, size = lane.drop_unsaved(error)
+            lane.dirty = lane.dirty and not futures
+            refused += len(futures)
+            self.messages -= len(futures)
+            self.bytes -= size
+            for future in futures:
+                if future is not None and not future.done():
+                    future.set_exception(type(error)(*error.args))
+        self.tell_drainers()
+        return refused
+
+    def shut(self, refusal: TrilogueError) -> None:
+        """Refuse all new messages. Messages that are already enqueued are still processed."""
+        self.refusal = refusal
+        self._named.clear()
+        for drainer in self.drainers:
+            if not drainer.done():
+                drainer.set_exception(refusal)
+
+    def fail_rest(self) -> list[Waiter]:
+        """Fail all pending waiters because the client is closing, and return them."""
+        error = self.left_behind(self.messages)
+        told: list[Waiter] = []
+        for lane in self.lanes.values():
+            for _, flush in lane.flushes or ():
+                flush.error = flush.error or error
+            futures, _ = lane.pop(len(lane.bodies))
+            for future in futures:
+                if future is not None and not future.done():
+                    future.set_exception(error)
+                    told.append(future)
+        self.messages = self.bytes = 0
+        return told
+
+
+def check_size(body_bytes: int, limits: Limits) -> None:
+    """Raise `MessageTooLarge` if the body exceeds the size limit."""
+    if body_bytes > limits.body_bytes_max:
+        text = f"the body has {body_bytes} bytes, but may have {limits.body_bytes_max} at most"
+        raise MessageTooLarge(f"{text}; send it in parts or keep it elsewhere")
+
+
+def as_bytes(body: object) -> bytes:
+    """Convert a bytes-like body to bytes. Raises `TypeError` for any other type."""
+    if isinstance(body, bytes | bytearray | memoryview):
+        return bytes(body)
+    if isinstance(body, str):
+        raise TypeError("a body must be bytes, not str: call body.encode()")
+    raise TypeError(f"a body must be bytes, not {type(body).__name__}: encode it first")
+
+
+class Flow:
+    """The sender queues of one partition: builds submissions, tracks messages in flight, and handles the responses."""
+
+    def __init__(self, partition: int, outbox: Outbox) -> None:
+        self.partition = partition
+        self.lanes: dict[tuple[str, str], Lane] = {}  # By (session, sender_id).
+        self.is_open = False
+        self.epoch = 0  # The highest epoch seen.
+        self.waiting: deque[Lane] = deque()
+        self.in_flight_messages = 0
+        self.in_flight_bytes = 0
+        self.jitter = 0.0  # A random factor for retry delays.
+        self.submit_now: Callable[[Lane], bool] = lambda lane: False  # Set by the link; submits a lone message directly.
+        self._outbox, self._limits = outbox, outbox.limits
+        self.pacer = outbox.new_pacer()
+        self._answers: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
+        self._watched: list[Lane] = []
+
+    def add(self, lane: Lane) -> None:
+        """Add a sender queue. Responses are matched to it by its session and current sender_id."""
+        lane.flow = self
+        self.lanes[(lane.session, lane.sender_id)] = lane
+        self.ready(lane)
+
+    def remove(self, lane: Lane) -> None:
+        """Remove a sender queue, so that responses to its current sender_id are ignored."""
+        self.lanes.pop((lane.session, lane.sender_id), None)
+
+    def ready(self, lane: Lane, *, first: bool = False) -> None:
+        """Schedule the queue if it has messages to submit. `first` puts it at the front, for a resubmission."""
+        if not lane.queued and lane.saved > lane.sent:
+            lane.queued = True
+            self.waiting.appendleft(lane) if first else self.waiting.append(lane)
+
+    @property
+    def busy(self) -> bool:
+        """Whether any message is in flight or held after a refusal, so that `retry` must be called."""
+        return bool(self._watched)
+
+    # ------------------------------------------------------------------ connection state
+
+    def opened(self, epoch: int) -> bool:
+        """Handle an OPEN for `epoch`. Return False if the epoch is stale, which means that the partition has moved."""
+        self.closed()
+        if epoch < self.epoch:
+            return False
+        if epoch > self.epoch:
+            for lane in self.lanes.values():
+                lane.early.clear()
+        self.epoch = epoch
+        self.is_open = True
+        return True
+
+    def closed(self) -> None:
+        """Pause after a lost connection or a WAITING message. Unsettled messages are resubmitted after the next OPEN."""
+        self.is_open = False
+        self.pacer.release()
+        watched, self._watched = self._watched, []
+        for lane in watched:
+            lane.watched = lane.held = False
+            lane.tries = lane.back_to = 0
+            lane.recall(0)
+            self.ready(lane)
+        self.in_flight_messages = self.in_flight_bytes = 0
+
+    # ------------------------------------------------------------------ submissions
+
+    def take(self, now: float) -> tuple[list[list[Any]], list[list[Any]]] | None:
+        """Return the next runs for SUBMIT and numbers for GIVE_UP, or None if nothing can be submitted now."""
+        waiting = self.waiting
+        limits = self._limits
+        messages_left = limits.in_flight_messages_max - self.in_flight_messages
+        bytes_left = min(limits.submit_bytes_max, limits.in_flight_bytes_max - self.in_flight_bytes)
+        if not self.is_open or not waiting or messages_left <= 0 or bytes_left <= 0 or self.pacer.delays(now):
+            return None
+        run_messages_max, runs_max = limits.run_messages_max, limits.turn_runs_max
+        runs: list[list[Any]] = []
+        given_up: list[list[Any]] = []
+        again: list[Lane] = []
+        while waiting and messages_left > 0 and bytes_left > 0 and len(runs) < runs_max:
+            lane = waiting.popleft()
+            lane.queued = False
+            first, upto = lane.sent, lane.saved
+            if lane.conflicted or lane.refusals or lane.stopped is not None or lane.held:
+                upto = self._upto_in_trouble(lane, given_up, min(messages_left, run_messages_max), now)
+                if lane.sent != first:  # Numbers were given up, so the rest of the queue goes in the next submission.
+                    messages_left -= lane.sent - first
+                    bytes_left -= (lane.sent - first) * lane.overhead_bytes
+                    again.append(lane)
+                    continue
+            messages = upto - first
+            if messages <= 0:
+                continue
+            size = lane.saved_bytes - lane.sent_bytes
+            if upto != lane.saved or messages > messages_left or messages > run_messages_max or size > bytes_left:
+                messages, size = lane.fit(first, upto, min(messages_left, run_messages_max), bytes_left)
+            if lane.keys and messages > limits.keyed_run_messages_max:
+                messages, size = lane.fit(first, upto, limits.keyed_run_messages_max, bytes_left)
+            end = first + messages
+            run = [lane.session, lane.sender_id, lane.first_n + first, lane.times[first:end], lane.bodies[first:end]]
+            if lane.keys and (keys := lane.keys_of(first, end)):
+                run.append(keys)
+                bytes_left -= sum(len(key) for key in keys if key is not None)
+            runs.append(run)
+            self._count_in(lane, messages, size, now)
+            messages_left -= messages
+            bytes_left -= size + lane.overhead_bytes
+            if end < lane.saved:
+                again.append(lane)
+        for lane in again:
+            self.ready(lane)
+        if runs and not waiting:
+            self.pacer.submitted(now)
+        return (runs, given_up) if runs or given_up else None
+
+    def take_alone(self, lane: Lane, now: float) -> list[Any] | None:
+        """Return the run for the client's only message, which must be packed immediately, or None to fall back to `take`."""
+        if not self.is_open or lane.conflicted or lane.refusals or lane.held or lane.keys or lane.stopped is not None:
+            return None
+        if not self.pacer.submits_alone(now):
+            return None
+        size = lane.size_bytes
+        lane.saved = lane.sent = 1
+        lane.saved_bytes = lane.sent_bytes = size
+        lane.tried_at = now
+        n = lane.first_n
+        if n > lane.submitted_n:
+            lane.submitted_n = n
+        self.in_flight_messages += 1
+        self.in_flight_bytes += size
+        if not lane.watched:
+            lane.watched = True
+            self._watched.append(lane)
+        return [lane.session, lane.sender_id, n, lane.times, lane.bodies]
+
+    def _count_in(self, lane: Lane, messages: int, size: int, now: float) -> None:
+        if lane.sent == 0:
+            lane.tried_at = now
+        lane.sent += messages
+        lane.sent_bytes += size
+        submitted_n = lane.first_n + lane.sent - 1
+        if submitted_n > lane.submitted_n:
+            lane.submitted_n = submitted_n
+        self.in_flight_messages += messages
+        self.in_flight_bytes += size
+        if not lane.watched:
+            lane.watched = True
+            self._watched.append(lane)
+
+    def _upto_in_trouble(self, lane: Lane, given_up: list[list[Any]], messages_max: int, now: float) -> int:
+        """Return the index up to which this queue may be submitted, and add its next given-up numbers to `given_up`."""
+        if lane.stopped is not None or lane.held:
+            return 0
+        upto = lane.saved
+        if lane.conflicted:
+            upto = min(upto, lane.submitted_n - lane.first_n + 1)
+        n = lane.first_n + lane.sent
+        if n in lane.refusals and lane.sent < upto:
+            end = min(upto, lane.sent + messages_max)
+            while n in lane.refusals and lane.sent < end:
+                given_up.append([lane.session, lane.sender_id, n])
+                self._count_in(lane, 1, len(lane.bodies[lane.sent]) + MESSAGE_OVERHEAD_BYTES, now)
+                n += 1
+            return 0
+        refused = min((number for number in lane.refusals if number > n), default=lane.next_n)
+        return min(upto, refused - lane.first_n)
+
+    def _go_back(self, lane: Lane, n: int) -> None:
+        """Rewind the queue, so that `n` and all later numbers are submitted again."""
+        messages, size = lane.recall(max(n - lane.first_n, 0))
+        self.in_flight_messages -= messages
+        self.in_flight_bytes -= size
+
+    def retry(self, now: float) -> float | None:
+        """Reschedule the queues whose retry delay has passed. Return when to call again, or None if nothing is in flight."""
+        if not self.is_open:
+            return None
+        next_due: float | None = None
+        still: list[Lane] = []
+        answers = [*self._answers]
+        for lane in self._watched:
+            if lane.sent == 0 and not lane.held:
+                lane.watched = False
+                continue
+            still.append(lane)
+            wait_s = retry_after_s(lane.tries, self.jitter)
+            due = lane.tried_at + wait_s
+            if not lane.held and (earlier := bisect_right(answers, (lane.tried_at, inf))):
+                due = max(due, answers[earlier - 1][1] + wait_s)
+            if due <= now:
+                lane.tries += 1
+                lane.tried_at = now
+                lane.held = False
+                lane.back_to = 0
+                self._go_back(lane, lane.first_n)
+                self.ready(lane, first=True)
+                due = now + retry_after_s(lane.tries, self.jitter)
+            if next_due is None or due < next_due:
+                next_due = due
+        self._watched = still
+        return next_due
+
+    # ------------------------------------------------------------------ responses
+
+    def acked(self, now: float, epoch: int, copies: int, runs: Sequence[list[Any]], machines: int = 1) -> None:
+        """Settle runs that are stored on `copies` disks on `machines` machines. This is the hot path for acks."""
+        if epoch < self.epoch:
+            return
+        lanes = self.lanes
+        outbox = self._outbox
+        heads = outbox.heads.recent
+        oldest = inf  # The earliest submission time of these runs.
+        for session, sender_id, first_n, messages, first_seq, duplicate in runs:
+            lane = lanes.get((session, sender_id))
+            if lane is None:
+                continue
+            is_next = first_n == lane.first_n and 0 < messages <= lane.sent and first_seq > 0
+            if not is_next or duplicate or lane.early or lane.refusals:
+                before = lane.first_n
+                self._take_outcome(lane, first_n, Outcome(messages, first_seq, duplicate, copies, epoch, None, machines))
+                if lane.first_n != before:  # Only settling the queue's first message restarts its retry delay.
+                    oldest, lane.tried_at = min(oldest, lane.tried_at), now
+                continue
+            sender = lane.sender
+            session = lane.session
+            seq = first_seq
+            n = first_n
+            for future in self._pop(lane, messages):
+                if future is not None and not future.done():
+                    future.set_result(_new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines)))
+                seq += 1
+                n += 1
+            if seq > heads.get(session, 1):
+                heads[session] = seq - 1
+            if lane.tried_at < oldest:
+                oldest = lane.tried_at
+            lane.tried_at = now
+            lane.tries = lane.back_to = 0
+            if lane.conflicted:
+                self._end_conflict(lane)
+        if oldest != inf:
+            answers = self._answers
+            while answers and answers[-1][0] >= oldest:
+                answers.pop()
+            answers.append((oldest, now))
+        self.pacer.responded(len(runs), has_waiting=bool(self.waiting))
+        if len(heads) > outbox.heads.half:
+            outbox.heads.bound()
+        if outbox.drainers:
+            outbox.tell_drainers()
+
+    def refused(self, now: float, epoch: int, runs: Iterable[list[Any]]) -> bool:
+        """Handle runs that were refused. Return True if the partition has moved and must be looked up."""
+        if epoch < self.epoch:
+            return False
+        moved = False
+        self.pacer.release()
+        for session, sender_id, first_n, messages, code, text, expected_n in runs:
+            lane = self.lanes.get((session, sender_id))
+            if lane is None or lane.stopped is not None:
+                continue
+            if first_n + messages <= lane.first_n or first_n > lane.submitted_n:
+                continue  # The run is already settled, or was never submitted.
+            if code == Code.OUT_OF_ORDER:
+                self._out_of_order(lane, first_n, expected_n)
+            elif has_moved(code):
+                moved = True
+            elif not is_final(code) or code == Code.CORRUPT:  # Corruption is transient, since the store gets repaired.
+                self._hold(lane, first_n, now)
+            elif code == Code.CONFLICTING_RETRY:
+                lane.conflicted = True
+                self._take_outcome(lane, first_n, Outcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
+            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED):
+                numbers = range(max(first_n, lane.first_n), min(first_n + messages, lane.submitted_n + 1))
+                self.give_up(lane, [n for n in numbers if n not in lane.refusals], error_of(code, text))
+            else:
+                self._stop(lane, error_of(code, text))  # The names were refused, so no message of the queue can be stored.
+        if self._outbox.drainers:
+            self._outbox.tell_drainers()
+        return moved
+
+    def give_up(self, lane: Lane, numbers: Sequence[int], error: TrilogueError) -> None:
+        """Schedule a request to skip these numbers. Their waiters will get `error`."""
+        if numbers:
+            lane.refusals.update(dict.fromkeys(numbers, error))
+            if numbers[0] - lane.first_n < lane.sent:
+                lane.back_to = numbers[0]
+                self._go_back(lane, numbers[0])
+            self.ready(lane, first=True)
+
+    def _out_of_order(self, lane: Lane, first_n: int, expected_n: int) -> None:
+        """Resubmit from `expected_n`. Repeated refusals for runs that were already in flight are ignored."""
+        if expected_n < lane.first_n:
+            text = (
+                f"session {lane.session!r}: the system expects number {expected_n} of sender {lane.sender!r}, "
+                f"but it had acked all up to {lane.first_n - 1}: stop, and run `trilogue verify`"
+            )
+            self._stop(lane, ProofOfLoss(text))
+        elif expected_n <= first_n and not lane.held and lane.back_to != expected_n:
+            lane.back_to = expected_n
+            self._go_back(lane, expected_n)
+            self.ready(lane, first=True)
+
+    def _hold(self, lane: Lane, n: int, now: float) -> None:
+        """After a transient refusal, hold `n` and all later messages until the next retry."""
+        self._go_back(lane, n)
+        lane.held = True
+        lane.tried_at = now
+        if not lane.watched:
+            lane.watched = True
+            self._watched.append(lane)
+
+    def _stop(self, lane: Lane, error: TrilogueError) -> None:
+        """Fail all messages of the queue and refuse new ones. Saved messages stay in the file."""
+        self._go_back(lane, lane.first_n)
+        lane.stopped = error
+        self._outbox.abandon(lane)
+        self._fail(lane, len(lane.bodies), error)
+
+    # ------------------------------------------------------------------ outcomes
+
+    def _take_outcome(self, lane: Lane, first_n: int, outcome: Outcome) -> None:
+        """Handle an outcome off the fast path: a duplicate, an out-of-order outcome, a skip or a failure."""
+        if outcome.messages <= 0 or first_n + outcome.messages - 1 > lane.submitted_n:
+            raise ProtocolError(f"a response for numbers from {first_n} on that were never submitted")
+        if first_n + outcome.messages <= lane.first_n:
+            return
+        lane.early[first_n] = outcome
+        before = lane.first_n
+        while lane.early:
+            start = next((n for n, early in lane.early.items() if n <= lane.first_n < n + early.messages), None)
+            if start is None:
+                break
+            self._next_outcome(lane, start, lane.early.pop(start))
+        for n in [n for n, early in lane.early.items() if n + early.messages <= lane.first_n]:
+            del lane.early[n]
+        if lane.first_n != before:
+            lane.tries = lane.back_to = 0
+            self._end_conflict(lane)
+
+    def _next_outcome(self, lane: Lane, first_n: int, outcome: Outcome) -> None:
+        known = lane.first_n - first_n
+        messages = outcome.messages - known
+        if outcome.error is not None:
+            self._fail(lane, messages, outcome.error)
+            return
+        if outcome.first_seq == 0:
+            for n in range(lane.first_n, lane.first_n + messages):
+                text = f"number {n} of sender {lane.sender!r} in session {lane.session!r} had been given up: send it again"
+                self._fail(lane, 1, lane.refusals.get(n) or ConflictingRetry(text))
+            return
+        sender_id, n, seq = lane.sender_id, lane.first_n, outcome.first_seq + known
+        for future in self._pop(lane, messages):
+            lane.refusals.pop(n, None)
+            if future is not None and not future.done():
+                # A message is a duplicate if its key was used before, or if its number was stored without being submitted from
+                # here (a copied or restored outbox). The client's own retries are not duplicates.
+                duplicate = outcome.duplicate == REPEATED_KEY or (bool(outcome.duplicate) and n > lane.retried_n)
+                place = (
+                    lane.session,
+                    seq,
+                    lane.sender,
+                    sender_id,
+                    n,
+                    outcome.copies,
+                    outcome.epoch,
+                    duplicate,
+                    outcome.machines,
+                )
+                future.set_result(Ack._make(place))
+            n, seq = n + 1, seq + 1
+        self._outbox.heads.note(lane.session, seq - 1)
+
+    def _fail(self, lane: Lane, messages: int, error: TrilogueError) -> None:
+        """Fail the next `messages` messages, which are not stored and never will be."""
+        n = lane.first_n
+        is_news = error is not GIVEN_UP_BEFORE
+        for _, flush in lane.flushes or ():
+            flush.error = flush.error or (error if is_news else None)
+        for future in self._pop(lane, messages):
+            lane.refusals.pop(n, None)
+            if future is None and is_news:
+                self._outbox.unheard(lane, n, error)
+            elif future is not None and not future.done():
+                future.set_exception(type(error)(*error.args))
+            n += 1
+
+    def _pop(self, lane: Lane, messages: int) -> list[Waiter | None]:
+        """Remove the next `messages` settled messages, update all counters, and return their waiters."""
+        sent, sent_bytes = lane.sent, lane.sent_bytes
+        futures, size = lane.pop(messages)
+        self.in_flight_messages -= sent - lane.sent
+        self.in_flight_bytes -= sent_bytes - lane.sent_bytes
+        outbox = self._outbox
+        outbox.messages -= messages
+        outbox.bytes -= size
+        if lane.batches:
+            outbox.settled(lane)
+        return futures
+
+    def _end_conflict(self, lane: Lane) -> None:
+        """Switch to a new outbox id after a conflict, once all submitted messages are settled."""
+        if lane.conflicted and lane.first_n > lane.submitted_n and lane.stopped is None:
+            self._outbox.rename(lane)
+
+
+# ---------------------------------------------------------------------- giving up
+
+
+def check_deadline(deadline_s: float) -> None:
+    """Raise `InvalidRange` unless the deadline is a positive, finite number of seconds."""
+    if not isinstance(deadline_s, int | float) or not isfinite(deadline_s) or deadline_s <= 0:
+        raise InvalidRange(f"deadline_s={deadline_s!r}: pass a positive number of seconds, or None to wait forever")
+
+
+class GivingUp:
+    """Tracks one message that is given up at its deadline or by `cancel`."""
+
+    __slots__ = ("is_durable", "lane", "place", "waiter", "was_submitted", "why")
+
+    def __init__(self, lane: Lane, place: int, waiter: Waiter, why: str) -> None:
+        self.lane, self.place, self.waiter, self.why = lane, place, waiter, why
+        self.is_durable = False  # True once the outbox file records that it was given up.
+        self.was_submitted: bool | None = None  # Whether it was submitted before being given up; None until then.
+
+    @property
+    def n(self) -> int:
+        """The message's current number, which renumbering can change."""
+        return self.place - self.lane.shift
+
+    @property
+    def has_outcome(self) -> bool:
+        """Whether the message's outcome is known."""
+        n, lane = self.n, self.lane
+        if not lane.first_n <= n < lane.next_n:
+            return True
+        if lane.futures[n - lane.first_n] is not self.waiter:
+            return True  # It was refused before it was saved, and its number was reused.
+        return any(first <= n < first + early.messages for first, early in lane.early.items())
+
+    def tell(self, may_be_stored: bool) -> None:
+        """Fail the message's waiter with `GivenUp`, unless it is already done."""
+        if not self.waiter.done():
+            self.waiter.set_exception(self.error(may_be_stored))
+
+    def error(self, may_be_stored: bool) -> GivenUp:
+        """Return the `GivenUp` error for the message's waiter."""
+        known = "it may have been stored, once: read the session" if may_be_stored else "it is not stored, and never will be"
+        text = f"a message of {self.lane.sender!r} in session {self.lane.session!r} {self.why}, and was given up: {known}"
+        return GivenUp(text, may_be_stored)
+
+
+class Deadlines:
+    """Tracks the message deadlines of one client. They are not persisted, so the next process sends what remains."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+        self._settle_s = outbox.limits.settle_ms / 1000
+        self._due: list[tuple[float, int, GivingUp]] = []
+        self._order = count()
+        self._prune_at = DEADLINES_PRUNED_FROM
+
+    def watch(self, lane: Lane, waiter: Waiter, due: float, deadline_s: float) -> None:
+        """Give up the queue's newest message at time `due`."""
+        given = GivingUp(lane, lane.next_n - 1 + lane.shift, waiter, f"had no answer within {deadline_s:g} s")
+        heappush(self._due, (due, next(self._order), given))
+        if len(self._due) > self._prune_at:
+            self._due = [entry for entry in self._due if not entry[2].has_outcome]
+            heapify(self._due)
+            self._prune_at = max(DEADLINES_PRUNED_FROM, 2 * len(self._due))
+
+    def cancel(self, waiter: Waiter) -> bool:
+        """Give up the message of `waiter`. Return True if it was never submitted, and False if it is too late.
+
+        This scans all messages, which takes a few milliseconds for a full outbox.
+        """
+        for lane in self._outbox.lanes.values():
+            if lane.next_n - 1 <= lane.submitted_n:
+                continue
+            for n, other in enumerate(lane.futures, lane.first_n):
+                if other is waiter:
+                    if n > lane.submitted_n and n not in lane.refusals:
+                        self._give_up(GivingUp(lane, n + lane.shift, waiter, "was cancelled"))
+                    return n > lane.submitted_n
+        return False
+
+    def expire(self, now: float) -> float | None:
+        """Give up the expired messages. Return when to call again, or None if no deadline remains."""
+        while self._due and self._due[0][0] <= now:
+            due, _, given = heappop(self._due)
+            if given.has_outcome or given.lane.stopped is not None:
+                continue
+            if given.was_submitted is None:
+                if given.n not in given.lane.refusals:
+                    self._give_up(given)
+                    heappush(self._due, (due + self._settle_s, next(self._order), given))
+            elif given.is_durable:
+                given.tell(may_be_stored=True)
+            else:
+                heappush(self._due, (now + self._settle_s, next(self._order), given))
+        return self._due[0][0] if self._due else None
+
+    def _give_up(self, given: GivingUp) -> None:
+        lane, n = given.lane, given.n
+        given.was_submitted = n <= lane.submitted_n
+        if lane.flow is not None:
+            lane.flow.give_up(lane, [n], given.error(may_be_stored=False))
+        else:
+            lane.refusals[n] = given.error(may_be_stored=False)
+
+        def saved(failure: TrilogueError | None) -> None:
+            given.is_durable = True
+            if failure is not None or not given.was_submitted:
+                given.tell(may_be_stored=failure is not None)  # After a disk failure, the next process may still send it.
+
+        self._outbox.give_up(lane, n, saved)

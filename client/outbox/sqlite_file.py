@@ -1,0 +1,493 @@
+"""The outbox file, which is an SQLite database in WAL mode, and its I/O thread.
+
+`OutboxFile` has the schema, the lock and all SQL. It blocks, and is used by one thread only. `OutboxOnDisk` owns that thread
+and executes the commits that ``durable`` prepares. Rules:
+
+1. A commit is one transaction, with one row in `batches` for its new messages. It returns after SQLite's fsync (WAL,
+   ``synchronous=FULL``).
+2. All numbers of a sender queue below its `next_n` in `lanes` are settled. A batch can be deleted once all its messages are.
+3. The numbering of a `retired` queue is never continued. Its row stays until no batch can hold one of its messages.
+4. One process holds the file, through SQLite's own lock (``locking_mode=EXCLUSIVE``). The lock is released when the process
+   exits, is not inherited by a forked child, and also excludes other SQLite programs. No other code in the process may open the
+   file, because closing any descriptor of it releases the lock.
+5. A batch's CRC is checked before its messages are used.
+6. Only `close` closes a connection. If garbage collection closed it in a forked child, the parent's log (``FILE-wal``) would be
+   truncated.
+7. If the file or its log is removed, the next commit recreates it. The file stays in WAL mode until it is closed, so a file in
+   WAL mode without a log has lost its log. No number may then be reused; `log_is_lost` marks this while old numbers remain.
+8. After a failed fsync the disk contents are unknown, and the outbox accepts nothing more. On a full disk it waits for space.
+9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
+
+    outbox   one row: the outbox id for new sender queues
+    lanes    (session, sender, outbox_id) -> next_n, retired
+    cursors  (name, session) -> seq: the last seq that the named reader has confirmed
+    given_up (session, sender, outbox_id, n): a number that no process may send again
+    log_is_lost   rule 7: the existence of this table is the flag
+    batches  id, payload: msgpack [[session, sender, outbox_id, first_n, [sent_at_us ...], [body ...]] ...], crc: its crc32
+             a run may have a seventh item: [key or None ...]
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import logging
+import os
+import random
+import sqlite3
+import threading
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+import msgpack
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.actors.protocol.errors import NewerFormat, OutboxDiskFull, OutboxInUse, OutboxUnusable, TrilogueError, counted
+from trilogue.actors.protocol.limits import OUTBOX_LOCK_AGAIN_S, OUTBOX_LOCK_TRIES, Limits
+from trilogue.actors.protocol.timing.backoff import retry_after_s
+from trilogue.actors.runtime.locks import holder_of
+from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
+from trilogue.actors.runtime.tasks import Timer
+from trilogue.client.outbox.durable import Commit, FileOutbox, LaneRow, Stored, StoredRun
+
+logger = logging.getLogger(__name__)
+
+PAGE_BYTES = 16_384
+CHECKPOINT_PAGES = 1024
+UPSERT_ROWS = (512, 64, 8, 1)
+
+Result = TypeVar("Result")
+
+_KIND = FileKind(
+    0x74726C67,  # "trlg"
+    3,
+    (
+        "locking_mode = EXCLUSIVE",
+        f"page_size = {PAGE_BYTES}",
+        "synchronous = FULL",
+        "secure_delete = OFF",
+        f"wal_autocheckpoint = {CHECKPOINT_PAGES}",
+        f"journal_size_limit = {2 * CHECKPOINT_PAGES * PAGE_BYTES}",
+    ),
+    (
+        "CREATE TABLE outbox (outbox_id TEXT NOT NULL)",
+        "CREATE TABLE lanes (session TEXT NOT NULL, sender TEXT NOT NULL, outbox_id TEXT NOT NULL, next_n INTEGER NOT NULL,"
+        " retired INTEGER NOT NULL, PRIMARY KEY (session, sender, outbox_id)) WITHOUT ROWID",
+        "CREATE TABLE batches (id INTEGER PRIMARY KEY, payload BLOB NOT NULL, crc INTEGER NOT NULL)",
+        "CREATE TABLE cursors (name TEXT NOT NULL, session TEXT NOT NULL, seq INTEGER NOT NULL, PRIMARY KEY (name, session))"
+        " WITHOUT ROWID",
+        "CREATE TABLE given_up (session TEXT NOT NULL, sender TEXT NOT NULL, outbox_id TEXT NOT NULL, n INTEGER NOT NULL,"
+        " PRIMARY KEY (session, sender, outbox_id, n)) WITHOUT ROWID",
+    ),
+    keeps_journal_mode=True,  # rule 7
+)
+_SETTLE = "DELETE FROM given_up WHERE session = ? AND sender = ? AND outbox_id = ? AND n < ?"
+_CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO UPDATE SET seq = max(seq, excluded.seq)"
+
+_pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
+
+_Place = tuple[int, int]  # device and inode
+_open_files: dict[_Place, int] = {}  # Maps each open file to its owner's pid, so that a forked child detects its parent's.
+
+
+class OutboxFile:
+    """An open outbox file. Only the thread that created the object may use it, except for `path`."""
+
+    def __init__(self, path: str, fresh_id: Callable[[], str]) -> None:
+        """Open or create the outbox. Raises `OutboxInUse` or `OutboxUnusable`."""
+        self.path = os.path.realpath(path)
+        if os.path.isdir(self.path):
+            raise OutboxUnusable(f"the outbox {self.path} is a directory: name a file, which is created if it does not exist")
+        self._log = f"{self.path}-wal"
+        self._database, log_is_lost = _opened(self.path, self._log, fresh_id())
+        self._pid = os.getpid()
+        self._hold()
+        if log_is_lost:
+            try:
+                self._database.execute("CREATE TABLE IF NOT EXISTS log_is_lost (yes)")
+            except sqlite3.Error as error:
+                self._database.close()
+                raise _unusable(self.path, error) from error
+
+    def load(self) -> Stored:
+        """Read the whole file. Raises `OutboxUnusable` if it is damaged."""
+        return _load(self.path, self._database)
+
+    def commit(self, commit: Commit) -> None:
+        """Apply `commit` atomically and durably.
+
+        Raises `OutboxDiskFull` if nothing was stored; the commit can be retried. Raises `OutboxUnusable` if the outcome is
+        unknown; the caller must not commit again.
+        """
+        self._check_place()
+        execute = self._database.execute
+        try:
+            execute("BEGIN IMMEDIATE")
+            if commit.batch_id:
+                payload = _pack(commit.runs)
+                execute("INSERT INTO batches VALUES (?, ?, ?)", (commit.batch_id, payload, crc32(payload)))
+            if commit.lanes:
+                self._upsert(commit.lanes)
+            if commit.delete:
+                numbers = ",".join(map(str, commit.delete))
+                execute("DELETE FROM batches WHERE id IN (SELECT value FROM json_each(?))", (f"[{numbers}]",))
+            if commit.forget_retired:
+                execute("DELETE FROM lanes WHERE retired = 1")
+                execute("DROP TABLE IF EXISTS log_is_lost")
+            if commit.outbox_id is not None:
+                execute("UPDATE outbox SET outbox_id = ?", (commit.outbox_id,))
+            if commit.given_up:
+                self._database.executemany("INSERT OR REPLACE INTO given_up VALUES (?, ?, ?, ?)", commit.given_up)
+            if commit.settled:
+                self._database.executemany(_SETTLE, commit.settled)
+            if commit.cursors:
+                self._database.executemany(_CONFIRM, commit.cursors)
+            execute("COMMIT")
+        except (sqlite3.Error, MemoryError, OSError) as error:
+            with contextlib.suppress(sqlite3.Error):
+                execute("ROLLBACK")
+            raise _unusable(self.path, error) from error
+
+    def _check_place(self) -> None:
+        """Ensure that the file and its log exist at their paths, where the next process will expect them."""
+        if os.getpid() != self._pid:
+            raise OutboxUnusable(f"the outbox {self.path} belongs to process {self._pid}, from which this one was forked")
+        try:
+            if _place_of(self.path) != self._place:
+                self._make_anew()
+            if not os.path.exists(self._log):
+                self._database.execute("PRAGMA journal_mode = DELETE")  # Checkpoints the contents of the removed log.
+                self._database.execute("PRAGMA journal_mode = WAL")
+        except (sqlite3.Error, OSError) as error:
+            raise _unusable(self.path, error) from error
+
+    def _make_anew(self) -> None:
+        """Recreate a removed or renamed file at its original path, and switch to the copy."""
+        if os.path.exists(self.path):
+            text = f"the outbox {self.path} was replaced while it was in use: open a new client"
+            raise OutboxUnusable(f"{text}; this client keeps sending its saved messages while its process runs")
+        logger.warning("the outbox %s was removed while it was in use: recreating it", self.path)
+        copy = f"{self.path}-copy"
+        for rest in (copy, self._log):  # SQLite would apply the old log to the new file.
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(rest)
+        self._database.execute("VACUUM INTO ?", (copy,))
+        with open(copy, "rb") as file:
+            os.fsync(file.fileno())
+        os.link(copy, self.path)  # Unlike a rename, this fails if the path exists by now.
+        os.unlink(copy)
+        self._database, _ = _opened(self.path, self._log, None)  # Closing the old connection would remove the new log.
+        self._hold()
+
+    def _hold(self) -> None:
+        """Register the open file, and protect its connection from garbage collection, also in a forked child (rule 6)."""
+        self._place = _place_of(self.path)
+        _open_files[self._place] = self._pid
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._database))
+
+    def cursors(self, name: str) -> dict[str, int]:
+        """Return the named reader's confirmed seq for each session. Raises `OutboxUnusable`."""
+        try:
+            return dict(self._database.execute("SELECT session, seq FROM cursors WHERE name = ?", (name,)))
+        except sqlite3.Error as error:
+            raise _unusable(self.path, error) from error
+
+    def close(self) -> None:
+        """Close the file and release its lock. The log is merged into the file unless the disk is full.
+
+        Does nothing in a forked child. Raises `OutboxUnusable` if a removed file has messages and cannot be recreated.
+        """
+        if os.getpid() != self._pid:
+            return
+        try:
+            if _place_of(self.path) != self._place and not self._is_back():
+                return  # Closing the connection would remove the log of the file that now has this path.
+            with contextlib.suppress(sqlite3.OperationalError):
+                self._database.execute("PRAGMA journal_mode = DELETE")
+            self._database.close()
+        except (sqlite3.Error, OSError) as error:
+            raise _unusable(self.path, error) from error
+        if _open_files.pop(self._place, None) is not None:
+            ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._database))
+
+    def _is_back(self) -> bool:
+        """Recreate the removed file. Return False if that fails but the file held no messages."""
+        try:
+            self._make_anew()
+        except (TrilogueError, sqlite3.Error, OSError):
+            if self._database.execute("SELECT 1 FROM batches").fetchone():
+                raise
+            return False
+        return True
+
+    def _upsert(self, rows: list[LaneRow]) -> None:
+        """Write the rows in few statements, because the thread must reacquire the GIL after each statement."""
+        at = 0
+        for size in UPSERT_ROWS:
+            statement = f"INSERT OR REPLACE INTO lanes VALUES {','.join(['(?,?,?,?,?)'] * size)}"
+            while len(rows) - at >= size:
+                self._database.execute(statement, _flat(rows[at : at + size]))
+                at += size
+
+
+def _flat(rows: Iterable[LaneRow]) -> list[Any]:
+    return [value for row in rows for value in row]
+
+
+def _unusable(path: str, error: Exception) -> OutboxUnusable:
+    code = getattr(error, "sqlite_errorcode", None)
+    if code == sqlite3.SQLITE_FULL:
+        return OutboxDiskFull(f"the disk of the outbox {path} is full: free some space there")
+    if code == sqlite3.SQLITE_IOERR_WRITE:
+        return OutboxDiskFull(f"the disk of the outbox {path} rejects writes ({error}): check whether a quota is exhausted")
+    if code == sqlite3.SQLITE_NOTADB:
+        return OutboxUnusable(f"{path} is not an outbox: use another file (this one is left as it is)")
+    text = f"the outbox {path} cannot be used: {type(error).__name__}: {error}"
+    return OutboxUnusable(f"{text}; check its disk, or use another file (this one is left as it is)")
+
+
+def _place_of(path: str) -> _Place:
+    """Return the device and inode of the file at `path`, or (0, 0) if it does not exist."""
+    try:
+        seen = os.stat(path)
+    except OSError:
+        return 0, 0
+    return seen.st_dev, seen.st_ino
+
+
+def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connection, bool]:
+    """Open and lock the file. Return the connection, and whether the file's log is lost.
+
+    A new file gets `outbox_id`. If that is None, a `NOT NULL` constraint prevents the creation of a new file.
+    """
+    parent = _open_files.get(_place_of(path))
+    if parent is not None and parent != os.getpid():
+        text = f"the outbox {path} was open in process {parent} when this one was forked from it"
+        raise OutboxInUse(f"{text}: use another file, or open it in a process that is not a fork (multiprocessing: spawn)")
+    for attempt in range(1, OUTBOX_LOCK_TRIES + 1):
+        try:
+            has_log = os.path.exists(log)
+            database = _open_current(path, outbox_id)
+            try:
+                was_open = database.execute("PRAGMA journal_mode").fetchone() == ("wal",)
+                database.execute("BEGIN EXCLUSIVE")  # In exclusive locking mode the lock outlasts the transaction.
+                database.execute("COMMIT")
+            except BaseException:
+                database.close()
+                raise
+            return database, was_open and not has_log
+        except OtherFile as other:
+            text = f"{path} cannot be an outbox: {other}"
+            raise OutboxUnusable(f"{text}; use another file (this one is left as it is)") from None
+        except NewerFormat as newer:
+            raise OutboxUnusable(str(newer)) from None
+        except (sqlite3.Error, OSError) as error:
+            code = getattr(error, "sqlite_errorcode", None)
+            if code == sqlite3.SQLITE_CANTOPEN:
+                is_there = os.path.isdir(os.path.dirname(path))
+                remedy = "make its directory writable" if is_there else "create its directory"
+                raise OutboxUnusable(f"cannot open the outbox {path}: {remedy}, or use another file") from error
+            if code is None or code & 0xFF != sqlite3.SQLITE_BUSY:
+                raise _unusable(path, error) from error
+        if attempt < OUTBOX_LOCK_TRIES:
+            time.sleep(OUTBOX_LOCK_AGAIN_S * random.random())
+    holder = holder_of(path).replace("another process", "another process, or lies on a file system without locks")
+    raise OutboxInUse(f"the outbox {path} is in use by {holder}: close it there, or use another file")
+
+
+def _open_current(path: str, outbox_id: str | None) -> sqlite3.Connection:
+    """Open the file, and migrate it first if it has an earlier format."""
+    connect = partial(open_sqlite, path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), timeout_s=0)
+    # This release never creates FILE-shm, so an earlier release may have the file open. Only the migration checks its lock.
+    if not (os.path.exists(f"{path}-shm") and os.path.exists(path)):
+        with contextlib.suppress(OlderFormat):
+            return connect()
+    from trilogue.actors.migrations.outbox import migrate
+
+    migrate(path, _KIND, partial(_load, path))
+    return connect()
+
+
+def _load(path: str, database: sqlite3.Connection) -> Stored:
+    try:
+        (outbox_id,) = database.execute("SELECT outbox_id FROM outbox").fetchone()
+        lanes = database.execute("SELECT session, sender, outbox_id, next_n, retired FROM lanes").fetchall()
+        rows = database.execute("SELECT id, payload, crc FROM batches ORDER BY id")
+        batches = [(number, _runs(path, number, payload, crc)) for number, payload, crc in rows]
+        given_up = database.execute("SELECT * FROM given_up").fetchall()
+        log_is_lost = bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = 'log_is_lost'").fetchone())
+    except (sqlite3.Error, TypeError, ValueError) as error:
+        raise _unusable(path, error) from error
+    return Stored(outbox_id, lanes, batches, tuple(given_up), log_is_lost)
+
+
+def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:
+    if crc32(payload) != crc:
+        text = f"the outbox {path} is damaged: batch {number} fails its CRC"
+        raise OutboxUnusable(f"{text}; restore the file, or use another one (this one is left as it is)")
+    runs = msgpack.unpackb(payload, use_list=True, raw=False)
+    for session, sender, outbox_id, first_n, times, bodies, *keys in runs:
+        names = {type(session), type(sender), type(outbox_id)} == {str}
+        if not names or type(first_n) is not int or len(times) != len(bodies) or not bodies:
+            raise ValueError(f"batch {number} has an unknown shape")
+        if keys and (len(keys) > 1 or len(keys[0]) != len(bodies)):
+            raise ValueError(f"batch {number} has an unknown shape")
+    return runs  # type: ignore[no-any-return]
+
+
+# ---------------------------------------------------------------------- the I/O thread
+
+
+class OutboxOnDisk:
+    """Runs a `FileOutbox` with its I/O thread and timers. Calls `on_saved` when messages are ready to be submitted."""
+
+    def __init__(
+        self,
+        limits: Limits,
+        fresh_id: Callable[[], str],
+        wake: Callable[[], object],
+        on_saved: Callable[[], object],
+        sender: str | None,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._fresh_id, self._on_saved = fresh_id, on_saved
+        self._tidy_after_s = limits.outbox_tidy_ms / 1000
+        self._tidying = Timer(lambda: self.outbox.tidy())
+        self._retrying = Timer(lambda: self.outbox.retry())
+        self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._file: OutboxFile | None = None  # Used only in the I/O thread.
+        self._quiet: asyncio.Future[None] | None = None  # During `close`, resolves when the next commit finishes.
+        self._refused_at_end = 0
+        self.outbox = FileOutbox(limits, fresh_id, wake, self._commit, self._tidy_soon, sender)
+
+    async def open(self, path: str) -> None:
+        """Open the file and restore its contents. Raises `OutboxInUse` or `OutboxUnusable`."""
+        threading.Thread(target=self._run, name="trilogue-outbox", daemon=True).start()
+        try:
+            self.outbox.restore(*await self._in_thread(lambda: self._open(path)))
+        except BaseException:
+            with contextlib.suppress(OutboxUnusable):
+                await self._end_thread()
+            raise
+
+    async def saved(self) -> None:
+        """Wait until all messages enqueued so far are in the file. Raises `OutboxUnusable`."""
+        future: asyncio.Future[None] = self._loop.create_future()
+        self.outbox.when_saved(partial(_settle, future))
+        await future
+
+    async def cursors(self, name: str) -> dict[str, int]:
+        """Return the named reader's confirmed seq for each session. Raises `OutboxUnusable`."""
+        return await self._in_thread(lambda: self._opened.cursors(name))
+
+    def confirm(self, name: str, session: str, seq: int) -> asyncio.Future[None]:
+        """Advance the named reader's cursor to `seq`. The returned future resolves when that is durable."""
+        future: asyncio.Future[None] = self._loop.create_future()
+        self.outbox.confirm(name, session, seq, partial(_settle, future))
+        return future
+
+    async def close(self) -> None:
+        """Flush and close the file. Raises `OutboxUnusable` if the disk has failed or is full; unsaved messages are lost."""
+        outbox = self.outbox
+        try:
+            while not outbox.idle:
+                self._quiet = self._loop.create_future()
+                if self._retrying.is_set:
+                    self._retrying.stop()
+                    outbox.retry()
+                outbox.save()
+                outbox.tidy()
+                await self._quiet
+        finally:
+            self._tidying.stop()
+            await self._end_thread()
+        if self._refused_at_end:
+            text = f"{counted(self._refused_at_end, 'message')} could not be saved, and no copy is stored"
+            raise OutboxDiskFull(f"{outbox.trouble}; {text}: send the refused messages again")
+
+    async def _end_thread(self) -> None:
+        try:
+            await self._in_thread(self._close)
+        finally:
+            self._jobs.put(None)
+
+    def _tidy_soon(self) -> None:
+        self._tidying.after(self._tidy_after_s)
+
+    def _commit(self, commit: Commit) -> None:
+        def work() -> None:
+            failure: BaseException | None = None
+            try:
+                self._opened.commit(commit)
+            except BaseException as error:
+                failure = error
+            self._loop.call_soon_threadsafe(self._committed, failure)
+
+        self._jobs.put(work)
+
+    def _committed(self, error: BaseException | None) -> None:
+        outbox = self.outbox
+        if error is not None and not isinstance(error, TrilogueError):
+            error = OutboxUnusable(f"the outbox {outbox.path} failed: {type(error).__name__}: {error}; check its disk")
+        outbox.committed(error)
+        if outbox.disk_tries and self._quiet is not None:
+            self._refused_at_end = outbox.give_up_disk()
+        elif outbox.disk_tries:
+            self._retrying.after(retry_after_s(outbox.disk_tries - 1))
+        self._on_saved()
+        if self._quiet is not None and not self._quiet.done():
+            self._quiet.set_result(None)
+
+    async def _in_thread(self, work: Callable[[], Result]) -> Result:
+        """Run `work` in the I/O thread after all earlier jobs, and return its result or raise its exception."""
+        future: asyncio.Future[Result] = self._loop.create_future()
+
+        def finished(result: Result | None, error: BaseException | None) -> None:
+            if not future.done():
+                future.set_result(result) if error is None else future.set_exception(error)  # type: ignore[arg-type]
+
+        def job() -> None:
+            result, failure = None, None
+            try:
+                result = work()
+            except BaseException as error:
+                failure = error
+            self._loop.call_soon_threadsafe(finished, result, failure)
+
+        self._jobs.put(job)
+        return await future
+
+    # ------------------------------------------------------------------ called in the I/O thread
+
+    def _run(self) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop was closed before the client. Process exit releases the lock.
+            while (job := self._jobs.get()) is not None:
+                job()
+
+    def _open(self, path: str) -> tuple[str, Stored]:
+        self._file = OutboxFile(path, self._fresh_id)
+        return self._file.path, self._file.load()
+
+    @property
+    def _opened(self) -> OutboxFile:
+        assert self._file is not None
+        return self._file
+
+    def _close(self) -> None:
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+
+
+def _settle(future: asyncio.Future[None], error: TrilogueError | None) -> None:
+    if future.done():
+        return
+    if error is None:
+        future.set_result(None)
+    else:
+        future.set_exception(type(error)(*error.args))
+        future.exception()  # Mark the exception as retrieved, since awaiting the future is optional.

@@ -1,0 +1,1 @@
+"""Subscriptions and bulk reads."""

@@ -1,0 +1,437 @@
+"""Bulk reads directly from the stores, for tables, exports and handlers.
+
+Pages bypass the partition's SessionActor, so a large read does not delay writers. A *span* is a requested range of a session's
+history. Rules:
+
+*What is read*
+1. Each requested message is returned once, in span order and then in seq order (G7).
+2. A few requests are in flight at a time, and only their responses are held in memory. A long span is split into *windows*. The
+   response for a window has the runs that *begin* in it, because run boundaries are not known in advance.
+3. If a page ends early or has a gap, the data after that point is discarded and requested again. Messages that were trimmed in
+   the meantime either raise an error or are skipped, as the caller chooses.
+
+*Which store is queried*
+4. The partition's SessionActor reports which stores hold the partition and its last committed frame. It is queried at the
+   start, and again when all those stores have failed. No later frame is requested.
+5. If a store is unreachable, refuses or sends an unusable response, the next store is tried. When all have failed, all are
+   retried until the request's deadline.
+6. If a store sends nothing for `hedge_ms` after a request, the request also goes to the next store. For `request_timeout_ms`,
+   all reads of the client then try the unresponsive store last. A store that is sending a large response is responsive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgpack
+
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.net.requests import ask_until, first_answer
+from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.wire_messages import Code, Piece, Say, error_of, is_final
+from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.messages import Edit, Run, part_of, unpack_record
+from trilogue.client.connection.links import Links, Read, Result
+from trilogue.client.connection.queries import History
+
+PAGES_AHEAD = 4
+PAGE_SHARE = 4
+"""A request aims at a quarter of the maximum page size, so that few responses are truncated."""
+BYTES_EACH_FIRST = 128
+"""The assumed message size until the first page has arrived."""
+
+
+# ---------------------------------------------------------------------- requests and responses
+
+
+class Span(NamedTuple):
+    """The messages of a session with `after` < seq <= `upto`."""
+
+    session: str
+    after: int
+    upto: int
+
+
+class Window(NamedTuple):
+    """A piece of a span, with the last seq of the whole span."""
+
+    piece: Piece
+    upto: int
+
+
+class Page(NamedTuple):
+    """The response to one RECORDS request."""
+
+    runs: list[Run]
+    size_bytes: int
+    gone: tuple[str, int] | None  # Set if the next run was trimmed: its session and the first available seq.
+
+
+class Windows:
+    """Groups windows into requests of about `page_bytes` each, and selects the runs to return from the responses. Pure."""
+
+    def __init__(self, page_bytes: int, sessions_max: int, *, passes_over_gone: bool = False) -> None:
+        self._page_bytes, self._sessions_max, self._passes_over_gone = page_bytes, sessions_max, passes_over_gone
+        self._spans: deque[Span] = deque()
+        self._wanted = 0  # Total number of messages in the spans.
+        self._begun = False  # True if a window of the first span has been requested.
+        self._bytes_each = float(BYTES_EACH_FIRST)
+        self._next_seq = 0  # The next seq to return from the span whose responses are being processed.
+
+    @property
+    def wants_more(self) -> bool:
+        """Whether the request has room for another span."""
+        return self._wanted < self._page_messages and len(self._spans) < self._sessions_max
+
+    @property
+    def _page_messages(self) -> int:
+        return max(1, int(self._page_bytes / self._bytes_each))
+
+    def add(self, span: Span) -> None:
+        """Append a span to the read plan. Empty spans are ignored."""
+        if span.upto > span.after:
+            self._spans.append(span)
+            self._wanted += span.upto - span.after
+
+    def next(self) -> list[Window]:
+        """Return the windows of the next request, or an empty list if all have been requested."""
+        room, asked = self._page_messages, list[Window]()
+        while self._spans and len(asked) < self._sessions_max:
+            session, after, upto = self._spans[0]
+            count = upto - after
+            if count > room and asked:
+                break
+            last = min(upto, after + room)
+            asked.append(Window(Piece(session, after, last, not self._begun), upto))
+            room -= last - after
+            self._wanted -= last - after
+            self._begun = last < upto
+            if self._begun:
+                self._spans[0] = Span(session, last, upto)
+                break
+            self._spans.popleft()
+        return asked
+
+    def match(self, asked: list[Window], page: Page) -> tuple[list[Run], list[Window]]:
+        """Return the usable runs of a response, and the windows that must be requested again before any others.
+
+        Pass responses in request order. Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
+        """
+        runs = page.runs
+        if messages := sum(len(run.bodies) for run in runs):
+            self._bytes_each = (self._bytes_each + 3 * page.size_bytes / messages) / 4
+        taken: list[Run] = []
+        at = 0
+        for k, (piece, upto) in enumerate(asked):
+            if piece.inside:
+                self._next_seq = piece.after + 1
+            while at < len(runs) and runs[at].session == piece.session and runs[at].first_seq <= self._next_seq:
+                run = runs[at]
+                last = min(run.first_seq + len(run.bodies) - 1, upto)
+                if last >= self._next_seq:
+                    taken.append(part_of(run, self._next_seq, last - self._next_seq + 1))
+                    self._next_seq = last + 1
+                at += 1
+            if self._next_seq <= piece.last:
+                if at == len(runs) and page.gone is not None and page.gone[0] == piece.session:
+                    self._pass_over(*page.gone)
+                again = Piece(piece.session, self._next_seq - 1, piece.last, True)
+                rest = [Window(again, upto)] if again.after < again.last else []
+                return taken, [*rest, *asked[k + 1 :]]
+        return taken, []
+
+    def _pass_over(self, session: str, first_available: int) -> None:
+        if not self._passes_over_gone:
+            raise HistoryTrimmed(session, self._next_seq, first_available)
+        self._next_seq = max(self._next_seq, first_available)
+
+
+def page_in(answer: object) -> Page:
+    """Parse a RECORDS response. Raises `ProtocolError` if it is malformed."""
+    match answer:
+        case [bytes(records), None]:
+            return Page(runs_in(records), len(records), None)
+        case [bytes(records), [str(session), int(first_available)]]:
+            return Page(runs_in(records), len(records), (session, first_available))
+    raise ProtocolError("the response to RECORDS is malformed")
+
+
+def runs_in(records: bytes) -> list[Run]:
+    """Unpack concatenated runs. Raises `ProtocolError` if the data contains anything else."""
+    unpacker = msgpack.Unpacker(raw=False, max_buffer_size=max(len(records), 1), strict_map_key=True)
+    unpacker.feed(records)
+    try:
+        runs = [unpack_record(item) for item in unpacker]
+    except (ValueError, msgpack.exceptions.UnpackException) as error:
+        raise ProtocolError(f"a record is not msgpack: {error}") from None
+    for run in runs:
+        if not isinstance(run, Run):
+            raise ProtocolError("the response to RECORDS has a record that is not a run")
+    return runs  # type: ignore[return-value]
+
+
+def problem_of(asked: list[Window], page: Page) -> str | None:
+    """Return an error text if the page does not start at the requested seq, or None if the page is usable."""
+    piece = asked[0].piece
+    if not piece.inside:
+        return None  # It is possible that no run begins in this window.
+    first = page.runs[0] if page.runs else None
+    if first is None and page.gone is not None and page.gone[0] == piece.session and page.gone[1] > piece.after + 1:
+        return None
+    if first is None or first.session != piece.session or not 0 <= piece.after + 1 - first.first_seq < len(first.bodies):
+        return f"no record of session {piece.session!r} after {piece.after} was returned, though it reaches seq {piece.last}"
+    return None
+
+
+# ---------------------------------------------------------------------- the stores
+
+
+class PartitionStores:
+    """Sends requests to the stores that hold the whole partition, preferring those on `host`."""
+
+    def __init__(self, links: Links, partition: int, host: str | None, silent_until: dict[str, float]) -> None:
+        """`silent_until` maps each unresponsive store to the time until which it is tried last. All reads share it."""
+        self.serving = ""  # Address of the store that responded last.
+        self._links, self._partition, self._host, self._silent_until = links, partition, host, silent_until
+        self._patience_s, self._silence_s = links.limits.hedge_ms / 1000, links.limits.request_timeout_ms / 1000
+        self._clock = asyncio.get_running_loop().time
+        self._named_last: tuple[int, list[str]] | None = None
+        self._failed: set[str] = set()
+        self._naming = asyncio.Lock()
+
+    async def ask(self, read: Read[Result], say: Say, *items: Any) -> Result:
+        """Retry a request until `read` accepts the response, and return its result. Raises `Unavailable` at the deadline."""
+
+        async def once() -> Result:
+            named = None
+            try:
+                named = await self._known()
+                upto = () if say == Say.FRAMES else named[:1]  # A FRAMES request carries its own upper bound.
+                self.serving, answer = await self._first_answer(named[1], say, self._partition, *upto, *items)
+                try:
+                    return read(answer)
+                except Unavailable:
+                    self._failed.add(self.serving)
+                    raise
+            except Refused as refused:
+                if is_final(refused.code) and refused.code != Code.CORRUPT:  # Another store may have an intact copy.
+                    raise error_of(refused.code, refused.text) from None
+                self._ask_who_holds_it(named)
+                raise Unavailable(refused.text) from None
+            except Unavailable:
+                self._ask_who_holds_it(named)
+                raise
+
+        try:
+            return await ask_until(self._links.deadline(), once)
+        except Unavailable as error:
+            raise Unavailable(f"{say.name} of partition {self._partition} failed: {error}; try again later") from None
+
+    async def committed(self) -> int:
+        """Return the last committed frame, which is the upper bound of all requests."""
+        return (await self._known())[0]
+
+    async def addresses(self) -> list[str]:
+        """Return the addresses of the stores. Raises `Unavailable` if no store holds the partition by the deadline."""
+        return (await self._known())[1]
+
+    def _ask_who_holds_it(self, named: tuple[int, list[str]] | None) -> None:
+        """Invalidate the cached store list, unless a concurrent request has already replaced `named`."""
+        if named is self._named_last:
+            self._named_last = None
+
+    async def _known(self) -> tuple[int, list[str]]:
+        """Return the last committed frame of the partition and the stores that hold it."""
+
+        def read(answer: Any) -> tuple[int, list[str]]:
+            match answer:
+                case [int(committed), [*named]] if all(type(address) is str for address in named):
+                    if not named:
+                        raise Unavailable(f"no store holds all of partition {self._partition} now")
+                    return committed, [*dict.fromkeys(named)]
+            raise ProtocolError("the response to HOLDERS is malformed")
+
+        async with self._naming:
+            if self._named_last is None:
+                self._named_last = await self._links.ask(self._partition, read, Say.HOLDERS, self._partition)
+            return self._named_last
+
+    async def _first_answer(self, addresses: list[str], *question: Any) -> tuple[str, Any]:
+        """Return the first response and the store's address. Raises `Unavailable` or `Refused` if all stores fail."""
+        routes = self._links.routes
+        heard: dict[str, int] = {}  # Each store's receive counter at the time of its request.
+
+        async def ask(address: str) -> tuple[str, Any]:
+            before = dict(heard)
+            while any(before.get(one) != routes.heard(one) for one in heard):  # A response is in flight.
+                before = {one: routes.heard(one) for one in heard}
+                await asyncio.sleep(self._patience_s)
+            heard[address] = routes.heard(address)
+            try:
+                return address, await routes.ask(address, *question)
+            except (Unavailable, Refused):
+                self._failed.add(address)
+                del heard[address]
+                raise
+
+        if self._failed.issuperset(addresses):
+            self._failed.clear()
+        asks = [partial(ask, address) for address in sorted(addresses, key=self._rank)]
+        address, answer = await first_answer(asks, self._patience_s)
+        # These stores were tried earlier and have neither responded nor failed.
+        for silent in list(heard)[: list(heard).index(address)]:
+            self._silent_until[silent] = self._clock() + self._silence_s
+        return address, answer
+
+    def _rank(self, address: str) -> tuple[bool, bool, bool]:
+        """Return the sort key that decides which store is tried first."""
+        is_elsewhere = self._host is not None and address.rpartition(":")[0].strip("[]") != self._host
+        return address in self._failed, self._silent_until.get(address, 0.0) > self._clock(), is_elsewhere
+
+
+# ---------------------------------------------------------------------- reading
+
+
+class Stretch(NamedTuple):
+    """A session with the seqs of its first readable message and its last message."""
+
+    session: str
+    first_seq: int
+    last_seq: int
+
+
+class Bulk:
+    """The bulk reader of one client."""
+
+    def __init__(self, history: History) -> None:
+        self._history, self._links = history, history.links
+        self._silent_until: dict[str, float] = {}
+
+    async def partitions(self) -> int:
+        """Return the number of partitions."""
+        return await self._links.partitions()
+
+    @property
+    def cluster(self) -> str:
+        """The system's id, which is known after `partitions` has returned."""
+        return self._links.routes.cluster or ""
+
+    @property
+    def may_read_all(self) -> bool:
+        """Whether the client's token may read all sessions."""
+        return (rights := self._links.routes.trust.rights) is None or "*" in rights.read
+
+    async def heads(self, sessions: list[str]) -> dict[str, int]:
+        """See `Client.heads`."""
+        return await self._history.heads(sessions)
+
+    def stores_of(self, partition: int, host: str | None = None) -> PartitionStores:
+        """Return a reader of the partition's stores. It sees everything that is committed before its first request."""
+        return PartitionStores(self._links, partition, host, self._silent_until)
+
+    async def sessions(
+        self, stores: PartitionStores, above: str = "", *, reserved: bool = False
+    ) -> AsyncGenerator[Stretch, None]:
+        """Yield the non-empty sessions of a partition whose names sort after `above`, in name order.
+
+        Sessions that are created during the scan may be missing. Reserved sessions are included only if `reserved` is set.
+        """
+
+        def read(answer: Any) -> tuple[list[Stretch], str]:
+            match answer:
+                case [list(items), str(next_above)] if not next_above or next_above > above:
+                    if all(type(item) is list and [*map(type, item)] == [str, int, int] for item in items):
+                        return [Stretch(*item) for item in items], next_above
+            raise ProtocolError("the response to SESSIONS is malformed")
+
+        while True:
+            page, above = await stores.ask(read, Say.SESSIONS, above)
+            for stretch in page:
+                if reserved or not stretch.session.startswith(RESERVED):
+                    yield stretch
+            if not above:
+                return
+            if above.startswith(RESERVED) and not reserved:
+                above = max(above, f"{RESERVED}\U0010ffff")
+
+    async def edits(
+        self, stores: PartitionStores, after: tuple[str, int], above: int | None = None
+    ) -> tuple[list[Edit], tuple[str, int] | None]:
+        """Return a page of current edits after the (session, revision) `after`, and the next cursor or None at the end.
+
+        Without `above`, only that session is read. With `above`, later sessions are read too, but only frames after `above`.
+        """
+
+        def read(answer: Any) -> tuple[list[Edit], tuple[str, int] | None]:
+            match answer:
+                case [list(items), None | [str(), int()] as more]:
+                    edits = [edit for edit in map(unpack_record, items) if isinstance(edit, Edit)]
+                    return edits, (more[0], more[1]) if more else None
+            raise ProtocolError("the response to EDITS is malformed")
+
+        return await stores.ask(read, Say.EDITS, *after, above)
+
+    async def all_edits(self, stores: PartitionStores, after: tuple[str, int], above: int | None = None) -> AsyncIterator[Edit]:
+        """Yield the edits of all pages that `edits` returns."""
+        more: tuple[str, int] | None = after
+        while more is not None:
+            edits, more = await self.edits(stores, more, above)
+            for edit in edits:
+                yield edit
+
+    async def runs(
+        self, stores: PartitionStores, spans: AsyncIterator[Span], *, passes_over_gone: bool = False
+    ) -> AsyncGenerator[list[Run], None]:
+        """Yield the runs of all spans in order, about a page at a time. All sessions must be in the partition of `stores`.
+
+        Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
+        """
+        limits = self._links.limits
+        page_bytes = limits.history_bytes_max // PAGE_SHARE
+        plan = Windows(page_bytes, limits.records_sessions_max, passes_over_gone=passes_over_gone)
+        asked: deque[tuple[list[Window], asyncio.Task[Page]]] = deque()
+        ahead, is_more = 1, True
+        try:
+            while True:
+                while len(asked) < ahead:
+                    while is_more and plan.wants_more:
+                        span = await anext(spans, None)
+                        is_more = span is not None
+                        if span is not None:
+                            plan.add(span)
+                    if not (windows := plan.next()):
+                        break
+                    asked.append((windows, _ask(stores, windows)))
+                if not asked:
+                    return
+                windows, answer = asked.popleft()
+                taken, rest = plan.match(windows, await answer)
+                if rest:
+                    asked.appendleft((rest, _ask(stores, rest)))
+                ahead = PAGES_AHEAD  # The message size is now known, so read ahead.
+                if taken:
+                    yield taken
+        finally:
+            for _, answer in asked:
+                answer.cancel()
+            await asyncio.gather(*(answer for _, answer in asked), return_exceptions=True)
+
+
+def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[Page]:
+    def read(answer: Any) -> Page:
+        page = page_in(answer)
+        if (problem := problem_of(windows, page)) is not None:
+            raise Unavailable(problem)
+        return page
+
+    return asyncio.ensure_future(stores.ask(read, Say.RECORDS, [[*window.piece] for window in windows]))
+
+
+async def each(spans: Iterable[Span]) -> AsyncIterator[Span]:
+    """Wrap an iterable of spans as the async iterator that `Bulk.runs` takes."""
+    for span in spans:
+        yield span

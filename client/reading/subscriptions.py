@@ -1,0 +1,706 @@
+"""The client side of subscriptions, which deliver new messages as they are committed.
+
+The program holds a `Subscription`, whose `Buffer` queues the received messages. One `PartitionReader` per partition subscribes
+at the partition's SessionActor and fills the buffer. Rules:
+
+1. Each session's messages are delivered in order and exactly once (G7), across lost connections and moved partitions. A
+   PartitionReader resubscribes after the last seq that it received in order, drops duplicates, and buffers a bounded number of
+   out-of-order messages.
+2. Missing messages are fetched before any later message of the session is delivered. If they were trimmed, the subscription
+   raises `HistoryTrimmed` after the earlier messages. A gap is never skipped.
+3. Outstanding credit plus buffered messages never exceed `WINDOW_MESSAGES` and `WINDOW_BYTES` (plus one message), for any
+   number of sessions. Each PartitionReader has an equal share, and at least `SHARE_MESSAGES_MIN` and `SHARE_BYTES_MIN`. Credit
+   is returned when a quarter of a share is free, not per message.
+4. When one PartitionReader fails permanently, all stop. The program gets the buffered messages and then the error.
+5. A subscription is closed when the program drops its last reference; its tasks do not keep it alive.
+6. A cancelled wait consumes no message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import random
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from threading import get_ident
+from types import TracebackType
+from typing import Any, Protocol
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
+from trilogue.actors.protocol.errors import (
+    ClientClosed,
+    HistoryTrimmed,
+    InvalidRange,
+    ProtocolError,
+    TrilogueError,
+    Unavailable,
+    UsageError,
+)
+from trilogue.actors.protocol.format.wire_messages import Code, Say, error_of, has_moved, is_final
+from trilogue.actors.protocol.ids import check_session, partition_of
+from trilogue.actors.protocol.limits import EARLY_MESSAGES, SHARE_BYTES_MIN, SHARE_MESSAGES_MIN, WINDOW_BYTES, WINDOW_MESSAGES
+from trilogue.actors.protocol.messages import Message, Run, messages_of, part_of
+from trilogue.actors.protocol.timing.backoff import reconnect_after_s
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import ownership
+from trilogue.client.connection.links import Delivery, Link
+from trilogue.client.connection.queries import SEQ_MAX, History, check_count
+from trilogue.client.ownership import Home
+
+CURSOR_NAME_BYTES_MAX = 255
+SYNC_BATCH_MESSAGES = 256
+SYNC_PAGES_AT_ONCE = 16
+
+Sessions = str | Mapping[str, int | None]
+OnChange = Callable[[str], object] | None
+Places = Mapping[str, int | None]
+"""Maps each session to the seq to start after, or to None for new messages only."""
+
+_numbers = itertools.count(1)
+
+
+class Inbox:
+    """Orders and deduplicates one session's messages after seq `after` (rules 1 and 2). Pure."""
+
+    __slots__ = ("_early", "_early_messages", "_early_messages_max", "_seen_upto", "at")
+
+    def __init__(self, after: int, early_messages_max: int) -> None:
+        self.at = after  # The last delivered seq.
+        self._early: dict[int, Run] | None = None  # Created lazily, since a client may have ten thousand inboxes.
+        self._early_messages = 0
+        self._early_messages_max = early_messages_max
+        self._seen_upto = after
+
+    def add(self, runs: Iterable[Run]) -> list[Message]:
+        """Add runs in any order, and return the messages that can now be delivered, in seq order."""
+        ready: list[Message] = []
+        for run in runs:
+            last_seq = run.first_seq + len(run.bodies) - 1
+            self._seen_upto = max(self._seen_upto, last_seq)
+            if run.first_seq > self.at + 1:
+                self._keep(run)
+                continue
+            ready += self._hand_on(run, last_seq)
+            while self._early:
+                start = next((seq for seq in self._early if seq <= self.at + 1), None)
+                if start is None:
+                    break
+                early = self._early.pop(start)
+                self._early_messages -= len(early.bodies)
+                ready += self._hand_on(early, start + len(early.bodies) - 1)
+        return ready
+
+    def follow_on(self, first_seq: int, last_seq: int) -> bool:
+        """Fast path: if these seqs are the next ones, mark them as delivered and return True."""
+        if first_seq != self.at + 1 or self._early or self._seen_upto > self.at:
+            return False
+        self.at = self._seen_upto = last_seq
+        return True
+
+    @property
+    def missing(self) -> tuple[int, int] | None:
+        """The first gap as (after, upto), or None if there is no gap. Delivery is blocked until the gap is fetched."""
+        if self._early:
+            return self.at, min(self._early) - 1
+        if self._seen_upto > self.at:
+            return self.at, self._seen_upto
+        return None
+
+    def _hand_on(self, run: Run, last_seq: int) -> list[Message]:
+        if last_seq <= self.at:
+            return []
+        part = part_of(run, self.at + 1, last_seq - self.at)
+        self.at = last_seq
+        return messages_of(part)
+
+    def _keep(self, run: Run) -> None:
+        if self._early is None:
+            self._early = {}
+        known = self._early.get(run.first_seq)
+        if known is not None and len(known.bodies) >= len(run.bodies):
+            return
+        added = len(run.bodies) - (len(known.bodies) if known is not None else 0)
+        if self._early_messages + added <= self._early_messages_max:
+            self._early[run.first_seq] = run
+            self._early_messages += added
+
+
+class PartitionReader:
+    """Reads the sessions of a subscription that belong to one partition. `run` is its task."""
+
+    def __init__(self, buffer: Buffer, sessions: Places, history: History) -> None:
+        self.messages = self.size_bytes = 0  # The SessionActor's remaining credit.
+        self._buffer, self._history, self._links = buffer, history, history.links
+        self._any_session = next(iter(sessions))
+        self._early_max = max(EARLY_MESSAGES // len(sessions), 1)
+        self._inboxes = {session: Inbox(after, self._early_max) for session, after in sessions.items() if after is not None}
+        # Runs of `after=None` sessions, buffered until the SUBSCRIBE response reports their starting seq.
+        self._before: dict[str, list[Run]] = {session: [] for session in sessions if session not in self._inboxes}
+        self._holes: dict[str, None] = {}  # Sessions with missing messages.
+        self._link: Link | None = None
+        self._connection: Connection | None = None
+        self._number = 0
+        self._over = False  # True when subscription `_number` has ended and must be renewed.
+        self._work = asyncio.Event()
+
+    def give(self, messages: int, size_bytes: int) -> None:
+        """Grant the SessionActor this much additional credit."""
+        if self._connection is not None and not self._over and (messages > 0 or size_bytes > 0):
+            messages, size_bytes = max(messages, 0), max(size_bytes, 0)
+            self.messages += messages
+            self.size_bytes += size_bytes
+            self._connection.send([Say.CREDIT, self._number, messages, size_bytes])
+
+    # ------------------------------------------------------------------ called by the link (`links.Reader`)
+
+    def delivered(self, delivery: Delivery) -> None:
+        """Handle committed runs from the SessionActor."""
+        self.messages -= len(delivery.messages)
+        self.size_bytes -= delivery.size_bytes
+        inbox = self._inboxes.get(delivery.session)
+        if inbox is None:
+            self._before[delivery.session] += delivery.runs  # The link treats a KeyError as a malformed message.
+        elif delivery.dense and inbox.follow_on(delivery.first_seq, delivery.last_seq):
+            self._links.heads.note(delivery.session, delivery.last_seq)
+            self._buffer.arrived(delivery.messages, delivery.size_bytes)
+        else:
+            self._take(delivery.session, inbox, delivery.runs)
+
+    def ended(self, code: int, text: str, *gone: Any) -> None:
+        """Handle the end of the subscription at the SessionActor. Unless `code` is final, `run` resubscribes."""
+        connection = self._connection
+        self.lost()
+        if code == Code.TRIMMED:
+            session, first_available = gone
+            if session not in self._inboxes or type(first_available) is not int:
+                raise ValueError(f"malformed TRIMMED details: {str(gone)[:80]}")
+            self._buffer.close(HistoryTrimmed(session, self._inboxes[session].at + 1, first_available))
+        elif is_final(code):
+            self._buffer.close(error_of(code, text))
+        elif self._link is not None and has_moved(code):
+            self._link.leave(connection, text)
+
+    def changed(self, session: str) -> None:
+        """Notify the program that the session may have a new revision."""
+        if self._buffer.on_change is not None:
+            self._buffer.loop.call_soon(self._buffer.on_change, session)
+
+    def lost(self) -> None:
+        """Handle the loss of the connection."""
+        self._over = True
+        self._connection = None
+        self._work.set()
+
+    # ------------------------------------------------------------------ the reader's task
+
+    async def run(self) -> None:
+        """Subscribe, and resubscribe after each failure. A reader has no deadline."""
+        attempt = 0
+        while True:
+            try:
+                if await self._subscribe():
+                    attempt = 0
+                    await self._follow()
+            except Unavailable:
+                pass
+            except TrilogueError as error:
+                self._buffer.close(error)
+            self.leave()
+            await asyncio.sleep(reconnect_after_s(attempt, random.random()))
+            attempt += 1
+
+    async def _subscribe(self) -> bool:
+        """Subscribe after the last seqs that were received in order. Return False if the subscription ended meanwhile."""
+        partitions = await self._links.partitions(math.inf)
+        self._link = link = self._links.link(partition_of(self._any_session, partitions))
+        self._connection = connection = await link.readable(math.inf)
+        self._number = number = next(_numbers)
+        self._over = False
+        self._holes.clear()
+        self.messages = self.size_bytes = 0
+        for runs in self._before.values():
+            runs.clear()
+        link.readers[number] = self
+        sessions: list[tuple[str, int | None]] = [(session, inbox.at) for session, inbox in self._inboxes.items()]
+        sessions += [(session, None) for session in self._before]
+        credit = messages, size_bytes = tuple(max(each, 1) for each in self._buffer.share())
+        self.messages, self.size_bytes = messages, size_bytes
+        size = self._links.limits.subscribe_sessions_max
+        for at in range(0, len(sessions), size):
+            chunk = sessions[at : at + size]
+            begun = await link.ask(connection, partial(_seqs, len(chunk)), Say.SUBSCRIBE, number, chunk, *credit)
+            if self._over:
+                return False
+            for (session, after), started_after in zip(chunk, begun, strict=True):
+                self.changed(session)
+                if after is None:  # The starting seq is now known, so process the runs that arrived before this response.
+                    inbox = self._inboxes[session] = Inbox(started_after, self._early_max)
+                    self._take(session, inbox, self._before.pop(session))
+            credit = 0, 0
+        self._buffer.begun()
+        return True
+
+    async def _follow(self) -> None:
+        """Fetch missing messages until the subscription ends or the connection is lost."""
+        while not self._over:
+            if not self._holes:
+                await self._work.wait()
+                self._work.clear()
+                continue
+            session = next(iter(self._holes))
+            missing = self._inboxes[session].missing
+            if missing is None:
+                del self._holes[session]
+                continue
+            after, upto = missing
+            runs, _ = await self._history.page(session, after, upto - after)
+            self._take(session, self._inboxes[session], runs)
+
+    def _take(self, session: str, inbox: Inbox, runs: list[Run]) -> None:
+        messages = inbox.add(runs)
+        if messages:
+            self._links.heads.note(session, messages[-1].seq)
+            self._buffer.arrived(messages, sum(len(message.body) + MESSAGE_COST_BYTES for message in messages))
+        if inbox.missing is not None:
+            self._holes[session] = None
+            self._work.set()
+
+    def leave(self) -> None:
+        """Unsubscribe at the SessionActor."""
+        link, connection, number = self._link, self._connection, self._number
+        if link is not None:
+            link.readers.pop(number, None)
+        if connection is not None and not self._over:
+            connection.send([Say.UNSUBSCRIBE, number])
+        self._over = True
+        self._connection = None
+        self.messages = self.size_bytes = 0
+
+
+def _seqs(count: int, answer: Any) -> list[int]:
+    """Validate a SUBSCRIBE response, which has the starting seq of each of `count` sessions. Raises `ProtocolError`."""
+    if type(answer) is not list or len(answer) != count or {*map(type, answer)} != {int} or min(answer) < 0:
+        raise ProtocolError(f"the response to SUBSCRIBE has {str(answer)[:80]} instead of seqs")
+    return answer
+
+
+class Buffer:
+    """Queues the received messages of one subscription, and grants credit for more (rule 3)."""
+
+    def __init__(self, places: Callable[[], Awaitable[Places]], history: History, tasks: Tasks, on_change: OnChange) -> None:
+        self.on_change = on_change
+        self.error: TrilogueError | None = None
+        self.changed = asyncio.Event()  # Wakes the consumer when a message arrives or the subscription ends.
+        self.started = asyncio.Event()
+        self.loop, self.thread, self.pid = asyncio.get_running_loop(), get_ident(), ownership.pid
+        self._messages: deque[Message] = deque()
+        self._size_bytes = 0
+        self._window_bytes = min(WINDOW_BYTES, history.links.limits.credit_bytes_max)
+        self._readers: list[PartitionReader] = []
+        self._begun = 0
+        self._share_messages, self._share_bytes = WINDOW_MESSAGES, self._window_bytes
+        self._tasks = tasks
+        self._running = [tasks.spawn(self._run(places, history), "trilogue-subscription")]
+
+    # ------------------------------------------------------------------ called by the consumer
+
+    @property
+    def waiting(self) -> int:
+        """The number of buffered messages."""
+        return len(self._messages)
+
+    def take(self, messages_max: int) -> list[Message]:
+        """Remove and return up to `messages_max` messages, and grant new credit."""
+        waiting = self._messages
+        if messages_max >= len(waiting):
+            taken = list(waiting)
+            self.drop()
+        else:
+            taken = [waiting.popleft() for _ in range(messages_max)]
+            self._size_bytes -= sum([len(message.body) for message in taken]) + MESSAGE_COST_BYTES * len(taken)
+        self._top_up()
+        return taken
+
+    def take_one(self) -> Message:
+        """Remove and return the next message, and grant new credit."""
+        message = self._messages.popleft()
+        self._size_bytes -= len(message.body) + MESSAGE_COST_BYTES
+        self._top_up()
+        return message
+
+    def close(self, error: TrilogueError | None = None) -> None:
+        """Stop receiving. The consumer still gets the buffered messages, and then `error` if it is set."""
+        self.error = self.error or error
+        for task in self._running:
+            task.cancel()
+        for reader in self._readers:
+            reader.leave()
+        self._readers = []
+        self.started.set()
+        self.changed.set()
+
+    def drop(self) -> None:
+        """Discard all buffered messages."""
+        self._messages.clear()
+        self._size_bytes = 0
+
+    # ------------------------------------------------------------------ called by the PartitionReaders
+
+    def arrived(self, messages: list[Message], size_bytes: int) -> None:
+        """Add these messages. The list is shared, and must not be changed."""
+        self._messages.extend(messages)
+        self._size_bytes += size_bytes
+        self.changed.set()
+
+    def begun(self) -> None:
+        """Record that a PartitionReader has subscribed."""
+        self._begun += 1
+        if self._begun >= len(self._readers):
+            self.started.set()
+
+    def share(self) -> tuple[int, int]:
+        """Return the initial credit, in messages and bytes, for a PartitionReader that subscribes now."""
+        free, free_bytes = self._room()
+        return min(free, self._share_messages), min(free_bytes, self._share_bytes)
+
+    def _room(self) -> tuple[int, int]:
+        messages, size_bytes = len(self._messages), self._size_bytes
+        for reader in self._readers:
+            messages += reader.messages
+            size_bytes += reader.size_bytes
+        readers = len(self._readers)
+        most = max(WINDOW_MESSAGES, readers * SHARE_MESSAGES_MIN), max(self._window_bytes, readers * SHARE_BYTES_MIN)
+        return most[0] - messages, most[1] - size_bytes
+
+    def _top_up(self) -> None:
+        free, free_bytes = self._room()
+        share, share_bytes = self._share_messages, self._share_bytes
+        if free < share // 4 and free_bytes < share_bytes // 4:
+            return
+        for reader in self._readers:
+            messages, size_bytes = share - reader.messages, share_bytes - reader.size_bytes
+            if messages >= share // 4 or size_bytes >= share_bytes // 4:
+                messages, size_bytes = min(messages, free), min(size_bytes, free_bytes)
+                reader.give(messages, size_bytes)
+                free -= max(messages, 0)
+                free_bytes -= max(size_bytes, 0)
+
+    async def _run(self, places: Callable[[], Awaitable[Places]], history: History) -> None:
+        """Resolve the starting seq of each session, and start one PartitionReader per partition."""
+        try:
+            sessions = await places()
+        except TrilogueError as error:
+            self.close(error)
+            return
+        if not sessions:
+            self.started.set()
+            return
+        partitions = await history.links.partitions(math.inf)
+        groups: dict[int, dict[str, int | None]] = {}
+        for session, after in sessions.items():
+            groups.setdefault(partition_of(session, partitions), {})[session] = after
+        self._share_messages = max(WINDOW_MESSAGES // len(groups), SHARE_MESSAGES_MIN)
+        self._share_bytes = max(self._window_bytes // len(groups), SHARE_BYTES_MIN)
+        self._readers = [PartitionReader(self, group, history) for group in groups.values()]
+        self._running += [self._tasks.spawn(reader.run(), "trilogue-partition-reader") for reader in self._readers]
+
+
+class Subscription:
+    """Delivers each session's messages in seq order, exactly once and without gaps: ``async for message in subscription``.
+
+    It is also an async context manager. With ``async with``, `after=None` means "from the moment the block is entered". It
+    waits indefinitely while the system is unreachable, and ends only on `aclose`, on closing the client, or on a permanent
+    error.
+
+    `HistoryTrimmed` is such an error: the next message of a session was trimmed. The iteration raises it after all messages
+    that were received earlier, from any session; entering the block never raises it. To continue with the remaining messages,
+    subscribe again with ``after=error.first_available - 1`` for that session.
+
+    A cancelled wait, such as ``asyncio.wait_for(anext(subscription), 1)``, consumes no message.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        make: Callable[[], Buffer],
+        forget: Callable[[Buffer], None],
+        confirm: Callable[[str, int], asyncio.Future[None]] | None = None,
+    ) -> None:
+        self._home = home
+        self._make, self._forget, self._confirm = make, forget, confirm
+        self._buffer: Buffer | None = None
+        self._closed = False
+
+    async def __aenter__(self) -> Subscription:
+        await self._start()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.aclose()
+
+    def __aiter__(self) -> Subscription:
+        return self
+
+    async def __anext__(self) -> Message:
+        buffer = self._buffer
+        if buffer is None or not buffer.waiting or buffer.thread != get_ident() or buffer.pid != ownership.pid:
+            buffer = await self._filled()
+        return buffer.take_one()
+
+    async def batch(self, messages_max: int = WINDOW_MESSAGES) -> list[Message]:
+        """Wait for a message, then return up to `messages_max` buffered ones. Raises `StopAsyncIteration` after `aclose`.
+
+        Use this for high throughput: a batch costs about as much as a single message.
+        """
+        return (await self._filled()).take(messages_max)
+
+    def confirm(self, message: Message | HistoryTrimmed) -> asyncio.Future[None]:
+        """Mark this message and all earlier messages of its session as handled, so that the cursor resumes after it.
+
+        Pass a `HistoryTrimmed` to mark all trimmed messages as handled. The write starts immediately. Once the returned future
+        is done, the cursor is on disk and the message is never redelivered under it, even after a crash. Unconfirmed messages
+        are redelivered, so confirm a message after handling it.
+
+        The future can fail with `OutboxUnusable`. Raises `UsageError` if the subscription has no cursor.
+        """
+        self._home.check_loop()
+        if self._confirm is None:
+            raise UsageError('there is nothing to confirm without a cursor: use subscribe(..., cursor="a name")')
+        seq = message.first_available - 1 if isinstance(message, HistoryTrimmed) else message.seq
+        return self._confirm(message.session, seq)
+
+    async def aclose(self) -> None:
+        """Close the subscription. Idempotent. Does nothing in a forked child, because the parent owns the subscription."""
+        if self._home.is_inherited:
+            return
+        self._home.check_loop()
+        self._closed = True
+        if self._buffer is not None:
+            self._buffer.drop()
+            self._buffer.close()
+            self._forget(self._buffer)
+
+    async def _filled(self) -> Buffer:
+        """Wait until the buffer has a message, and return the buffer."""
+        self._home.check_loop()
+        buffer = self._buffer
+        if buffer is None:
+            buffer = await self._start()
+        while not buffer.waiting:
+            if self._closed:
+                raise StopAsyncIteration
+            if buffer.error is not None:
+                raise buffer.error
+            buffer.changed.clear()
+            await buffer.changed.wait()
+        return buffer
+
+    async def _start(self) -> Buffer:
+        self._home.check_loop()
+        if self._closed:
+            raise ClientClosed("this subscription was closed: call subscribe again")
+        if self._buffer is None:
+            self._buffer = self._make()
+        await self._buffer.started.wait()
+        error = self._buffer.error
+        if error is not None and not self._buffer.waiting and not isinstance(error, HistoryTrimmed):
+            raise error
+        return self._buffer
+
+    def __del__(self) -> None:
+        buffer = self._buffer
+        if buffer is not None and not self._closed and buffer.pid == ownership.pid and not buffer.loop.is_closed():
+            buffer.loop.call_soon_threadsafe(buffer.close)
+            buffer.loop.call_soon_threadsafe(self._forget, buffer)
+
+
+class Missed:
+    """The async iterator that `Client.sync` returns. It reads through a subscription, and falls back to reading pages once it
+    encounters trimmed messages."""
+
+    def __init__(
+        self, after: dict[str, int], home: Home, history: History, subscribe: Callable[[Mapping[str, int]], Subscription]
+    ) -> None:
+        self._at = after  # The last seq that was read in each session.
+        self._heads: dict[str, int] | None = None  # The target seq of each unfinished session.
+        self._gone: dict[str, int] = {}
+        self._home, self._history, self._subscribe = home, history, subscribe
+        self._pid = ownership.pid
+        self._messages: Subscription | None = None
+        self._is_by_pages = self._closed = False
+        self._waiting: deque[Message] = deque()
+        self._turn = asyncio.Lock()
+
+    def __aiter__(self) -> Missed:
+        return self
+
+    async def __anext__(self) -> Message:
+        if not self._waiting or self._pid != ownership.pid:
+            await self._fill()
+        return self._waiting.popleft()
+
+    async def batch(self) -> list[Message]:
+        """Wait for a message, then return all buffered messages. Raises `StopAsyncIteration` at the end."""
+        if not self._waiting or self._pid != ownership.pid:
+            await self._fill()
+        messages = list(self._waiting)
+        self._waiting.clear()
+        return messages
+
+    async def aclose(self) -> None:
+        """Stop the iteration. Does nothing in a forked child, because the parent owns the iterator."""
+        if self._home.is_inherited:
+            return
+        self._closed = True
+        self._waiting.clear()
+        if self._messages is not None:
+            await self._messages.aclose()
+
+    async def _fill(self) -> None:
+        """Read until a message is buffered. At the end, raise `HistoryTrimmed` if any were trimmed, else
+        `StopAsyncIteration`."""
+        self._home.check_loop()
+        async with self._turn:
+            while not self._waiting:
+                if self._closed:
+                    raise StopAsyncIteration
+                if self._heads is None:
+                    heads = await self._history.heads(self._at)
+                    self._heads = {session: head for session, head in heads.items() if head > self._at[session]}
+                elif not self._heads:
+                    if self._messages is not None:
+                        await self._messages.aclose()
+                    for session, first_available in self._gone.items():
+                        raise HistoryTrimmed(session, self._at[session] + 1, first_available, self._gone)
+                    raise StopAsyncIteration
+                elif self._is_by_pages:
+                    await self._read_pages(self._heads)
+                else:
+                    await self._follow(self._heads)
+
+    async def _follow(self, heads: dict[str, int]) -> None:
+        if self._messages is None:
+            self._messages = self._subscribe({session: self._at[session] for session in heads})
+        try:
+            self._take(await self._messages.batch(SYNC_BATCH_MESSAGES), heads)
+        except HistoryTrimmed as trimmed:
+            if heads.pop(trimmed.session, None) is not None:  # Otherwise the session is already complete.
+                self._gone[trimmed.session] = trimmed.first_available
+            self._is_by_pages = True  # A new subscription would fail again at the next trimmed session.
+
+    async def _read_pages(self, heads: dict[str, int]) -> None:
+        """Read the next page of up to `SYNC_PAGES_AT_ONCE` sessions."""
+        some = list(itertools.islice(heads, SYNC_PAGES_AT_ONCE))
+        pages = (self._history.page(session, self._at[session], heads[session] - self._at[session]) for session in some)
+        found = await asyncio.gather(*pages, return_exceptions=True)
+        for session, page in zip(some, found, strict=True):
+            if isinstance(page, HistoryTrimmed):
+                self._gone[session] = page.first_available
+                del heads[session]
+            elif isinstance(page, BaseException):
+                raise page
+            else:
+                self._take(itertools.chain.from_iterable(map(messages_of, page[0])), heads)
+
+    def _take(self, messages: Iterable[Message], heads: dict[str, int]) -> None:
+        for message in messages:
+            session, seq = message.session, message.seq
+            head = heads.get(session, 0)
+            if seq <= head:  # Skip messages that were stored after `sync` was called.
+                self._at[session] = seq
+                self._waiting.append(message)
+                if seq == head:
+                    del heads[session]
+
+
+class CursorFile(Protocol):
+    """Durable storage for cursors, implemented by the outbox file."""
+
+    async def cursors(self, name: str) -> dict[str, int]:
+        """Return the named reader's confirmed seq for each session."""
+
+    def confirm(self, name: str, session: str, seq: int) -> asyncio.Future[None]:
+        """Advance the named reader's cursor to `seq`."""
+
+
+class Subscriptions:
+    """Creates a client's subscriptions and closes them with the client. `file` is None if there is no outbox file."""
+
+    def __init__(self, history: History, tasks: Tasks, home: Home, file: CursorFile | None) -> None:
+        self._history, self._tasks, self._home, self._file = history, tasks, home, file
+        self._buffers: set[Buffer] = set()
+
+    def subscribe(self, sessions: Sessions, after: int | None, cursor: str | None, on_change: OnChange) -> Subscription:
+        """Implement `Client.subscribe`."""
+        wanted = _checked(sessions, after)
+        if cursor is None:
+            return self._follow(wanted, on_change)
+        if type(cursor) is not str or not 0 < len(cursor.encode()) <= CURSOR_NAME_BYTES_MAX:
+            raise UsageError(f"cursor={cursor!r}: pass a name of 1 to {CURSOR_NAME_BYTES_MAX} bytes")
+        file = self._file
+        if file is None:
+            raise UsageError(f"cursor={cursor!r} needs an outbox file to store it: use Client(outbox=FILE)")
+        make = partial(self._make_buffer, partial(self._places, file, cursor, wanted), on_change)
+        return Subscription(self._home, make, self._buffers.discard, partial(file.confirm, cursor))
+
+    def sync(self, cursors: Mapping[str, int]) -> Missed:
+        """Implement `Client.sync`."""
+        if not isinstance(cursors, Mapping):
+            raise UsageError("sync takes a mapping of sessions to the seqs after which to begin: write sync({'room-42': 17})")
+        wanted = _checked(cursors, 0)
+        begin = {session: after for session, after in wanted.items() if after is not None}
+        if len(begin) < len(wanted):
+            raise InvalidRange("sync needs a seq to start after for each session: 0 for all of it")
+        return Missed(begin, self._home, self._history, self._follow)
+
+    def close(self, error: TrilogueError) -> None:
+        """Close all subscriptions, so that their consumers get `error`."""
+        for buffer in list(self._buffers):
+            buffer.close(error)
+        self._buffers.clear()
+
+    def _follow(self, sessions: Places, on_change: OnChange = None) -> Subscription:
+        async def places() -> Places:
+            return sessions
+
+        return Subscription(self._home, partial(self._make_buffer, places, on_change), self._buffers.discard)
+
+    def _make_buffer(self, places: Callable[[], Awaitable[Places]], on_change: OnChange) -> Buffer:
+        self._home.check_open()
+        buffer = Buffer(places, self._history, self._tasks, on_change)
+        self._buffers.add(buffer)
+        return buffer
+
+    async def _places(self, file: CursorFile, cursor: str, wanted: Places) -> Places:
+        """Return the starting seq of each session for a cursor. For `after=None`, the current head is confirmed first, so that
+        a crash before the first confirmation skips no messages."""
+        known = await file.cursors(cursor)
+        places = {session: known.get(session, after) for session, after in wanted.items()}
+        new = [session for session, after in places.items() if after is None]
+        if new:
+            heads = await self._history.heads(new)
+            await asyncio.gather(*(file.confirm(cursor, session, head) for session, head in heads.items()))
+            places |= heads
+        return places
+
+
+def _checked(sessions: Sessions, after: int | None) -> dict[str, int | None]:
+    """Validate the arguments of `subscribe` and return them as a mapping. Raises `InvalidSession` or `InvalidRange`."""
+    if isinstance(sessions, Mapping):
+        if after != 0:
+            raise InvalidRange("a mapping already has the starting seq of each session: leave after= out")
+        wanted = dict(sessions)
+    else:
+        check_session(sessions)
+        wanted = {sessions: after}
+    for session, begin in wanted.items():
+        check_session(session)
+        if begin is not None:
+            check_count("after", begin, 0, SEQ_MAX)
+    return wanted

@@ -1,0 +1,171 @@
+"""Converts histories that ``bulk`` reads into Arrow tables. Imported on first use, because Arrow is slow to load.
+
+numpy expands the per-run fields (session, sender, first numbers), and the per-message fields (bodies, times) are passed to
+Arrow as whole lists. No step loops over messages in Python.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
+from trilogue.actors.protocol.messages import ERASED, Run
+from trilogue.client.connection.queries import SEQ_MAX, check_count
+from trilogue.client.reading.bulk import Bulk, Span, each
+
+if TYPE_CHECKING:
+    from trilogue.client.client import Client
+
+
+class Tables(Bulk):
+    """Reads tables for one client."""
+
+    async def table(self, session: str, after: int, limit: int | None) -> pa.Table:
+        """Implement `Client.table`."""
+        check_session(session)
+        check_count("after", after, 0, SEQ_MAX)
+        if limit is not None:
+            check_count("limit", limit, 1, SEQ_MAX)
+        head = (await self.heads([session]))[session]
+        upto = head if limit is None else min(head, after + limit)
+        partition = partition_of(session, await self.partitions())
+        columns = Columns()
+        parts = []
+        async for runs in self.runs(self.stores_of(partition), each([Span(session, after, upto)])):
+            for run in runs:
+                columns.take(run)
+            parts.append(columns.cut())
+        return pa.Table.from_batches([columns.batch(part) for part in parts], SCHEMA)
+
+
+def tables_of(client: Client) -> Tables:
+    """Return the `Tables` of an open client, for programs that read whole partitions."""
+    return client._open_tables()
+
+
+# ---------------------------------------------------------------------- columns
+
+_NAME: Final = pa.dictionary(pa.int32(), pa.string())
+_TIME: Final = pa.timestamp("us", tz="UTC")
+SCHEMA: Final = pa.schema(
+    [
+        pa.field("session", _NAME, nullable=False),
+        pa.field("seq", pa.int64(), nullable=False),
+        pa.field("sender", _NAME, nullable=False),
+        pa.field("sender_id", _NAME, nullable=False),
+        pa.field("n", pa.int64(), nullable=False),
+        pa.field("sent_at", _TIME, nullable=False),
+        pa.field("stored_at", _TIME, nullable=False),
+        pa.field("body", pa.binary()),  # Null for an erased message.
+    ]
+)
+"""The columns of a table of messages."""
+
+INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
+Ints = NDArray[np.int64]
+
+
+class Names:
+    """The distinct values of a dictionary-encoded column, in order of first use."""
+
+    def __init__(self) -> None:
+        self.codes: dict[str, int] = {}
+        self._values: pa.Array | None = None
+
+    def code(self, name: str) -> int:
+        """Return the name's dictionary index, adding the name if it is new."""
+        return self.codes.setdefault(name, len(self.codes))
+
+    @property
+    def values(self) -> pa.Array:
+        """All names, as an Arrow array."""
+        if self._values is None or len(self._values) != len(self.codes):
+            self._values = pa.array(list(self.codes), pa.string())
+        return self._values
+
+
+class Rows(NamedTuple):
+    """A chunk of table rows, with names as dictionary indices (`Names.code`)."""
+
+    session: pa.Array
+    seq: pa.Array
+    sender: pa.Array
+    sender_id: pa.Array
+    n: pa.Array
+    sent_at: pa.Array
+    stored_at: pa.Array
+    body: pa.Array
+
+
+class Columns:
+    """Collects runs and converts them into table rows."""
+
+    def __init__(self) -> None:
+        self._sessions, self._senders, self._sender_ids = Names(), Names(), Names()
+        self._begin()
+
+    def _begin(self) -> None:
+        self.count = 0  # Number of collected rows.
+        self.size_bytes = 0  # Total size of their bodies.
+        self._heads: list[int] = []
+        self._sent_at_us: list[int] = []
+        self._bodies: list[bytes | None] = []
+
+    @property
+    def names(self) -> int:
+        """The number of distinct session names and sender ids in the dictionaries."""
+        return len(self._sessions.codes) + len(self._sender_ids.codes)
+
+    def take(self, run: Run) -> None:
+        """Add the messages of a run."""
+        kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
+        count = len(bodies)
+        self._heads += (
+            count, self._sessions.code(session), self._senders.code(sender_of(sender_id)), self._sender_ids.code(sender_id),
+            first_seq - self.count, first_n - self.count, stored_at_us,
+        )  # fmt: skip
+        self._sent_at_us += sent_at_us
+        self._bodies += [None] if kind == ERASED else bodies
+        self.count += count
+        self.size_bytes += sum(map(len, bodies))
+
+    def cut(self) -> Rows:
+        """Return the rows that were collected since the last call."""
+        heads = np.array(self._heads, np.int64).reshape(-1, 7)
+        counts, row = heads[:, 0], np.arange(self.count, dtype=np.int64)
+
+        def each(k: int) -> Ints:
+            return np.repeat(heads[:, k], counts)
+
+        rows = Rows(
+            session=pa.array(each(1).astype(np.int32)),
+            seq=pa.array(each(4) + row),
+            sender=pa.array(each(2).astype(np.int32)),
+            sender_id=pa.array(each(3).astype(np.int32)),
+            n=pa.array(each(5) + row),
+            sent_at=pa.array(_as_int64(self._sent_at_us)).view(_TIME),
+            stored_at=pa.array(each(6)).view(_TIME),
+            body=pa.array(self._bodies, pa.binary()),
+        )
+        self._begin()
+        return rows
+
+    def batch(self, rows: Rows) -> pa.RecordBatch:
+        """Convert rows from `cut` into a record batch with dictionary-encoded names."""
+        arrays = rows._replace(
+            session=pa.DictionaryArray.from_arrays(rows.session, self._sessions.values),
+            sender=pa.DictionaryArray.from_arrays(rows.sender, self._senders.values),
+            sender_id=pa.DictionaryArray.from_arrays(rows.sender_id, self._sender_ids.values),
+        )
+        return pa.RecordBatch.from_arrays(list(arrays), schema=SCHEMA)
+
+
+def _as_int64(values: list[int]) -> Ints:
+    try:
+        return np.array(values, np.int64)
+    except OverflowError:
+        return np.array([min(max(value, INT64_MIN), INT64_MAX) for value in values], np.int64)

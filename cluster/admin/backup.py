@@ -1,0 +1,127 @@
+"""`trilogue backup`: copy all messages while the system runs. `trilogue up` can start a system from the backup.
+
+The backup is a data directory with one store. Rules:
+
+1. It has every frame of a partition that was committed when the copying of that partition began. Each frame is checked, and
+   must follow the previous one.
+2. It has its own register, in a later era (`protocol.register.voter_set`), so it never waits for the original system's stores,
+   and their votes do not count in it.
+3. Each partition record names the backup's store and a vacancy: nothing is acked until another store takes the vacancy.
+4. `cluster.json` is written last. A directory without that file is an interrupted backup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+from trilogue.actors.journal import FilesMedium, Journal, open_identity
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.register.voter_set import Charter, rescued
+from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range, encode_record, record_key
+from trilogue.actors.store.acceptor import Acceptor
+from trilogue.cluster.admin.rescue import EPOCH_STEP
+from trilogue.cluster.admin.rescue_plan import VACANT
+from trilogue.cluster.commands.show import Bars
+from trilogue.cluster.files import (
+    MEMORY_DEFAULT,
+    ClusterRecord,
+    make_directory,
+    record_of,
+    store_name,
+    write_record,
+    write_whole,
+)
+from trilogue.cluster.locate import Known, ask, connection_to
+from trilogue.cluster.status import gather, leading
+
+ONLY, NEXT = store_name(1), store_name(2)
+
+
+async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
+    """Write a backup to `to`. Return `{"to", "partitions": {partition: frames}, "bytes"}`. Raises `Unavailable`,
+    `DataError`."""
+    known.trust.need_all_rights("make a backup")
+    make_directory(to)
+    if any(to.iterdir()):
+        raise DirectoryInUse(f"{to} is not empty: a backup needs a directory of its own")
+    status = await gather(known)
+    record = record_of(leading(status["actors"]).get("record", {}))
+    if record is None:
+        raise Unavailable("no Supervisor responds, and a backup needs its record of the system: try again shortly")
+    directory = to / ONLY
+    make_directory(directory)
+    medium = FilesMedium(directory, DEFAULT_LIMITS.journal_file_bytes)
+    identity = open_identity(medium, cluster=record.cluster, log_id=record.log_id, fresh_store=uuid.uuid4().hex)
+    journal = await asyncio.to_thread(Journal.open, medium, identity, lambda _: None)
+    copied: dict[int, int] = {}
+    try:
+        for partition in range(record.partitions):
+            copied[partition] = 0
+            async for frames, upto in _frames(known, status, partition):
+                await asyncio.to_thread(journal.copy, frames)
+                copied[partition] += len(frames)
+                bars.advance(f"partition {partition}", copied[partition], upto)
+    finally:
+        journal.close()
+    member = Member(ONLY, identity.store, journal.incarnation)
+    await _found_register(directory, record, status, member)
+    write_whole(to / "token", "\n".join(known.trust.tokens()).encode() + b"\n", mode=0o600)
+    write_record(to, record._replace(places=None, urls=(), drained=(), gone=(), on=(), cpus=0, memory=MEMORY_DEFAULT))
+    return {"to": str(to), "partitions": copied, "bytes": journal.bytes_written}
+
+
+async def _frames(known: Known, status: dict[str, Any], partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
+    """Yield (page of committed frames, total frame count) for the partition. If a store fails, continue from the next one."""
+    owner = status["partitions"][partition]["address"]
+    upto, holders = await ask(owner, known.trust, Say.HOLDERS, partition)
+    index, crc = 1, 0
+    problem: Exception = Unavailable(f"no store has all of partition {partition} yet: try again later")
+    for holder in holders:
+        try:
+            async with connection_to(holder, known.trust) as connection:
+                while index <= upto:
+                    frames = await connection.request(Say.FRAMES, partition, index, upto)
+                    if not frames:
+                        raise Unavailable(f"{holder} returns no frame {index} of partition {partition}")
+                    for frame in frames:
+                        header = header_of(frame, DEFAULT_LIMITS.frame_bytes_max)
+                        if (header.index, header.prev_crc) != (index, crc):
+                            raise Corrupt(f"frame {index} of partition {partition} on {holder} breaks the CRC chain")
+                        index, crc = index + 1, header.header_crc
+                    yield frames, upto
+                return
+        except (TrilogueError, Refused) as error:
+            problem = error
+    raise Unavailable(f"partition {partition} was copied up to frame {index - 1} of {upto}: {problem}")
+
+
+async def _found_register(directory: Path, record: ClusterRecord, status: dict[str, Any], member: Member) -> None:
+    """Create the backup's register and write the partition records to it (rules 2 and 3)."""
+    name = uuid.uuid4().hex
+    acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)
+    try:
+        charter = rescued(status["register"]["charter"], {ONLY: name})
+        await acceptor.answer(Say.FOUND, [charter.number, charter.acceptors])
+        vacant = Member(NEXT, VACANT + uuid.uuid4().hex, 0)
+        members = (member, vacant) if record.min_copies > 1 else (member,)
+        for partition in range(record.partitions):
+            # above any writer that started during the backup
+            epoch = int(status["partitions"][partition]["epoch"]) + EPOCH_STEP
+            written = encode_record(PartitionRecord(epoch, f"backup {name}", "", (Range(1, members),)))
+            await _vote(acceptor, charter, record_key(partition), written)
+    finally:
+        await asyncio.to_thread(acceptor.close)
+
+
+async def _vote(acceptor: Acceptor, charter: Charter, key: str, data: bytes) -> None:
+    ballot = 1, acceptor.id
+    await acceptor.answer(Say.PREPARE, [charter.number, key, *ballot])
+    await acceptor.answer(Say.ACCEPT, [charter.number, key, *ballot, [1, data, False]])

@@ -1,0 +1,98 @@
+"""`trilogue certs`: a minimal certificate authority (CA) for users who have none.
+
+    DIR/authority/      ca.crt and ca.key: keep these private
+    DIR/system/         for `trilogue up --tls`, on each machine
+    DIR/clients/NAME/   for a client of a system that is started with --mutual
+
+A renewal reuses the certificate's key, so only one file changes, and no process can read a mismatched pair.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from trilogue.actors.net.tls import AUTHORITY, CERTIFICATE, KEY, NAME, read_pem
+from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
+from trilogue.cluster.files import make_directory, write_whole
+
+AUTHORITY_DAYS: Final = 3_650
+Key = ec.EllipticCurvePrivateKey
+
+
+def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
+    """Issue or renew the certificate of the system or of a client, and return its directory. Create the CA if there is none.
+
+    Raises `UsageError` or `DirectoryUnusable`.
+    """
+    if client is not None and not re.fullmatch(r"\w[\w.-]{0,63}", client, re.ASCII):
+        raise UsageError(f"--client {client!r}: use at most 64 letters, digits, '-', '.' and '_'")
+    own = directory / "clients" / client if client is not None else directory / "system"
+    try:
+        authority, signer = _authority(directory / "authority")
+        key = _key(own / KEY)
+    except (OSError, ValueError, TypeError) as error:
+        raise DirectoryUnusable(f"{directory} cannot be used ({error}): restore its files, or name a new directory") from None
+    uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * (client is None)]
+    draft = _draft(_name(client or NAME), key, authority.subject, signer, days).add_extension(
+        x509.ExtendedKeyUsage(uses), False
+    )
+    if client is None:
+        draft = draft.add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), False)
+    believed = read_pem(own / AUTHORITY) if (own / AUTHORITY).exists() else b""
+    if (pem := authority.public_bytes(Encoding.PEM)) not in believed:
+        write_whole(own / AUTHORITY, pem + believed)
+    write_whole(own / CERTIFICATE, draft.sign(signer, SHA256()).public_bytes(Encoding.PEM))
+    return own
+
+
+def _authority(directory: Path) -> tuple[x509.Certificate, Key]:
+    if (directory / AUTHORITY).exists() and not (directory / "ca.key").exists():
+        raise ValueError("the authority's ca.key is missing")
+    key = _key(directory / "ca.key")
+    if not (directory / AUTHORITY).exists():
+        name = _name(f"trilogue authority {secrets.token_hex(4)}")
+        write_whole(
+            directory / AUTHORITY, _draft(name, key, name, key, AUTHORITY_DAYS).sign(key, SHA256()).public_bytes(Encoding.PEM)
+        )
+    return x509.load_pem_x509_certificate(read_pem(directory / AUTHORITY)), key
+
+
+def _key(path: Path) -> Key:
+    if not path.exists():
+        make_directory(path.parent)
+        new = ec.generate_private_key(ec.SECP256R1())
+        write_whole(path, new.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), mode=0o600)
+    key = load_pem_private_key(read_pem(path), None)
+    if not isinstance(key, Key):
+        raise ValueError(f"{path} was not made by this command")
+    return key
+
+
+def _name(text: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
+
+
+def _draft(subject: x509.Name, key: Key, issuer: x509.Name, signer: Key, days: int) -> x509.CertificateBuilder:
+    now, signs = datetime.now(UTC), key is signer
+    begin, end = now - timedelta(days=1), now + timedelta(days=days)  # Backdated, since other clocks may be behind.
+    usage = x509.KeyUsage(
+        digital_signature=True, key_cert_sign=signs, crl_sign=signs, content_commitment=False, key_encipherment=False,
+        data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
+    )  # fmt: skip
+    return (
+        x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), begin, end)
+        .add_extension(x509.BasicConstraints(ca=signs, path_length=0 if signs else None), True)
+        .add_extension(usage, True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), False)
+    )

@@ -1,0 +1,183 @@
+"""`trilogue doctor`: find conditions that will cause problems, and advise how to fix them.
+
+For a running system, each store reports on its machine and disk. Otherwise only this machine is checked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from cryptography import x509
+
+from trilogue.actors.host_checks import checkup
+from trilogue.actors.net.connection import split_address
+from trilogue.actors.protocol.errors import Unavailable, counted
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.platforms import platform_problem
+from trilogue.cluster.commands.show import niceness_in_words, problems_in_words, size
+from trilogue.cluster.config.placement import PORT_TRIES, PORTS, is_free
+from trilogue.cluster.config.settings import LOOPBACK
+from trilogue.cluster.files import read_record
+from trilogue.cluster.locate import Known, connection_to
+from trilogue.cluster.on_ray.head import HEAD_PORTS
+from trilogue.cluster.status import gather, leading
+
+SYNC_SLOW_S, SYNC_TOO_FAST_S = 0.02, 0.000_01
+FREE_SHARE_MIN: Final = 0.05
+CERTIFICATE_DAYS_MIN: Final = 14
+OPEN_FILES_MIN: Final = 2 * DEFAULT_LIMITS.connections_max
+
+
+class Finding(NamedTuple):
+    """The result of one check. An empty `advice` means that the check passed."""
+
+    topic: str
+    where: str
+    found: str
+    advice: str = ""
+
+
+async def examine_system(known: Known) -> list[Finding]:
+    """Check a running system and its machines. Raises `Unavailable` if no actor responds, or `NotAuthorized`."""
+    known.trust.need_all_rights("examine the machines")
+    status = await gather(known)
+    problems = problems_in_words(status)
+    findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
+    findings += [] if problems else [Finding("system", "", "every partition takes messages, and has all its copies")]
+    machines: dict[str, Any] = {}
+    for store in status["stores"]:  # One at a time, because stores may share a disk.
+        try:
+            async with connection_to(store["address"], known.trust) as connection:
+                before_us, (clock_us, *_), after_us = wall_us(), await connection.request(Say.CLOCK), wall_us()
+                facts = await connection.request(Say.CHECKUP)
+        except Unavailable as error:
+            findings.append(Finding("disk", store["name"], "not examined", str(error)))
+            continue
+        findings += of_disk(store["name"], facts)
+        if connection.machine not in machines:
+            machines[connection.machine] = facts
+            findings.append(of_clock(connection.machine, before_us, clock_us + round(store["clock_jump_s"] * 1e6), after_us))
+    return [*findings, *of_machines(machines), *of_actors(status["actors"])]
+
+
+async def examine_machine(data: Path) -> list[Finding]:
+    """Check that this machine could run a system on the given data directory."""
+    if problem := platform_problem():
+        found, _, advice = problem.partition(": ")
+        return [Finding("platform", "here", found, advice)]
+    record = read_record(data)
+    nearest = next(path for path in (data, *data.parents) if path.exists())
+    facts = await asyncio.to_thread(checkup, str(nearest), record.tls if record is not None else "")
+    now_us = wall_us()
+    is_set = now_us >= 1000 * DEFAULT_LIMITS.clock_unset_before_ms
+    findings = [
+        Finding("system", "", f"no system is running on {data}: only this machine is checked"),
+        *of_disk(str(nearest), facts),
+        Finding("clock", "here", f"{datetime.fromtimestamp(now_us / 1e6, UTC):%F %T} UTC", "" if is_set else "set it with NTP"),
+        *of_machines({"here": facts}),
+        Finding("Ray", "here", f"it would run at niceness {os.nice(0)}", "start it without `nice`" * (os.nice(0) > 0)),
+    ]
+    for what, ports in (("actors", PORTS), ("Ray's head", HEAD_PORTS)):
+        percent = 100 * sum(is_free("127.0.0.1", port) for port in random.sample(ports, PORT_TRIES)) // PORT_TRIES
+        found = f"about {percent} % of {ports.start}-{ports[-1]} are free (ports for {what})"
+        findings.append(Finding("ports", "here", found, "free some, or use --listen and --ray-address" * (percent < 10)))
+    return findings
+
+
+def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
+    """Evaluate the disk measurements of a `checkup`."""
+    if "disk_problem" in facts:
+        yield Finding("disk", where, f"{facts['directory']}: {facts['disk_problem']}", "make it writable, and free some space")
+        return
+    usual_s, advice = facts["syncs_s"][len(facts["syncs_s"]) // 2], ""
+    if usual_s > SYNC_SLOW_S:
+        advice = "every ack waits for fsync: use an SSD, and keep other writers off it"
+    elif usual_s < SYNC_TOO_FAST_S:
+        advice = "too fast for a real disk, so a power cut would lose data: avoid tmpfs and mounts that ignore fsync"
+    yield Finding("fsync", where, f"{1000 * usual_s:.2f} ms, at most {1000 * facts['syncs_s'][-1]:.2f}", advice)
+    is_short = facts["bytes_free"] < FREE_SHARE_MIN * facts["bytes"]
+    found = f"{size(facts['bytes_free'])} of {size(facts['bytes'])} are free"
+    yield Finding("disk", where, found, "add space, or limit retention: `trilogue up --keep-bytes SIZE`" * is_short)
+
+
+def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Finding:
+    """Evaluate a remote clock reading that was taken between two readings of the local clock."""
+    ahead_ms, doubt_ms = (clock_us - (before_us + after_us) / 2) / 1000, (after_us - before_us) / 2000
+    is_wrong = abs(ahead_ms) - doubt_ms > DEFAULT_LIMITS.clock_tolerance_ms
+    found = f"{round(ahead_ms):+,} ± {doubt_ms:.0f} ms relative to this machine's clock"
+    return Finding("clock", where, found, "run NTP on both machines: timestamps and token expiry depend on it" * is_wrong)
+
+
+def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
+    """Evaluate each machine's `checkup`: open-file limit, memory settings, certificate and versions."""
+    versions = defaultdict[str, list[str]](list)
+    for where, facts in machines.items():
+        versions[", ".join(f"{name} {number}" for name, number in facts["versions"].items())].append(where)
+        advice = f"each connection needs one: `ulimit -n {OPEN_FILES_MIN}` before Ray starts, or LimitNOFILE= for systemd"
+        most = facts["open_files_max"]
+        yield Finding("open files", where, f"{most:,} at most", advice * (0 <= most < OPEN_FILES_MIN))
+        if "ray_memory_monitor" in facts:
+            yield from _of_memory(where, facts)
+        if "certificate" in facts:
+            yield _of_certificate(where, facts["certificate"])
+    for found, places in versions.items():
+        yield Finding("versions", ", ".join(places), found, "install the same versions on all machines" * (len(versions) > 1))
+
+
+def _of_memory(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
+    """Check whether the actors are killed first when another program fills the machine's memory."""
+    if facts["ray_memory_monitor"]:
+        found = "Ray's memory monitor kills actors when any program exhausts the machine's memory"
+        yield Finding("memory", where, found, "start Ray with RAY_memory_monitor_refresh_ms=0 on each node")
+    if facts.get("oom_score_raised_by", 0) > 0:
+        found = "the kernel kills the actors first when memory runs out"
+        yield Finding("memory", where, found, "start Ray with RAY_worker_oom_score_adjustment=0 on each node")
+
+
+def _of_certificate(where: str, pem: bytes) -> Finding:
+    advice = "renew it (`trilogue certs DIR`), and copy it to each machine"
+    try:
+        end = x509.load_pem_x509_certificate(pem).not_valid_after_utc
+    except ValueError:
+        return Finding("certificate", where, "it cannot be read", advice)
+    return Finding(
+        "certificate", where, f"it expires on {end:%F}", advice * ((end - datetime.now(UTC)).days < CERTIFICATE_DAYS_MIN)
+    )
+
+
+def of_actors(actors: Mapping[str, dict[str, Any]]) -> Iterator[Finding]:
+    """Evaluate Ray's settings, the actors' ports, TLS and the tokens."""
+    niceness, _, advice = niceness_in_words(actors).partition("; ")
+    yield Finding("Ray", "", niceness or "the actors run at niceness 0", advice)
+    places = {name: split_address(one["address"]) for name, one in actors.items()}
+    is_open, leader = any(host not in LOOPBACK for host, _ in places.values()), leading(actors)
+    if leader.get("ray_has_token") is False:
+        advice = "anyone who can reach Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
+        yield Finding("Ray", "", "it runs without a token", advice)
+    wanted = leader["record"]["places"]["ports"] if leader else {}
+    moved = [
+        f"{name} has {port}, not {wanted[name]}"
+        for name, (_, port) in places.items()
+        if wanted.get(name) not in (None, 0, port)
+    ]
+    advice = "another program took that port: free it, or open the new port in your firewall"
+    yield Finding("ports", "", ", ".join(moved) or "each actor has its assigned port", advice * bool(moved))
+    tls = min(one.get("tls", "off") for one in actors.values())
+    advice = "messages cross the network unencrypted: `trilogue certs DIR`, then start with --tls DIR/system"
+    yield Finding("TLS", "", tls + ", and only this machine can connect" * (not is_open), advice * (is_open and tls == "off"))
+    tokens = max(one.get("tokens", 1) for one in actors.values())
+    yield Finding(
+        "tokens",
+        "",
+        counted(tokens, "valid token"),
+        "once all clients have the new token: `trilogue tokens retire`" * (tokens > 1),
+    )

@@ -1,0 +1,123 @@
+"""Run a gateway: in this process for `trilogue gateway`, or as a Ray actor on this machine for `trilogue up --http`."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.errors import LaunchError, UsageError
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.process import settle_process
+from trilogue.client.extras import install_advice
+from trilogue.cluster.config.settings import LOOPBACK, split_listen
+from trilogue.cluster.files import GATEWAYS, RunFile, read_record
+from trilogue.cluster.locate import Known, check_answers, wait_for
+
+
+class Wish(NamedTuple):
+    """A gateway's options: listen address, key files, allowed origins and token policy."""
+
+    host: str
+    port: int
+    keys: list[str]
+    origins: list[str]
+    audiences: Sequence[str] = ()
+    issuers: Sequence[str] = ()
+    leeway_s: float | None = None
+
+
+def wish_of(
+    listen: str,
+    keys: list[Path] | None,
+    origins: list[str] | None,
+    audiences: list[str] | None = None,
+    issuers: list[str] | None = None,
+    leeway_s: float | None = None,
+) -> Wish:
+    """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
+    if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
+        raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
+    from trilogue.cluster.gateway.members import TokenPolicy, read_key
+    from trilogue.cluster.gateway.server import check_host
+
+    host, port = split_listen(listen if ":" in listen else f"{LOOPBACK[0]}:{listen}", "the gateway's address")
+    check_host(host, bool([*map(read_key, keys or ())]))
+    policy = TokenPolicy(audiences or (), issuers or (), leeway_s)
+    policy.check(bool(keys))
+    return Wish(host, port, [str(key.absolute()) for key in keys or ()], origins or [], *policy)
+
+
+def wish_of_up(
+    http: str | None,
+    keys: list[Path] | None,
+    origins: list[str] | None,
+    audiences: list[str] | None,
+    issuers: list[str] | None,
+    leeway_s: float | None,
+) -> Wish | None:
+    """Validate the `--http` options of `trilogue up`. Return None if they request no gateway. Raises `UsageError`."""
+    if not http and (keys or origins):
+        raise UsageError("--http-key and --http-origin are for a gateway: give --http PORT, too")
+    if not http and (audiences or issuers or leeway_s is not None):
+        raise UsageError("--http-audience, --http-issuer and --http-leeway are for a gateway: give --http PORT, too")
+    return wish_of(http, keys, origins, audiences, issuers, leeway_s) if http and http != "off" else None
+
+
+async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> None:
+    """Run the gateway until cancelled."""
+    from trilogue.cluster.gateway import Gateway, server
+
+    await check_answers(known)
+    settle_process()
+    gateway = Gateway(
+        keys=wish.keys, origins=wish.origins, client=known.client, audiences=wish.audiences, issuers=wish.issuers,
+        leeway_s=wish.leeway_s,
+    )  # fmt: skip
+    with server.bind(wish.host, wish.port) as listener:
+        await server.serve(gateway, listener, on_ready)
+
+
+def leave_running(run: RunFile, wish: Wish | None) -> str:
+    """Replace this machine's gateway and return the new URL, or only stop it if `wish` is None. Raises `LaunchError`."""
+    from trilogue.cluster.on_ray.head import head_environment, join
+
+    if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # `join` must be the first to import Ray.
+        join(run.ray.address, head_environment(Path(run.ray.token_file)) if run.ray.token_file else None)
+    import ray
+
+    from trilogue.cluster.actor_classes import create_gateway
+
+    record, node = read_record(Path(run.data)), ray.get_runtime_context().get_node_id()
+    assert record is not None
+    with contextlib.suppress(ValueError):
+        ray.kill(ray.get_actor(GATEWAYS + node, record.namespace), no_restart=True)
+        wait_for(lambda: wish is None or _is_free(wish), DEFAULT_LIMITS.ray_restart_ms)
+    if wish is None:
+        return ""
+    actor = create_gateway(record, node, run.data, *wish._replace(port=_free_port(wish)))
+    try:
+        url: Any = ray.get(actor.ready.remote(), timeout=DEFAULT_LIMITS.ray_notice_ms / 1000)
+    except ray.exceptions.RayError:
+        ray.kill(actor, no_restart=True)
+        raise LaunchError("the system is up, but its gateway does not start: run `trilogue gateway` to see why") from None
+    return str(url)
+
+
+def _free_port(wish: Wish) -> int:
+    from trilogue.cluster.gateway.server import bind
+
+    try:
+        with bind(wish.host, wish.port) as listener:
+            return int(listener.getsockname()[1])
+    except LaunchError as error:
+        raise LaunchError(f"the system is up, but {error}") from None
+
+
+def _is_free(wish: Wish) -> bool:
+    with contextlib.suppress(LaunchError):
+        return bool(_free_port(wish))
+    return False

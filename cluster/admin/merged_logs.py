@@ -1,0 +1,43 @@
+"""`trilogue logs`: merge the event logs of all machines (`actors.runtime.event_log`) in time order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_EVENTS_MAX
+from trilogue.actors.runtime.event_log import Event
+from trilogue.cluster.locate import Known, ask
+from trilogue.cluster.status import Watcher
+
+
+async def events_of(known: Known, level: int, last: int, *, follow: bool) -> AsyncIterator[Event]:
+    """Yield the `last` newest events from the machines that respond. With `follow`, keep yielding new events.
+
+    Raises `NotAuthorized`, or `Unavailable` if no actor responds to the first request.
+    """
+    watcher, seen = Watcher(known), dict[str, str]()  # `seen` maps each machine to the time of its newest event.
+
+    async def of_machine(machine: str, address: str) -> list[Event]:
+        asked = (seen[machine], level, LOG_EVENTS_MAX) if machine in seen else ("", level, last)
+        events: list[Event] = []
+        with contextlib.suppress(Unavailable):
+            events = await ask(address, known.trust, Say.LOGS, *asked, timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
+            seen[machine] = events[-1]["time"] if events else asked[0]
+        return [{**event, "machine": machine} for event in events]
+
+    async def new_events() -> list[Event]:
+        addresses = {address.rpartition(":")[0]: address for address in (await watcher.status())["addresses"]}
+        found = await asyncio.gather(*(of_machine(*one) for one in addresses.items()))
+        return sorted((event for events in found for event in events), key=lambda event: event["time"])
+
+    for event in (await new_events())[-last:]:
+        yield event
+    while follow:
+        await asyncio.sleep(DEFAULT_LIMITS.watch_ms / 1000)
+        with contextlib.suppress(Unavailable):
+            for event in await new_events():
+                yield event

@@ -1,0 +1,92 @@
+"""`trilogue nodes` and `trilogue drain`: list the machines of a system, and move everything off one of them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import Any
+
+from trilogue.actors.net.connection import Refused
+from trilogue.actors.net.requests import ask_until
+from trilogue.actors.protocol.errors import Unavailable, counted
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster.config.placement import machine_name, machine_of
+from trilogue.cluster.locate import Known, check_answers, connection_to
+from trilogue.cluster.status import gather, leading
+from trilogue.cluster.terminal import Progress
+
+
+async def nodes(known: Known) -> dict[str, Any]:
+    """Return `{"machines": ...}` as built by `machines_of`. Raises `Unavailable`."""
+    return {"machines": machines_of(await gather(known))}
+
+
+def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
+    """List what each machine hosts, from the system's status. `copies` is the number of partitions with a replica on it."""
+    actors, supervisor = status["actors"], leading(status["actors"])
+    at = {name: machine_of(one["address"]) for name, one in actors.items()}
+    needed = defaultdict[int, set[str]](set)
+    for one in actors.values():
+        if one.get("role") == "session" and one["partition"] is not None:
+            needed[one["partition"]] |= {name for _, stores in one["ranges"] for name in stores}
+    places, drained = supervisor.get("machines", {}), supervisor.get("drained", [])
+    found = []
+    # A machine that has never hosted anything and has nothing assigned is listed only if it was drained.
+    for machine in sorted({*at.values(), *places.values(), *supervisor.get("record", {}).get("drained", [])}):
+        here = sorted(name for name, host in at.items() if host == machine)
+        stores = [name for name, host in places.items() if host == machine and name not in at]
+        votes = sum(name in here for name in status["register"]["stores"])
+        copies = sum(any(at.get(name, places.get(name)) == machine for name in stores) for stores in needed.values())
+        state = "in use" if here else "gone" if machine in supervisor.get("gone", ()) else "away"
+        if machine in drained:
+            state = "being emptied" if here or copies else "empty"
+        found.append({
+            "machine": machine,
+            "state": state,
+            "actors": here,
+            "missing": stores if state not in ("empty", "gone") else [],
+            "partitions": sorted(actors[name]["partition"] for name in here if actors[name].get("partition") is not None),
+            "copies": copies,
+            "votes": votes,
+        })  # fmt: skip
+    return found
+
+
+async def ask_supervisor(known: Known, say: Say, *items: Any) -> Any:
+    """Send a request to the leading Supervisor, and retry if it exits or moves. Raises `Unavailable`, also on a refusal."""
+    known.trust.need_all_rights("change the system")
+    wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # The Supervisor persists the change on every machine.
+
+    async def once() -> Any:
+        supervisor = leading((await gather(known))["actors"])
+        if not supervisor:
+            raise Unavailable("no Supervisor responds, and changes need one: try again shortly")
+        async with connection_to(supervisor["address"], known.trust) as connection:
+            return await connection.request(say, *items, timeout_ms=wait_ms)
+
+    await check_answers(known)
+    try:
+        return await ask_until(asyncio.get_running_loop().time() + DEFAULT_LIMITS.ray_notice_ms / 1000, once)
+    except Refused as refusal:
+        raise Unavailable(refusal.text) from None
+
+
+async def drain(known: Known, machine: str, *, undo: bool, timeout_s: float, progress: Progress) -> dict[str, Any]:
+    """Drain the machine and wait until it is empty; with `undo`, return it to service. Return its entry in `machines_of`.
+
+    Raises `Unavailable` if the drain is refused or times out. After a timeout the drain continues.
+    """
+    machine = machine_name(machine)
+    await ask_supervisor(known, Say.DRAIN, machine, not undo)
+    try:
+        async with asyncio.timeout(timeout_s):
+            while True:
+                found = next(one for one in machines_of(await gather(known)) if one["machine"] == machine)
+                if undo or found["state"] == "empty":
+                    return found
+                actors, copies = counted(len(found["actors"]), "actor"), counted(found["copies"], "partition")
+                progress(f"{machine}: still has {actors} and copies of {copies}")
+                await asyncio.sleep(DEFAULT_LIMITS.machines_look_ms / 1000)
+    except TimeoutError:
+        raise Unavailable(f"{machine} is not empty yet, and the drain continues: see `trilogue nodes`") from None

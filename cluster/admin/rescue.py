@@ -1,0 +1,390 @@
+"""`trilogue rescue`: form a new register from the surviving stores after the old one has lost its majority.
+
+The system must be running. The steps: inspect the stores, get the operator's confirmation, fence every partition, plan how each
+one resumes (`rescue_plan`), create the new register, and write the partition records to it. Rules:
+
+1. While a majority of the voter set responds, there is nothing to rescue, and nothing is changed.
+2. Only the operator can know that stores are permanently lost, and must name them. Nothing is changed if any other store does
+   not respond, or if a named store still has its data.
+3. The operator is shown what may be lost before anything is changed. Data is discarded only with `--accept-loss`.
+4. Every surviving store is first fenced in every partition, far above every known epoch, so that no earlier writer can get
+   another ack. Only then is each partition's recovery planned.
+5. The new voter set begins a new era. A store that knows it never votes under the old one again. A partition opens when its
+   record is written. If the rescue is interrupted before that, running it again completes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AsyncExitStack
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.frames import Header
+from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, Say, StoreView
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.register.proposal import NotInForce
+from trilogue.actors.protocol.register.voter_set import ERA, FOUNDERS, Charter, founders_of, is_first, rescued
+from trilogue.actors.protocol.register.votes import NO_BALLOT, vote_from_prepare
+from trilogue.actors.protocol.replication.partition_record import (
+    Member,
+    PartitionRecord,
+    decode_record,
+    encode_record,
+    record_key,
+)
+from trilogue.actors.replication.register_client import RegisterClient
+from trilogue.cluster.admin.rescue_plan import VACANT, Holding, Recovery, least_ensemble, recover
+from trilogue.cluster.locate import Known, connection_to
+from trilogue.cluster.status import gather, leading
+
+EPOCH_STEP: Final = 1 << 20
+"""How far above the highest known epoch a rescue fences: enough to exceed any epoch that only the lost stores knew."""
+VERSION_STEP: Final = 1 << 40
+FENCE_ATTEMPTS: Final = 5
+CHARTERS_BACK: Final = 64
+UNFINISHED_MS: Final = 2_500
+
+Progress = Callable[[str], None]
+
+
+class Facts(NamedTuple):
+    """The findings that the operator must confirm before anything is changed."""
+
+    charter: Charter
+    votes: tuple[str, ...]  # the voters whose register state is intact
+    lost: tuple[str, ...]
+    left: tuple[str, ...]
+    fresh: tuple[str, ...]  # lost stores that were replaced by an empty store with the same name
+    partitions: int
+    least: int
+    uncertain: tuple[str, ...]
+    resumed: bool
+
+    @property
+    def whole(self) -> bool:
+        """True if no acked message can have been lost (`rescue_plan`, rule 1)."""
+        return len({*self.lost, *self.uncertain}) < self.least
+
+
+class Layout(NamedTuple):
+    """The system settings that a rescue needs."""
+
+    stores: tuple[str, ...]
+    partitions: int
+    copies: int
+    min_copies: int
+
+
+async def rescue(
+    known: Known,
+    lost: Sequence[str],
+    confirm: Callable[[Facts], bool],
+    progress: Progress,
+    *,
+    accept_loss: bool = False,
+    limits: Limits = DEFAULT_LIMITS,
+) -> dict[str, Any] | None:
+    """Rescue the system and return the report, or None if `confirm` returns false. Raises `UsageError` or `Unavailable`."""
+    progress("querying all stores")
+    status = await gather(known)
+    layout = _layout(status)
+    if strange := sorted(set(lost) - set(layout.stores)):
+        raise UsageError(f"no store is named {' or '.join(strange)}; the stores are {', '.join(layout.stores)}")
+    watched = leading(status["actors"]).get("watched", {})
+    if alive := [name for name in lost if name in status["missing"] and watched.get(name) == "connected"]:
+        raise Unavailable(
+            f"nothing was changed: the Supervisor is still connected to {' and '.join(alive)}, which may not be lost; if the "
+            "machine is off, try again shortly; otherwise see `trilogue status`"
+        )
+    async with AsyncExitStack() as stack:
+        connections: dict[str, Connection] = {}
+        for name in layout.stores:
+            address = status["actors"].get(name, {}).get("address")
+            if address:
+                connections[name] = await stack.enter_async_context(connection_to(address, known.trust))
+        work = Rescue(layout, connections, tuple(dict.fromkeys(lost)), limits)
+        facts = await work.look()
+        if not facts.whole and not accept_loss:
+            raise Unavailable(f"nothing was changed: {may_lose(facts)}; try to recover their disks, or pass --accept-loss")
+        if not confirm(facts):
+            return None
+        return {"data": status["data"], **await work.carry_out(facts, progress, accept_loss=accept_loss)}
+
+
+def may_lose(facts: Facts) -> str:
+    """Explain to the operator why acked messages may be lost."""
+    doubted = [*facts.lost, *(name for name in facts.uncertain if name not in facts.lost)]
+    text = f"an acked message may have had only {facts.least} copies, all of them on {', '.join(doubted)}"
+    cut = [name for name in facts.uncertain if name not in facts.lost]
+    return text + (f" ({', '.join(cut)} truncated a damaged log tail, whose contents are unknown)" if cut else "")
+
+
+def _layout(status: dict[str, Any]) -> Layout:
+    """Read the layout from the Supervisor. Raises `Unavailable` unless it is up to date, since no store may be overlooked."""
+    supervisor = leading(status["actors"])
+    if not supervisor.get("is_current"):
+        raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
+    stores, partitions = tuple(supervisor["stores"]), len(supervisor["partitions"])
+    return Layout(stores, partitions, supervisor["copies"], supervisor["min_copies"])
+
+
+class Rescue:
+    """One run of a rescue: `look` only reads, and `carry_out` makes the changes."""
+
+    def __init__(
+        self, layout: Layout, connections: dict[str, Connection], lost: tuple[str, ...], limits: Limits = DEFAULT_LIMITS
+    ) -> None:
+        self._layout, self._connections, self._lost, self._limits = layout, connections, lost, limits
+        self._left = tuple(name for name in layout.stores if name not in lost)
+        self._register = RegisterClient(founders_of(layout.stores), connections.get, limits, others=lambda: layout.stores)
+        self._members: dict[str, Member] = {}
+        self._acceptors: dict[str, str] = {}
+        self._epochs: dict[int, int] = {}
+        self._addresses: dict[int, str] = {}
+
+    # ------------------------------------------------------------------ inspection
+
+    async def look(self) -> Facts:
+        """Inspect the surviving stores. Raises `Unavailable` if a rescue is unnecessary or impossible."""
+        survey = await self._register.survey()
+        charter = survey.charter
+        if charter is None:
+            raise Unavailable("no responding store knows of a metadata quorum: it never existed, or too much is lost")
+        self._acceptors = survey.acceptors
+        resumed = await self._check_lost(charter)
+        await self._check_left(charter)
+        records = await self._old_records(charter)
+        self._check_records(records)
+        uncertain = await self._look_at_partitions(records)
+        return Facts(
+            charter=charter,
+            votes=tuple(name for name in charter.acceptors if self._has_vote(charter, name)),
+            lost=self._lost,
+            left=self._left,
+            fresh=tuple(name for name in self._lost if name in self._acceptors),
+            partitions=self._layout.partitions,
+            least=least_ensemble(self._layout.min_copies, [one for record in records.values() for one in record.ranges]),
+            uncertain=uncertain,
+            resumed=resumed,
+        )
+
+    def _has_vote(self, charter: Charter, name: str) -> bool:
+        return self._acceptors.get(name) == charter.acceptors[name]
+
+    async def _check_lost(self, charter: Charter) -> bool:
+        """Check rules 1 and 2. Return true if an earlier rescue was interrupted."""
+        votes = [name for name in charter.acceptors if self._has_vote(charter, name)]
+        enough = len(votes) >= charter.majority
+        if enough and is_first(charter.number) and charter.number > 1 and not await self._is_complete():
+            return True  # A store named as lost may be in the new voter set: it is a replacement with the same name.
+        for name in self._lost:
+            if name in votes:
+                raise Unavailable(f"{name} responds and its state is intact: it is not lost; nothing was changed")
+        if not enough:
+            return False
+        raise Unavailable(
+            f"nothing to rescue: {len(votes)} of the {len(charter.acceptors)} stores of the metadata quorum respond "
+            f"({', '.join(votes)}), and {charter.majority} are enough; lost stores are replaced automatically"
+        )
+
+    async def _is_complete(self) -> bool:
+        try:
+            await self._register.settle(self._keys(), timeout_ms=UNFINISHED_MS)
+        except Unavailable:
+            return False
+        return True
+
+    def _keys(self) -> list[str]:
+        return [record_key(partition) for partition in range(self._layout.partitions)]
+
+    async def _check_left(self, charter: Charter) -> None:
+        """Raise `Unavailable` unless every surviving store responds and, if it is a voter, has kept its identity."""
+        for name in self._left:
+            connection = self._connections.get(name)
+            if connection is None:
+                raise Unavailable(
+                    f"{name} does not respond: a rescue needs every store that is not lost; wait until it is back, or pass "
+                    f"--lost {name} if it is permanently lost"
+                )
+            info = connection.peer_info
+            if not isinstance(info.get("store"), str) or not isinstance(info.get("incarnation"), int):
+                raise Unavailable(f"{name} is not open yet, or refuses to serve (`trilogue status` shows why): fix that first")
+            self._members[name] = Member(name, info["store"], info["incarnation"])
+            if name in charter.acceptors and name in self._acceptors and not self._has_vote(charter, name):
+                raise Unavailable(f"{name} is no longer the same store, because its directory was emptied: add --lost {name}")
+        if not self._left:
+            raise Unavailable("no store has survived: there is no data to recover")
+
+    async def _old_records(self, charter: Charter) -> dict[int, PartitionRecord]:
+        """Return the newest partition records that the surviving stores accepted. Lost stores may have had newer ones."""
+        found: dict[int, PartitionRecord] = {}
+        first = max(1, charter.number // ERA * ERA, charter.number - CHARTERS_BACK)
+        for number in range(charter.number, first - 1, -1):
+            asked = [p for p in range(self._layout.partitions) if p not in found]
+            cells = await asyncio.gather(*(self._accepted(number, record_key(partition)) for partition in asked))
+            found |= {p: decode_record(data) for p, data in zip(asked, cells, strict=True) if data}
+        return found
+
+    async def _accepted(self, number: int, key: str) -> bytes:
+        """Return the value that was accepted under the highest ballot, or empty bytes if there is none."""
+        best = NO_BALLOT, b""
+        for name in self._left:
+            try:
+                answer = await self._connections[name].request(Say.PREPARE, number, key, *NO_BALLOT)
+            except Refused:
+                continue  # This store was not in that voter set.
+            vote = vote_from_prepare(answer, self._limits.register_data_bytes_max)
+            if vote.value is not None and vote.value.version:
+                best = max(best, (vote.accepted, vote.value.data))
+        return best[1]
+
+    def _check_records(self, records: dict[int, PartitionRecord]) -> None:
+        """Raise `Unavailable` if a "lost" replica still has its data, or if a surviving replica's identity has changed."""
+        for partition, record in records.items():
+            self._epochs[partition] = record.epoch
+            self._addresses[partition] = record.address
+            for member in (member for one in record.ranges for member in one.members):
+                now = self._connections[member.name].peer_info.get("store") if member.name in self._connections else None
+                if member.name in self._lost and now == member.store:
+                    raise Unavailable(f"{member.name} responds and still has its data: it is not lost; nothing was changed")
+                if member.name in self._left and now != member.store:
+                    raise Unavailable(
+                        f"{member.name} is not the store that partition {partition} was written to, because its directory was "
+                        f"emptied: add --lost {member.name}"
+                    )
+
+    async def _look_at_partitions(self, records: dict[int, PartitionRecord]) -> tuple[str, ...]:
+        """Record the highest known epochs, and return the stores that may have lost frames that they once held."""
+        uncertain: set[str] = set()
+        for name in self._left:
+            status = await self._connections[name].request(Say.STATUS)
+            for number, one in status["partitions"].items():
+                if not one["certain"]:
+                    uncertain.add(name)
+                self._epochs[int(number)] = max(self._epochs.get(int(number), 0), int(one["epoch"]))
+            for record in records.values():
+                now = self._members[name]
+                if any(m.store == now.store and m.incarnation != now.incarnation for m in record.ranges[-1].members):
+                    uncertain.add(name)
+        return tuple(sorted(uncertain))
+
+    # ------------------------------------------------------------------ recovery
+
+    async def carry_out(self, facts: Facts, progress: Progress, *, accept_loss: bool) -> dict[str, Any]:
+        """Perform the confirmed rescue. Raises `Unavailable` if it would lose data and `accept_loss` is false."""
+        writer = f"rescue {uuid.uuid4().hex}"
+        epochs: dict[int, int] = {}
+        recoveries: dict[int, Recovery] = {}
+        for partition in range(self._layout.partitions):
+            progress(f"fencing partition {partition} of {self._layout.partitions}")
+            epochs[partition], answers = await self._fence(partition, writer)
+            holdings = await self._holdings(partition, answers)
+            vacant = Member(self._lost[0] if self._lost else "nobody", VACANT + uuid.uuid4().hex, 0)
+            recoveries[partition] = recover(holdings, self._layout.copies, self._layout.min_copies, vacant)
+        self._check_recoveries(recoveries, accept_loss=accept_loss)
+        charter = facts.charter if facts.resumed else rescued(facts.charter.number, self._keepers(facts))
+        progress(f"forming the new metadata quorum (voter set {charter.number}) on {', '.join(charter.acceptors)}")
+        await self._register.adopt(charter)
+        await self._register.tell(charter, self._connections)
+        kept = set()
+        for partition, recovery in recoveries.items():
+            progress(f"restoring the record of partition {partition} of {self._layout.partitions}")
+            record = PartitionRecord(epochs[partition], writer, self._addresses.get(partition, ""), recovery.ranges)
+            version = charter.number // ERA * VERSION_STEP
+            if isinstance(await self._register.restore(record_key(partition), version, encode_record(record)), NotInForce):
+                kept.add(partition)  # An earlier rescue already restored this record.
+        return self._report(facts, charter, recoveries, kept)
+
+    def _keepers(self, facts: Facts) -> dict[str, str]:
+        """Choose the new voters: first the intact old voters, then other surviving stores, then empty replacements."""
+        order = dict.fromkeys([*facts.votes, *self._left, *facts.fresh])
+        return {name: self._acceptors[name] for name in [name for name in order if name in self._acceptors][:FOUNDERS]}
+
+    async def _fence(self, partition: int, writer: str) -> tuple[int, dict[str, FenceAnswer]]:
+        """Fence the partition (rule 4). Return the new epoch and each surviving store's response."""
+        for _ in range(FENCE_ATTEMPTS):
+            views = await self._of_all_left(Say.INSPECT, partition)
+            seen = max(self._epochs.get(partition, 0), *(StoreView(*view).epoch for view in views.values()))
+            epoch = seen + EPOCH_STEP
+            try:
+                told = await self._of_all_left(Say.FENCE, partition, epoch, writer, self._addresses.get(partition, ""))
+            except Refused as refusal:
+                if refusal.code != Code.DEPOSED:
+                    raise Unavailable(f"partition {partition} cannot be fenced: {refusal.text}") from None
+                continue  # A writer took over with a higher epoch first.
+            answers = {name: FenceAnswer.of(answer) for name, answer in told.items()}
+            return epoch, answers
+        raise Unavailable(f"partition {partition} cannot be fenced, because writers keep taking it over: run the rescue again")
+
+    async def _of_all_left(self, say: Say, *items: Any) -> dict[str, Any]:
+        """Send a request to every surviving store, and return the responses by name. Raises `Unavailable` or `Refused`."""
+        answers = await asyncio.gather(*(self._connections[name].request(say, *items) for name in self._left))
+        return dict(zip(self._left, answers, strict=True))
+
+    async def _holdings(self, partition: int, answers: dict[str, FenceAnswer]) -> list[Holding]:
+        """Add to each fence response the CRCs that link one store's log to another's (`rescue_plan`, rule 4)."""
+        bases = sorted({answer.base for answer in answers.values() if answer.base > 1})
+        holdings = []
+        for name, answer in answers.items():
+            last = answer.tail[-1].frame_index if answer.tail else answer.base - 1
+            base_prev = 0
+            if answer.base > 1:
+                header = await self._header(name, partition, answer.base) if last >= answer.base else None
+                base_prev = header.prev_crc if header is not None else answer.tail[0].crc
+            links = {}
+            for index in (base - 1 for base in bases if answer.base <= base - 1 <= last):
+                header = await self._header(name, partition, index)
+                if header is not None:
+                    links[index] = header.header_crc
+            holdings.append(Holding(self._members[name], answer, base_prev, links))
+        return holdings
+
+    async def _header(self, name: str, partition: int, index: int) -> Header | None:
+        try:
+            frames = await self._connections[name].request(Say.FRAMES, partition, index, index)
+        except Refused as refusal:
+            raise Unavailable(f"{name} cannot read frame {index} of partition {partition}: {refusal.text}") from None
+        return header_of(frames[0], self._limits.frame_bytes_max) if frames else None
+
+    def _check_recoveries(self, recoveries: dict[int, Recovery], *, accept_loss: bool) -> None:
+        for partition, one in recoveries.items():
+            if one.conflict:
+                raise Unavailable(
+                    f"nothing was rescued: in partition {partition} {one.conflict}; keep all directories as they are and run "
+                    "`trilogue verify`"
+                )
+            if one.doubts and not accept_loss:
+                raise Unavailable(
+                    f"nothing was rescued: in partition {partition} {one.doubts[0]}; pass --accept-loss to discard them"
+                )
+
+    def _report(self, facts: Facts, charter: Charter, recoveries: dict[int, Recovery], kept: Iterable[int]) -> dict[str, Any]:
+        # A store that refuses to serve still responds, but reports no identity.
+        there = [name for name, connection in self._connections.items() if "store" in connection.peer_info]
+        return {
+            "ok": not any(one.holes for one in recoveries.values()),
+            "charter": charter.number,
+            "keepers": list(charter.acceptors),
+            "lost": list(facts.lost),
+            "left": list(facts.left),
+            "whole": facts.whole,
+            "stores_there": len(there),
+            "copies": self._layout.copies,
+            "min_copies": self._layout.min_copies,
+            "partitions": [
+                {
+                    "partition": partition,
+                    "frames": one.last,
+                    "from": one.source,
+                    "lost": [list(hole) for hole in one.holes],
+                    "given_up": list(one.doubts),
+                    "restored_before": partition in kept,
+                }
+                for partition, one in recoveries.items()
+            ],
+        }

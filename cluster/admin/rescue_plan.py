@@ -1,0 +1,132 @@
+"""Plan how one partition resumes after a rescue, from the logs of the surviving stores. No I/O.
+
+The register is not consulted, because it may be stale without its majority. Every surviving store was fenced above every epoch
+before it reported its log, so no writer can get another ack. Rules:
+
+1. A message was acked only when *all* stores of its ensemble had it. So if fewer stores are lost than the smallest ensemble
+   had, a surviving store has every acked message. A store that truncated a damaged tail counts as lost: it may have had more.
+2. The partition resumes from one store, the source. Among the stores that have the highest frame known to be committed, the
+   source is the one whose last frame has the highest (epoch, index).
+3. A frame after the committed ones that another store has and the source lacks is in doubt: it may have been acked.
+4. Frames before the source's first frame come from stores whose CRC chain leads to that frame. Frames that no such store has
+   are lost: their range in the record names only a vacancy.
+5. If the last range has fewer than `min_copies` stores, it also names a vacancy: nothing is acked until a store takes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.format.wire_messages import FenceAnswer, TailEntry
+from trilogue.actors.protocol.replication.partition_record import Member, Range
+
+VACANT: Final = "nobody-"
+"""Prefix of the store id of a vacancy: a placeholder `Member` that a real store must replace."""
+
+
+class Holding(NamedTuple):
+    """A fenced store's part of the partition's log. `base_prev` is the `prev_crc` of its first frame. `links` maps index to CRC
+    for each of its frames that directly precedes another store's first frame."""
+
+    member: Member
+    answer: FenceAnswer
+    base_prev: int
+    links: dict[int, int]
+
+    @property
+    def end(self) -> tuple[int, int]:
+        """The (epoch, index) of the store's last frame."""
+        last = self.answer.tail[-1] if self.answer.tail else TailEntry(0, 0, 0)
+        return last.epoch, last.frame_index
+
+    @property
+    def committed(self) -> int:
+        """The index of the last frame that the store knows is committed. All frames before its first one are committed."""
+        return max(self.answer.committed_upto, self.answer.base - 1)
+
+    @property
+    def crcs(self) -> dict[int, int]:
+        """The CRCs of the frames in the store's tail, by index."""
+        return {entry.frame_index: entry.crc for entry in self.answer.tail}
+
+
+class Recovery(NamedTuple):
+    """The plan for one partition: resume with `ranges`, from the log of the store `source`, up to frame `last`.
+
+    `holes` are the intervals of lost frames. `doubts` describe frames that may have been acked but are discarded. `conflict` is
+    not empty if the stores disagree about a committed frame; there is no plan then.
+    """
+
+    source: str
+    last: int
+    ranges: tuple[Range, ...]
+    holes: tuple[tuple[int, int], ...]
+    doubts: tuple[str, ...]
+    conflict: str
+
+
+def is_vacant(member: Member) -> bool:
+    """Return true if the replica is a vacancy rather than a real store."""
+    return member.store.startswith(VACANT)
+
+
+def least_ensemble(min_copies: int, ranges: Sequence[Range]) -> int:
+    """Return the fewest copies that any acked message had. Ranges without a real store are already lost, and are ignored."""
+    sizes = [sum(not is_vacant(member) for member in one.members) for one in ranges]
+    return min([min_copies, *filter(None, sizes)])
+
+
+def recover(holdings: Sequence[Holding], copies: int, min_copies: int, vacant: Member) -> Recovery:
+    """Plan the recovery from the logs of all surviving stores. `vacant` stands in wherever a store is missing."""
+    committed = max(holding.committed for holding in holdings)
+    witnesses = [holding for holding in holdings if holding.committed == committed]
+    known = {crc for holding in witnesses if (crc := holding.crcs.get(committed)) is not None}
+    if committed and len(known) != 1:
+        names = ", ".join(holding.member.name for holding in witnesses)
+        what = "no surviving store has it" if not known else f"{names} have different versions of it"
+        return Recovery("", 0, (), (), (), f"frame {committed} is known to be committed, and {what}")
+    able = [holding for holding in holdings if committed == 0 or holding.crcs.get(committed) in known]
+    sure = [holding for holding in able if holding.answer.certain] or able
+    best = max(sure, key=lambda holding: (holding.end, -holding.answer.base))
+    doubts = [doubt for holding in holdings if holding is not best and (doubt := _doubt(best, holding, committed))]
+    equal = sorted((h for h in sure if _same_end(h, best)), key=lambda h: (h.answer.base, h is not best))[:copies]
+    ranges, holes = _ranges(equal, best, holdings, vacant)
+    members = ranges[-1].members
+    if len(members) < min_copies:
+        ranges = (*ranges[:-1], Range(ranges[-1].first, (*members, vacant)))
+    return Recovery(best.member.name, best.end[1], ranges, holes, tuple(doubts), "")
+
+
+def _same_end(one: Holding, other: Holding) -> bool:
+    return one.end == other.end and (one.end[1] == 0 or one.crcs[one.end[1]] == other.crcs[other.end[1]])
+
+
+def _doubt(best: Holding, other: Holding, committed: int) -> str:
+    """Describe the frames of `other` that are in doubt (rule 3), or return an empty string."""
+    kept = best.crcs
+    strange = [index for index, crc in other.crcs.items() if index > committed and kept.get(index) != crc]
+    if not strange:
+        return ""
+    first, last = min(strange), max(strange)
+    frames = f"frame {first}" if first == last else f"frames {first}-{last}"
+    return f"{other.member.name} has {frames}, missing or different on {best.member.name}: those messages may have been acked"
+
+
+def _ranges(
+    members: Sequence[Holding], best: Holding, holdings: Sequence[Holding], vacant: Member
+) -> tuple[tuple[Range, ...], tuple[tuple[int, int], ...]]:
+    """Return the ranges from frame 1 onward, and the intervals of lost frames (rule 4)."""
+    first = max(holding.answer.base for holding in members)
+    ranges = [Range(first, tuple(holding.member for holding in members))]
+    # Work backward from the highest base. At each step, take the earliest-starting store whose chain leads to that base.
+    at = next((holding for holding in members if holding.answer.base == first), best)
+    while first > 1:
+        before = [h for h in holdings if h.answer.base < first and h.links.get(first - 1) == at.base_prev]
+        before += [h for h in members if h.answer.base < first]
+        if not before:
+            return (Range(1, (vacant,)), *ranges), ((1, first - 1),)
+        at = min(before, key=lambda holding: holding.answer.base)
+        first = at.answer.base
+        ranges.insert(0, Range(first, (at.member,)))
+    return tuple(ranges), ()

@@ -1,0 +1,272 @@
+"""`trilogue up` and `trilogue down`: start and stop a system that outlives the command.
+
+On a running system, `up` changes only the settings that are passed. The leftover processes of a dead system are stopped before
+a new one starts on its data. Data is never removed, and only processes that `up` started are stopped.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.runtime.platforms import check_platform
+from trilogue.cluster.admin.nodes import ask_supervisor
+from trilogue.cluster.config.placement import machine_of
+from trilogue.cluster.config.settings import Settings, changes, check_running, settings_of
+from trilogue.cluster.files import (
+    RayRun,
+    RunFile,
+    data_home,
+    find_run_file,
+    make_directory,
+    read_record,
+    remove_run_files,
+    store_name,
+    writable_user_run_file,
+)
+from trilogue.cluster.locate import Known, locate, run_file_behind, wait_for
+from trilogue.cluster.machines import adopt, living_nodes, note, on_each
+from trilogue.cluster.on_ray.head import AUTO, check_reachable, end_head, head_environment, join, prepare_join, start_head
+from trilogue.cluster.on_ray.launcher import find_running
+from trilogue.cluster.on_ray.startup import (
+    NeedsRescue,
+    answers,
+    check_free,
+    end_workers,
+    find_alive,
+    note_start,
+    sized_for_cluster,
+    start_lock,
+    start_system,
+)
+from trilogue.cluster.status import gather, has_become
+from trilogue.cluster.terminal import Progress, run, to_paste
+
+
+class Outcome(NamedTuple):
+    """The result of `up`: the running system, and whether it was already running."""
+
+    run: RunFile
+    was_running: bool
+    overshadowed: str  # the data directory of the previous default system if that is still running, else empty
+    changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
+    http: str = ""  # the URL of the gateway that `up` started, if any
+
+    @property
+    def report(self) -> dict[str, Any]:
+        """The object that `trilogue up --json` prints."""
+        return {
+            "was_running": self.was_running,
+            "cluster": self.run.cluster,
+            **self.run.facts,
+            "addresses": self.run.addresses,
+            "token_file": self.run.token_file,
+            "http": self.http or None,
+            "changed": {name: {"before": was, "now": now} for name, (was, now) in self.changed.items()},
+        }
+
+
+def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> Outcome:
+    """Start the system in `settings.data`, or apply the settings if it is already running. Return when all partitions are open.
+
+    Raises `DataError`, `LaunchError` or `UsageError`.
+    """
+    check_platform()
+    make_directory(settings.data)
+    with start_lock(settings.data):
+        known = find_alive(settings.data, progress)
+        joins = known is None or _has_other_head(known, ray_address)
+        if joins:
+            known = _join(settings, ray_address, progress)
+        if known is None:
+            return _start(settings, ray_address, timeout_s, progress)
+        check_same(settings, known, None if joins else ray_address)
+        overshadowed = _other_system(settings.data)
+        changed = _change(settings, known, timeout_s, progress)
+        known = _tell_machines(known) if joins else _with_present_actors(find_run_file(settings.data) or known)
+        if known.started_by == "up" and (users := writable_user_run_file()) is not None:
+            known.write(users)  # Commands without --data use the system of the last `up`.
+        return Outcome(known, True, overshadowed, changed)
+
+
+def _has_other_head(known: RunFile, ray_address: str | None) -> bool:
+    """Return true if Ray's head has moved. A head that persists to Redis restarts the system automatically, at any address."""
+    if ray_address in (None, known.ray.address) or known.ray.temp_dir:
+        return False
+    try:
+        check_reachable(known.ray.address)
+    except LaunchError:
+        return True
+    return False
+
+
+def _join(settings: Settings, ray_address: str | None, progress: Progress) -> RunFile | None:
+    """Join the Ray at `ray_address`. Return the run file of the system that already runs there on this data, or None."""
+    if ray_address is None:
+        return None
+    progress(f"joining Ray at {ray_address}")
+    join(ray_address)
+    adopt(settings.data, living_nodes())
+    running = find_running(settings_of(data=settings.data, name=settings.name), data_is_given=True)
+    if running is None:
+        return None
+    import ray
+
+    known = running.run_file
+    if not known.ray.temp_dir:
+        known = replace(known, ray=RayRun(ray_address if ray_address != AUTO else str(ray.get_runtime_context().gcs_address)))
+    note(known)
+    return known
+
+
+def _with_present_actors(known: RunFile) -> RunFile:
+    """Add the actors that respond now: the Supervisor records a new actor in the run file only after connecting to it."""
+    actors = run(gather(Known.of(known)))["actors"]
+    return replace(known, actors=known.actors | {name: str(one["address"]) for name, one in actors.items()})
+
+
+def _tell_machines(known: RunFile) -> RunFile:
+    """Record the current addresses of the actors and of Ray's head on every machine of the system."""
+    actors = {name: str(one["address"]) for name, one in run(gather(Known.of(known)))["actors"].items()}
+    known, hosts = replace(known, actors=actors), set(map(machine_of, actors.values()))
+    note(known)
+    on_each([node for node in living_nodes() if node.host in hosts], note, known)
+    return known
+
+
+def _change(settings: Settings, known: RunFile, timeout_s: float, progress: Progress) -> dict[str, tuple[Any, Any]]:
+    """Have the Supervisor apply any new settings, and wait until all partitions are open. Return {setting: (before, now)}."""
+    asked = changes(settings)
+    where = Known.of(known)
+    changed = run(ask_supervisor(where, Say.CHANGE, asked)) if asked else {}
+    was, now = changed.get("stores", (0, 0))
+    new = [store_name(number) for number in range(was + 1, now + 1)]
+    _, copies = changed.get("copies", (0, 0))
+    progress("changing the system" if changed else "waiting until every partition accepts messages")
+    if not wait_for(lambda: has_become(run(gather(where)), new, copies), int(1000 * timeout_s)):
+        is_so = "the settings are applied, but a new store or a partition" if changed else "the system is up, but a partition"
+        raise LaunchError(f"{is_so} is not open yet: see `{to_paste('status', '--data', known.data)}`")
+    return {name: (was, now) for name, (was, now) in changed.items() if name in asked}
+
+
+def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> Outcome:
+    overshadowed = _other_system(settings.data)
+    users = writable_user_run_file()
+    if ray_address is not None:
+        settings = sized_for_cluster(settings)
+    check_free(settings)
+
+    def begun(ray_run: RayRun) -> None:
+        # If another system is running, commands without --data keep using that system until the new one is up.
+        note_start(settings, ray_run, "up", None if overshadowed else users)
+
+    try:
+        if ray_address is not None:
+            ray_run = RayRun(ray_address)
+            begun(ray_run)
+        else:
+            progress("starting Ray")
+            ray_run = start_head(settings.data, begun, timeout_s, prepare_join)
+            join(ray_run.address, head_environment(Path(ray_run.token_file)))
+        start_system(settings, ray_run, "up", timeout_s=timeout_s, users=users, progress=progress)
+    except NeedsRescue:
+        raise  # Leave the system running, because a rescue needs its stores.
+    except BaseException:
+        # Remove the run files last: if this process is killed meanwhile, `down` can still find the leftovers.
+        if (known := find_run_file(settings.data)) is not None:
+            end_head(known.ray, settings.data)
+            remove_run_files(known)
+        raise
+    written = find_run_file(settings.data)
+    if written is None:
+        raise LaunchError(f"the system of {settings.data} was stopped while it was starting: start it again")
+    return Outcome(written, False, overshadowed, {})
+
+
+def check_same(settings: Settings, known: RunFile, ray_address: str | None) -> None:
+    """Raise `SettingsDiffer` if the settings differ from the running system's in a way that needs a restart."""
+    end_first = f"`{to_paste('down', '--data', settings.data)}` first"
+    if ray_address not in (None, AUTO, known.ray.address):
+        raise SettingsDiffer(
+            f"the system is already running on the Ray at {known.ray.address}: omit --ray-address, or {end_first}"
+        )
+    record = read_record(settings.data)
+    if record is not None:
+        address = next(iter(known.addresses), "")
+        if record.places is not None:  # The first actor, which has the requested port, may be down.
+            address = f"{address.rpartition(':')[0]}:{record.places.ports.get(store_name(1), 0)}"
+        check_running(settings, record, address, end_first)
+
+
+def _other_system(data: Path) -> str:
+    """Return the data directory of the default system if that is running and is not `data`, else an empty string."""
+    try:
+        other = find_run_file(None)
+    except TrilogueError:
+        return ""
+    return other.data if other is not None and Path(other.data) != data and answers(other) else ""
+
+
+def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:
+    """Stop the system that `up` started, and keep its data. Return its run file once it has stopped, or None if nothing ran.
+
+    Raises `LaunchError` for a running system that a program launched, or that was not started on this machine.
+    """
+    known = _known(address, data)
+    if known is None:
+        return None
+    if known.started_by == "launch":
+        if find_alive(Path(known.data)) is not None:
+            raise LaunchError(
+                f"a program launched the system of {known.data}: stop that program, or call its cluster.shutdown()"
+            )
+        return None
+    if known.ray.session_id:
+        progress("stopping the actors and Ray")
+        end_workers(known)
+        ended = end_head(known.ray, Path(known.data)) > 0
+    else:
+        progress(f"stopping the actors on Ray at {known.ray.address}")
+        ended = _end_on_joined(known)
+    remove_run_files(known)
+    return known if ended else None
+
+
+def _known(address: str | None, data: Path | None) -> RunFile | None:
+    if address is None and not os.environ.get("TRILOGUE_ADDRESS"):
+        known = find_run_file(data) or (find_run_file(data_home()) if data is None else None)
+        if known is None or not os.environ.get("TRILOGUE_TOKEN_FILE"):
+            return known
+    found = locate(address, data)
+    found.trust.need_all_rights("stop the system")
+    known = run(run_file_behind(found))
+    if known is None:
+        raise LaunchError(f"the system at {found.addresses[0]} was not started on this machine: run `trilogue down` there")
+    if not {*found.trust.tokens()} & {*Known.of(known).trust.tokens()}:
+        # The run file was found by the address alone: no actor has checked the token yet.
+        raise NotAuthorized(
+            f"TRILOGUE_TOKEN_FILE does not hold the token of the system at {found.addresses[0]}: nothing was stopped; "
+            "unset TRILOGUE_TOKEN_FILE, or set it to that system's token file"
+        )
+    return known
+
+
+def _end_on_joined(known: RunFile) -> bool:
+    """Stop the system's actors on a Ray cluster that it joined. Return false if there were none."""
+    try:
+        join(known.ray.address)
+    except LaunchError as error:
+        if answers(known):
+            raise LaunchError(
+                f"the system is running, and only Ray can stop it: {error} Or run `ray stop` on each machine"
+            ) from None
+        return False
+    cluster = find_running(settings_of(data=known.data), data_is_given=True)
+    if cluster is None:
+        return False
+    cluster.shutdown()
+    return True

@@ -1,0 +1,1 @@
+"""Checks stored data against the guarantees, and repairs it."""

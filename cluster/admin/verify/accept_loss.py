@@ -1,0 +1,129 @@
+"""`trilogue verify --repair --accept-loss`: replace frames that no store has, and that no index describes, with placeholders.
+
+A running system waits for such a frame, because it cannot know which seqs and sender numbers the frame used. This module infers
+them from the gaps in the later frames, which are kept. A session whose last messages were lost shows no gap and reuses their
+seqs: that is the loss that the operator accepts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final
+
+from trilogue.actors.journal import FillRecord, Journal
+from trilogue.actors.journal.identity import read_identity
+from trilogue.actors.journal.scan import Scanner
+from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame, payload_of_records
+from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.messages import GONE, SKIP, Alias, Edit, Gone, Record, Run, Skip, Trim, unpack_records
+from trilogue.actors.store.contents import StoreContents
+from trilogue.cluster.admin.verify.stopped_system import ScannedStore, chain_of, copies_of, open_medium
+from trilogue.cluster.files import ClusterRecord, store_names
+
+UNKNOWN_SENDER: Final = "lost/" + "0" * 32
+
+
+def replace_lost_frames(data: Path, record: ClusterRecord) -> None:
+    """Append each placeholder to one file-backed store; the next start backfills the others. The system must be stopped.
+
+    A frame whose header is lost on all stores is left as it is. Raises `DataError` if a store cannot be read.
+    """
+    with ExitStack() as opened:
+        stores = [store for name in store_names(record) if (store := _scan(data, record, name, opened)) is not None]
+        writable = [store for store in stores if not record.server_of(store.name)]
+        fills: dict[str, list[FillRecord]] = {}
+        for partition in range(record.partitions if stores else 0):
+            for frame in _placeholders(partition, stores):
+                header = header_of(frame, len(frame))
+                holders = (store for store in writable if store.held.crc_at(partition, header.index) == header.header_crc)
+                if (holder := next(holders, None)) is not None:
+                    fills.setdefault(holder.name, []).append(FillRecord(partition, frame))
+        for store in (store for store in writable if store.name in fills):
+            identity = read_identity(store.medium, cluster=record.cluster, log_id=record.log_id)
+            assert identity is not None
+            journal = Journal.open(store.medium, identity, lambda _: None)
+            opened.callback(journal.close)
+            for fill in fills[store.name]:
+                journal.append([fill])
+
+
+def _scan(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> ScannedStore | None:
+    medium = open_medium(data, record, name, opened)
+    identity = read_identity(medium, cluster=record.cluster, log_id=record.log_id) if medium is not None else None
+    if medium is None or identity is None:
+        return None
+    held = StoreContents(record.log_id, DEFAULT_LIMITS)
+    scanner = Scanner(medium, identity, held.replay)
+    scanner.run(medium.segments())
+    return ScannedStore(name, medium, held, scanner)
+
+
+def _placeholders(partition: int, stores: list[ScannedStore]) -> list[bytes]:
+    chain = chain_of(partition, stores)
+    crcs = [crc for crc in chain if crc is not None]
+    if len(crcs) != len(chain):
+        return []
+
+    def read(index: int) -> bytes | None:
+        return next(copies_of(partition, index, crcs[index - 1], stores), None) if index <= len(crcs) else None
+
+    missing = _missing_records(map(read, range(1, len(crcs) + 1)))
+    made: dict[int, bytes] = {}
+    for index in sorted(missing, reverse=True):  # each placeholder takes its epoch from the next frame
+        if above := made.get(index + 1) or read(index + 1):
+            previous_crc = crcs[index - 2] if index > 1 else 0
+            made[index] = lost_frame(header_of(above, len(above)), crcs[index - 1], previous_crc, missing[index])
+    return [*made.values()]
+
+
+def _missing_records(frames: Iterable[bytes | None]) -> dict[int, list[list[Any]]]:
+    """Map the index of each lost frame (None in `frames`) to the records that close the gaps before the next lost frame."""
+    missing: dict[int, list[list[Any]]] = {}
+    gaps, latest = _Gaps(), list[list[Any]]()
+    for index, frame in enumerate(frames, 1):
+        if frame is None:
+            latest = missing[index] = []
+        else:
+            for record in unpack_records(payload_of_records(frame)):
+                latest += gaps.before(record)
+    return missing
+
+
+class _Gaps:
+    """Tracks each session's seqs and each sender's numbers through a partition's log, to find gaps."""
+
+    def __init__(self) -> None:
+        self._last_seq: dict[str, int] = {}
+        self._last_n: dict[tuple[str, str], int] = {}
+
+    def before(self, record: Record) -> list[list[Any]]:
+        """Consume the next record, and return placeholder records for the numbers that are missing before it."""
+        if isinstance(record, Run | Gone):
+            count = len(record.bodies) if isinstance(record, Run) else record.messages
+            missing = self._seqs(record.session, record.first_seq - 1)
+            self._last_seq[record.session] = record.first_seq + count - 1
+            return missing + self._numbers(record.session, record.sender_id, record.first_n, count)
+        missing = self._seqs(record.session, record.before - 1) if isinstance(record, Trim) else []
+        if isinstance(record, Alias | Edit):
+            missing += self._seqs(record.session, record.seq)
+        if isinstance(record, Alias | Skip):
+            missing += self._numbers(record.session, record.sender_id, record.n, 1)
+        return missing
+
+    def _seqs(self, session: str, upto: int) -> list[list[Any]]:
+        last = self._last_seq.get(session, 0)
+        if upto <= last:
+            return []
+        n = self._last_n.get((session, UNKNOWN_SENDER), 0)
+        self._last_seq[session], self._last_n[session, UNKNOWN_SENDER] = upto, n + upto - last
+        return [[GONE, session, UNKNOWN_SENDER, n + 1, last + 1, 0, upto - last, []]]
+
+    def _numbers(self, session: str, sender_id: str, first_n: int, count: int) -> list[list[Any]]:
+        last = self._last_n.get((session, sender_id), 0)
+        self._last_n[session, sender_id] = first_n + count - 1
+        epoch_start = first_n - (first_n - 1) % EPOCH_NUMBERS
+        start = epoch_start if follows(sender_id, last, epoch_start) else last + 1
+        return [[SKIP, session, sender_id, n, 0] for n in range(start, first_n)]

@@ -1,0 +1,331 @@
+"""`trilogue verify --export`: compares an export with the stores.
+
+Every message of every file in the manifest is compared with the stores, column by column.
+
+1. Anything that would mislead a reader of the export is a problem: a missing, damaged or unlisted file; rows that differ, are
+   missing or are duplicated; and messages that the stores lack although they were not trimmed.
+2. Messages trimmed after the export or during the comparison are not a problem: on a difference, the stores' bounds are fetched
+   again. Newer messages, and those skipped by `--after`, are only counted in the notes.
+3. Column names and types are checked before the values. Equivalent encodings by other software (plain instead of dictionary
+   strings, large strings) are accepted. A damaged file is reported, and never aborts the comparison.
+4. Memory holds one page from the stores, a few row groups, and the ranges of one partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from trilogue.actors.protocol.errors import UsageError, WrongCluster, counted
+from trilogue.client.reading.bulk import PartitionStores, Span
+from trilogue.client.reading.tables import SCHEMA, Columns, Tables, tables_of
+from trilogue.cluster.admin.verify.log_checker import Findings
+from trilogue.cluster.export.exporting import read_ranges
+from trilogue.cluster.export.formats import read_manifest
+from trilogue.cluster.export.manifest import MANIFEST, Coverage, DataFile, Manifest, coverage, is_ours, is_read, rows_of
+from trilogue.cluster.export.target import Target
+from trilogue.cluster.locate import Known, client_of
+from trilogue.cluster.terminal import one_line
+
+if TYPE_CHECKING:
+    from trilogue.cluster.commands.show import Bars
+
+Parts = AsyncGenerator[pa.Table, None]
+BATCH_ROWS: Final = 16 * 1024
+DAMAGED: Final = (OSError, pa.lib.ArrowException, UnicodeDecodeError)
+"""The errors that reading a damaged file may raise."""
+
+
+class Bounds(NamedTuple):
+    """The seq range still stored for a session whose exported range is partly missing. `exported` is the last seq exported."""
+
+    first_seq: int
+    last_seq: int
+    exported: int
+
+
+async def compare(known: Known, where: str, bars: Bars) -> dict[str, Any]:
+    """Compare the export at `where` and return the `--json` report. Raises `UsageError`, `Unavailable`, `WrongCluster`."""
+    started = time.monotonic()
+    target = Target.open(where)
+    manifest = await asyncio.to_thread(read_manifest, target)
+    if manifest is None:
+        raise UsageError(f"{where} has no {MANIFEST}: it is no export, or its first run has not begun")
+    async with client_of(known) as client:
+        tables = tables_of(client)
+        partitions = await tables.partitions()
+        if (manifest.cluster, manifest.partitions) != (tables.cluster, partitions):
+            raise WrongCluster(f"{where} is an export of the system {manifest.cluster}, not of {tables.cluster}")
+        comparison = _Comparison(target, manifest, tables, bars)
+        for partition in range(partitions):
+            await comparison.partition(partition)
+    findings, notes = comparison.findings, comparison.notes
+    await asyncio.to_thread(_unnamed, target, findings, notes)
+    return {
+        "ok": findings.problem_count == 0, "export": where, "cluster": manifest.cluster, "files": len(manifest.files),
+        "messages": findings.messages, "trimmed": comparison.trimmed, "newer": comparison.newer,
+        "problem_count": findings.problem_count, "problems": [problem._asdict() for problem in findings.problems],
+        "notes": notes, "seconds": round(time.monotonic() - started, 3),
+    }  # fmt: skip
+
+
+def _unnamed(target: Target, findings: Findings, notes: list[str]) -> None:
+    """Report files missing from the manifest. It is reread, because an export may have added files in the meantime."""
+    there = target.files()
+    manifest = read_manifest(target)
+    left = there - manifest.names if manifest is not None else there
+    for name in sorted(filter(is_read, left)):
+        if is_ours(name):
+            text = "an interrupted (or running) export left it behind: the next export removes it"
+        else:
+            text = "no export has written it: move it elsewhere"
+        findings.add("unnamed", name, f"readers of the whole directory get its rows, but the manifest does not name it; {text}")
+    if rests := [name for name in left if not is_read(name)]:
+        notes.append(f"{counted(len(rests), 'file')} of an interrupted export: the next export removes them")
+
+
+class _Comparison:
+    def __init__(self, target: Target, manifest: Manifest, tables: Tables, bars: Bars) -> None:
+        self._target, self._manifest, self._tables, self._bars = target, manifest, tables, bars
+        self.findings, self.notes = Findings(), list[str]()
+        self.trimmed = self.newer = 0
+        self._all = sum(file.rows for file in manifest.files)
+
+    async def partition(self, partition: int) -> None:
+        """Compare the files of a partition, and count the messages that are not exported yet."""
+        stores = self._tables.stores_of(partition)
+        readable: list[pa.Table] = []
+        for file in self._manifest.of_partition(partition):
+            try:
+                ranges = await asyncio.to_thread(read_ranges, self._target, file)
+            except DAMAGED as error:
+                self.findings.add("damaged", file.ranges, one_line(error))
+                continue
+            readable.append(ranges)
+            await self._file(stores, file, ranges)
+        await self._coverage(stores, partition, readable)
+
+    async def _coverage(self, stores: PartitionStores, partition: int, ranges: list[pa.Table]) -> None:
+        """Find messages that are in several files, and stored messages that are in no file."""
+        covered = coverage(ranges)
+        ours = next(covered, None)
+        newer, sessions, left_out = 0, 0, 0
+        async for session, first_seq, last_seq in self._tables.sessions(stores):
+            while ours is not None and ours.session < session:
+                ours = self._covered(ours, partition, covered)
+            until = 0
+            if ours is not None and ours.session == session:
+                until = ours.last_seq
+                left_out += self._holes(ours, first_seq)
+                ours = self._covered(ours, partition, covered)
+            if (more := last_seq - max(until, first_seq - 1)) > 0:
+                newer, sessions = newer + more, sessions + 1
+        while ours is not None:
+            ours = self._covered(ours, partition, covered)
+        self.newer += newer
+        if newer:
+            text = f"partition {partition}: {counted(newer, 'message')} of {counted(sessions, 'session')}"
+            self.notes.append(f"{text} are not exported (yet)")
+        if left_out:
+            text = f"partition {partition}: {counted(left_out, 'message')} were left out by --after {self._manifest.after}"
+            self.notes.append(f"{text}; no later export into this place adds them")
+
+    def _covered(self, ours: Coverage, partition: int, others: Iterator[Coverage]) -> Coverage | None:
+        """Report the session's duplicated messages, and return the coverage of the next session."""
+        if ours.twice:
+            text = f"session {ours.session!r}: seq {ours.twice} is in more than one file"
+            self.findings.add("twice", f"partition {partition}", text)
+        return next(others, None)
+
+    def _holes(self, ours: Coverage, first_seq: int) -> int:
+        """Report gaps in a session's exported messages, and return how many of them `--after` skipped on purpose."""
+        left_out = 0
+        for first, last in ours.holes:
+            first = max(first, first_seq)  # Messages before `first_seq` were trimmed.
+            left_out += max(0, min(last, self._manifest.after) - first + 1)
+            first = max(first, self._manifest.after + 1)
+            if first <= last:
+                text = f"{counted(last - first + 1, 'message')} from seq {first} on are in no file, though later ones are"
+                self.findings.add("hole", f"session {ours.session!r}", f"{text}: export into another place")
+        return left_out
+
+    async def _file(self, stores: PartitionStores, file: DataFile, ranges: pa.Table) -> None:
+        bounds = await self._bounds(stores, file, ranges)
+        for session, (_, last_seq, exported) in bounds.items():
+            if last_seq < exported:
+                text = f"session {session!r} ends at {last_seq} in the stores, and the export has it up to {exported}"
+                self.findings.add("ahead", file.path, text)
+        stored = self._stored(stores, ranges, bounds)
+        try:
+            with await asyncio.to_thread(self._target.open_input, file.path) as stream:
+                parquet = await asyncio.to_thread(pq.ParquetFile, stream)
+                if parquet.metadata.num_rows != file.rows:
+                    text = f"it has {parquet.metadata.num_rows} rows, and the manifest says {file.rows}"
+                    self.findings.add("damaged", file.path, text)
+                elif text := _problem_of(parquet.schema_arrow):
+                    self.findings.add("differs", file.path, text)
+                else:
+                    await self._rows(file, ranges, parquet.iter_batches(batch_size=BATCH_ROWS), bounds, stored)
+        except FileNotFoundError:
+            self.findings.add("missing", file.path, f"the file is gone, and {counted(file.rows, 'message')} with it")
+        except DAMAGED as error:
+            self.findings.add("damaged", file.path, one_line(error))
+        finally:
+            await stored.aclose()
+        if trimmed := sum(
+            max(0, min(bounds[s].first_seq - 1, last) - first + 1) for s, first, last in rows_of(ranges) if s in bounds
+        ):
+            self.trimmed += trimmed
+            self.notes.append(f"{file.path}: {counted(trimmed, 'message')} of it were trimmed in the stores since")
+
+    async def _rows(
+        self, file: DataFile, ranges: pa.Table, batches: Iterator[pa.RecordBatch], bounds: dict[str, Bounds], stored: Parts
+    ) -> None:
+        """Compare rows up to the first difference. A concurrent trim may explain it, so `bounds` are then fetched again."""
+        ours = SCHEMA.empty_table()
+        while True:
+            batch = await asyncio.to_thread(next, batches, None)
+            rows = _as_ours(batch) if batch is not None else SCHEMA.empty_table()
+            while True:
+                rows, ours = _within(rows, bounds), _within(ours, bounds)
+                ours = await _filled(ours, stored, bounds, rows.num_rows + (batch is None))
+                text = _difference(rows, ours.slice(0, rows.num_rows))
+                if batch is None and ours.num_rows:
+                    text = "the stores have messages of its ranges that it lacks"
+                if not text:
+                    break
+                again = await self._bounds(self._tables.stores_of(file.partition), file, ranges)
+                if again == bounds:
+                    if await anext(self._tables.all_edits(self._tables.stores_of(file.partition), ("", 0), file.upto), None):
+                        text += "; messages were edited since the last export: export again"
+                    self.findings.add("differs", file.path, text)
+                    return
+                bounds.update(again)
+            if batch is None:
+                return
+            ours = ours.slice(rows.num_rows)
+            self.findings.messages += rows.num_rows
+            self._bars.advance("messages", self.findings.messages, self._all)
+
+    async def _stored(self, stores: PartitionStores, ranges: pa.Table, bounds: dict[str, Bounds]) -> Parts:
+        async def spans() -> AsyncIterator[Span]:
+            for session, first, last in rows_of(ranges):
+                lowest, highest, _ = bounds.get(session, (first, last, last))
+                yield Span(session, max(first, lowest) - 1, min(last, highest))
+
+        async for runs in self._tables.runs(stores, spans(), passes_over_gone=True):
+            columns = Columns()
+            for run in runs:
+                columns.take(run)
+            yield pa.Table.from_batches([columns.batch(columns.cut())])
+
+    async def _bounds(self, stores: PartitionStores, file: DataFile, ranges: pa.Table) -> dict[str, Bounds]:
+        """Return the `Bounds` of each of the file's sessions for which the stores no longer have every exported message."""
+        bounds: dict[str, Bounds] = {}
+        listed = self._tables.sessions(stores, above=file.first_session[:-1], reserved=True)
+        there = await anext(listed, None)
+        for session, first, last in rows_of(ranges):
+            while there is not None and there.session < session:
+                there = await anext(listed, None)
+            lowest, highest = (there.first_seq, there.last_seq) if there is not None and there.session == session else (1, 0)
+            if lowest > first or highest < last:
+                bounds[session] = Bounds(lowest, highest, last)
+        await listed.aclose()
+        return bounds
+
+
+async def _filled(ours: pa.Table, stored: Parts, bounds: dict[str, Bounds], count: int) -> pa.Table:
+    """Extend `ours` with the stores' next rows until it has at least `count` rows or none are left."""
+    while ours.num_rows < count and (more := await anext(stored, None)) is not None:
+        ours = pa.concat_tables([ours, _within(more, bounds)])
+    return ours
+
+
+# ---------------------------------------------------------------------- comparing rows
+
+
+def _problem_of(schema: pa.Schema) -> str:
+    """Describe what is wrong with a file's columns, or return "" if they match the export schema."""
+    if schema.names != SCHEMA.names:
+        return f"its columns are {', '.join(schema.names)}"
+    for name in SCHEMA.names:
+        found, wanted = schema.field(name).type, _plain(SCHEMA.field(name).type)
+        if _plain(found) != wanted:
+            return f"its column {name} is of type {found}, not {wanted}"
+    return ""
+
+
+def _as_ours(batch: pa.RecordBatch) -> pa.Table:
+    """Convert rows with checked columns to the types of `SCHEMA`. Raises `pyarrow.lib.ArrowException` for damage."""
+    columns = []
+    for field in SCHEMA:
+        column = batch.column(field.name)
+        if pa.types.is_dictionary(field.type) and column.type != field.type:
+            if pa.types.is_dictionary(column.type):
+                column = column.dictionary_decode()
+            column = column.cast(pa.string()).dictionary_encode()
+        elif column.type != field.type:
+            column = column.cast(field.type)
+        if pa.types.is_dictionary(field.type):
+            column.validate(full=True)  # `_within` reads these values directly.
+            column.dictionary.validate(full=True)
+        columns.append(column)
+    return pa.table(columns, names=SCHEMA.names)  # Omit the schema, which forbids nulls that a file may have.
+
+
+def _within(rows: pa.Table, bounds: dict[str, Bounds]) -> pa.Table:
+    """Return only the rows that the stores still have."""
+    if not bounds or not rows.num_rows:
+        return rows
+    codes = rows["session"].combine_chunks()
+    if isinstance(codes, pa.ChunkedArray):
+        codes = codes.unify_dictionaries().combine_chunks()
+    if isinstance(codes, pa.ChunkedArray):
+        codes = pa.concat_arrays(codes.chunks)
+    names = codes.dictionary.to_pylist()
+    lowest = np.array([bounds[name].first_seq if name in bounds else 0 for name in names] or [0])
+    highest = np.array([bounds[name].last_seq if name in bounds else 2**62 for name in names] or [0])
+    at, seq = pc.fill_null(codes.indices, 0).to_numpy(), pc.fill_null(rows["seq"], 0).to_numpy()
+    return rows.filter(pa.array((seq >= lowest[at]) & (seq <= highest[at])))
+
+
+def _difference(exported: pa.Table, stored: pa.Table) -> str:
+    """Describe the first difference between two tables of `SCHEMA` types, or return "" if there is none."""
+    count = min(exported.num_rows, stored.num_rows)
+    first, column = count, ""
+    for name in SCHEMA.names:
+        ours, theirs = _whole(exported[name].slice(0, count)), _whole(stored[name].slice(0, count))
+        if not ours.equals(theirs):
+            at = pc.index(pc.coalesce(pc.equal(ours, theirs), pc.and_(ours.is_null(), theirs.is_null())), False).as_py()
+            if 0 <= at < first:
+                first, column = at, name
+    if column:
+        session, seq = stored["session"][first].as_py(), stored["seq"][first].as_py()
+        return f"session {session!r}, seq {seq}: another {column} than in the stores"
+    if exported.num_rows > count:
+        session, seq = exported["session"][count].as_py(), exported["seq"][count].as_py()
+        return f"session {session!r}, seq {seq}: it is not in the stores, and it was not trimmed"
+    return ""
+
+
+def _plain(kind: Any) -> Any:
+    """Return the value type without its encoding: dictionary and large types map to their plain equivalents."""
+    if pa.types.is_dictionary(kind):
+        kind = kind.value_type
+    if pa.types.is_large_string(kind):
+        return pa.string()
+    return pa.binary() if pa.types.is_large_binary(kind) else kind
+
+
+def _whole(column: Any) -> Any:
+    whole = column.combine_chunks()
+    if isinstance(whole, pa.ChunkedArray):
+        whole = pa.concat_arrays(whole.chunks) if whole.num_chunks else pa.array([], whole.type)
+    return whole.dictionary_decode() if pa.types.is_dictionary(whole.type) else whole

@@ -1,0 +1,409 @@
+"""Check one partition's frames on all of its stores against the guarantees: the pure part of `trilogue verify`.
+
+`verify` reads the frames and passes them in store by store, in index order. The checks for each frame:
+
+1. Its CRCs are valid, it belongs to this log and partition, its index follows the previous frame's, and its `prev_crc` is the
+   previous frame's CRC.
+2. Its epoch is not lower than the previous frame's, and its `committed_upto` is below its own index.
+3. All stores have the same frame at the same index.
+4. Its records can be decoded. A session's seqs are 1, 2, 3 …, and so are each sender's numbers in it, including skips, so each
+   `(sender_id, n)` occurs once. Each session is in the partition that its name maps to.
+5. For trimmed messages a store may keep only the numbers (`Gone`), which are checked too. A trim record must cover them. That
+   record may come after the checked frames, because a running system can trim during the check.
+6. Within its lifetime, an idempotency key belongs to one message of its session. An alias refers to such a message and has the
+   same body.
+7. A session's revisions are 1, 2, 3 …, and no message follows its close. Mutation numbers may jump to a later epoch.
+
+Memory use: all sessions and senders, the unexpired keys, and the CRCs of frames that only some stores have delivered so far.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
+from trilogue.actors.protocol.format.frames import Header
+from trilogue.actors.protocol.format.idempotency_keys import digest_of
+from trilogue.actors.protocol.ids import follows, partition_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.messages import (
+    NO_PROPERTIES,
+    Alias,
+    Edit,
+    Floor,
+    Gone,
+    Leaps,
+    Properties,
+    Record,
+    Revised,
+    Run,
+    Trim,
+    keys_of,
+    unpack_items,
+    unpack_record,
+)
+from trilogue.actors.protocol.timing.log_clock import Times, ago
+
+PROBLEMS_KEPT_MAX = 1_000
+
+
+class Problem(NamedTuple):
+    """One violation of the guarantees. `kind` is a single word that is stable across releases."""
+
+    kind: str
+    where: str
+    text: str
+
+
+@dataclass(slots=True)
+class Findings:
+    """Counts and problems across all partitions. Only the first `PROBLEMS_KEPT_MAX` problems are kept."""
+
+    problems: list[Problem] = field(default_factory=list)
+    problem_count: int = 0
+    frames: int = 0
+    bytes: int = 0
+    messages: int = 0
+    gone: int = 0
+    skips: int = 0
+    aliases: int = 0
+    sessions: int = 0
+    senders: int = 0
+
+    def add(self, kind: str, where: str, text: str) -> None:
+        self.problem_count += 1
+        if len(self.problems) < PROBLEMS_KEPT_MAX:
+            self.problems.append(Problem(kind, where, text))
+
+
+class _Copy:
+    """The checker's position in one store's log."""
+
+    __slots__ = ("broken", "crc", "epoch", "first", "index")
+
+    def __init__(self, first: int) -> None:
+        self.first = first
+        self.index = first - 1
+        self.crc = 0
+        self.epoch = 0
+        self.broken = first > 1  # True if the previous frame was not read, so the next `prev_crc` cannot be checked.
+
+
+class PartitionJudge:
+    """Checks one partition. Pass each store's frames to `take` and `unreadable`. Then, while `misses_trims` is true, pass the
+    later frames to `take_trims`. Finally call `finish`.
+
+    `firsts` maps each store to the index of its first frame. At least one store must start at 1.
+    """
+
+    def __init__(
+        self,
+        partition: int,
+        partitions: int,
+        firsts: Mapping[str, int],
+        log_id: int | None,
+        frame_bytes_max: int,
+        findings: Findings,
+    ) -> None:
+        self.partition = partition
+        self._partitions = partitions
+        self._copies = {store: _Copy(first) for store, first in firsts.items()}
+        self._log_id = log_id
+        self._frame_bytes_max = frame_bytes_max
+        self._findings = findings
+        self._waiting: dict[int, dict[str, int | None]] = {}
+        self._read_upto = 0
+        self._last_seq: dict[str, int] = {}
+        self._last_n: dict[tuple[str, str], int] = {}
+        self._properties: dict[str, Properties] = {}
+        self._keys = KeyJudge(findings)
+        self._trims = TrimJudge(findings)
+
+    def next_index(self, store: str) -> int:
+        """Return the index of the next frame expected from `store`."""
+        return self._copies[store].index + 1
+
+    def take(self, store: str, frames: Sequence[bytes]) -> None:
+        """Check the next frames of `store`."""
+        for frame in frames:
+            self._take_one(store, frame)
+
+    def unreadable(self, store: str, why: str) -> None:
+        """Record that the next frame of `store` is damaged and cannot be read."""
+        index = self.next_index(store)
+        self._findings.add("damaged", self._where(store, index), why)
+        self._step(store, index, None)
+
+    @property
+    def misses_trims(self) -> bool:
+        """True if some deleted messages are not covered by any trim record seen so far."""
+        return bool(self._trims.unnamed())
+
+    def take_trims(self, store: str, frames: Sequence[bytes]) -> None:
+        """Scan frames that follow the checked ones for trim records only."""
+        for frame in frames:
+            with contextlib.suppress(ProtocolError):
+                index = header_of(frame, self._frame_bytes_max).index
+                for record in map(unpack_record, unpack_items(payload_of_records(frame))):
+                    if isinstance(record, Floor):
+                        self._trims.floor(self._where(store, index), index, record)
+                    elif isinstance(record, Trim):
+                        self._trims.trim(record)
+
+    def finish(self, end: int) -> None:
+        """Report stores whose logs stop before frame `end`, and deleted messages that no trim covers."""
+        for store, copy in self._copies.items():
+            if copy.index < end:
+                self._findings.add(
+                    "missing", self._where(store, copy.index + 1), f"the log ends here; other stores continue to frame {end}"
+                )
+        self._findings.sessions += len(self._last_seq)
+        self._findings.senders += len(self._last_n)
+        self._trims.finish()
+
+    # ------------------------------------------------------------------ one frame
+
+    def _take_one(self, store: str, frame: bytes) -> None:
+        index = self.next_index(store)
+        self._findings.frames += 1
+        self._findings.bytes += len(frame)
+        try:
+            header = header_of(frame, self._frame_bytes_max)
+        except ProtocolError as error:
+            self._findings.add("damaged", self._where(store, index), str(error))
+            self._step(store, index, None)
+            return
+        self._check_place(store, index, header)
+        if self._read_upto == index - 1 and self._read(store, index, frame, header):
+            self._read_upto = index
+        self._step(store, index, header)
+
+    def _check_place(self, store: str, index: int, header: Header) -> None:
+        copy, where = self._copies[store], self._where(store, index)
+        if self._log_id is None:
+            self._log_id = header.log_id
+        if (header.log_id, header.partition, header.index) != (self._log_id, self.partition, index):
+            text = f"it is frame {header.index} of partition {header.partition} in log {header.log_id}"
+            self._findings.add("misplaced", where, text)
+        if not copy.broken and header.prev_crc != copy.crc:
+            self._findings.add("chain", where, f"it follows a frame with CRC {header.prev_crc:#010x}, not {copy.crc:#010x}")
+        if header.epoch < copy.epoch:
+            self._findings.add("epoch", where, f"epoch {header.epoch} comes after epoch {copy.epoch}")
+        if header.committed_upto >= index:
+            self._findings.add(
+                "committed", where, f"it marks frame {header.committed_upto} as committed, which is not an earlier frame"
+            )
+
+    def _step(self, store: str, index: int, header: Header | None) -> None:
+        """Advance to the store's next frame, and compare the stores once all of them have delivered frame `index`."""
+        copy = self._copies[store]
+        copy.index = index
+        copy.broken = header is None
+        if header is not None:
+            copy.crc, copy.epoch = header.header_crc, max(copy.epoch, header.epoch)
+        crcs = self._waiting.setdefault(index, {})
+        crcs[store] = header.header_crc if header is not None else None
+        if len(crcs) < sum(copy.first <= index for copy in self._copies.values()):
+            return
+        del self._waiting[index]
+        if len({crc for crc in crcs.values() if crc is not None}) > 1:
+            shown = ", ".join(f"{name} {crc:#010x}" for name, crc in crcs.items() if crc is not None)
+            self._findings.add(
+                "disagree", f"partition {self.partition} frame {index}", f"the stores hold different frames: {shown}"
+            )
+        if self._read_upto < index:
+            # No copy was readable, so skip the frame. The gaps in later numbers show what it contained.
+            self._findings.add("lost", f"partition {self.partition} frame {index}", "no store holds a readable copy")
+            self._read_upto = index
+
+    # ------------------------------------------------------------------ its records
+
+    def _read(self, store: str, index: int, frame: bytes, header: Header) -> bool:
+        where = self._where(store, index)
+        try:
+            items = unpack_items(payload_of_records(frame))
+            records = list(map(unpack_record, items))
+        except ProtocolError as error:
+            self._findings.add("record", where, str(error))
+            return False
+        if len(records) != header.count:
+            self._findings.add("record", where, f"{len(records)} records where the header counts {header.count}")
+        for record, item in zip(records, items, strict=True):
+            self._judge(where, index, record)
+            if isinstance(record, Run):
+                if keys := keys_of(item):
+                    self._keys.take(where, record, keys)
+            elif isinstance(record, Gone):
+                self._keys.take_gone(record)
+            elif isinstance(record, Alias) and not self._trims.is_gone(record.session, record.seq):
+                self._keys.take_alias(where, record)  # Skipped for a deleted message, which keeps no expired key.
+        return True
+
+    def _judge(self, where: str, index: int, record: Record) -> None:
+        if isinstance(record, Floor):
+            self._trims.floor(where, index, record)
+            return
+        if isinstance(record, Leaps):
+            self._keys.take_leaps(record)
+            return
+        session = record.session
+        if partition_of(session, self._partitions) != self.partition:
+            self._findings.add(
+                "misplaced", where, f"session {session!r} belongs to partition {partition_of(session, self._partitions)}"
+            )
+        if isinstance(record, Revised | Edit):
+            self._judge_revision(where, record)
+            return
+        if isinstance(record, Trim):
+            last_seq = self._last_seq.get(session, 0)
+            if record.before > last_seq + 1:
+                text = f"session {session!r} is trimmed below {record.before}, but its last seq is {last_seq}"
+                self._findings.add("trim", where, text)
+            self._trims.trim(record)
+            return
+        if isinstance(record, Run | Gone):
+            count, first_n = len(record.bodies) if isinstance(record, Run) else record.messages, record.first_n
+            last_seq = self._last_seq.get(session, 0)
+            if record.first_seq != last_seq + 1:
+                kind = "gap" if record.first_seq > last_seq else "duplicate"
+                self._findings.add(f"seq-{kind}", where, f"session {session!r}: seq {record.first_seq} after {last_seq}")
+            self._last_seq[session] = max(last_seq, record.first_seq + count - 1)
+            if self._properties.get(session, NO_PROPERTIES).closed:
+                self._findings.add("closed", where, f"session {session!r}: seq {record.first_seq} after it was closed")
+            if isinstance(record, Gone):
+                self._trims.gone(where, index, record)
+            else:
+                self._findings.messages += count
+        else:
+            count, first_n = 1, record.n
+            self._last_seq.setdefault(session, 0)
+            if isinstance(record, Alias):
+                self._findings.aliases += 1
+            else:
+                self._findings.skips += 1
+        key = (session, record.sender_id)
+        last_n = self._last_n.get(key, 0)
+        if not follows(record.sender_id, last_n, first_n):
+            kind = "gap" if first_n > last_n else "duplicate"
+            self._findings.add(f"n-{kind}", where, f"sender {record.sender_id!r} in {session!r}: n {first_n} after {last_n}")
+        self._last_n[key] = max(last_n, first_n + count - 1)
+
+    def _judge_revision(self, where: str, record: Revised | Edit) -> None:
+        session, before = record.session, self._properties.get(record.session, NO_PROPERTIES).revision
+        if isinstance(record, Revised):
+            self._properties[session] = record.properties
+        elif record.seq > self._last_seq.get(session, 0):
+            self._findings.add("revision", where, f"session {session!r}: seq {record.seq} is edited before it exists")
+        if (revision := record.properties.revision if isinstance(record, Revised) else record.revision) != before + 1:
+            self._findings.add("revision", where, f"session {session!r}: revision {revision} after {before}")
+
+    def _where(self, store: str, index: int) -> str:
+        return f"{store} partition {self.partition} frame {index}"
+
+
+class TrimJudge:
+    """Checks, in log order, that a trim record covers every deleted message.
+
+    A trim deletes all of a session's messages below a seq, so only each session's last deleted run needs to be checked.
+    """
+
+    def __init__(self, findings: Findings) -> None:
+        self._findings = findings
+        self._floor = 0
+        self._before: dict[str, int] = {}  # session -> seq below which its messages were trimmed
+        self._gone: dict[str, tuple[str, int, int]] = {}  # session -> its last deleted run: (location, frame, last seq)
+
+    def floor(self, where: str, index: int, record: Floor) -> None:
+        """Record a retention trim of all messages in the frames up to `record.upto`."""
+        if record.upto >= index:
+            self._findings.add("trim", where, f"it trims up to frame {record.upto}, which is not an earlier frame")
+        self._floor = max(self._floor, record.upto)
+
+    def trim(self, record: Trim) -> None:
+        """Record a trim of one session's messages below `record.before`."""
+        self._before[record.session] = max(record.before, self._before.get(record.session, 0))
+
+    def gone(self, where: str, index: int, record: Gone) -> None:
+        """Record a run whose messages were deleted."""
+        self._findings.gone += record.messages
+        self._gone[record.session] = where, index, record.first_seq + record.messages - 1
+
+    def is_gone(self, session: str, seq: int) -> bool:
+        """Return true if this message, or a later one in its session, was deleted."""
+        return session in self._gone and seq <= self._gone[session][2]
+
+    def unnamed(self) -> list[tuple[str, str, int]]:
+        """Return (session, location, last seq) for each session whose last deleted run no trim covers."""
+        return [
+            (session, where, last_seq)
+            for session, (where, index, last_seq) in self._gone.items()
+            if index > self._floor and last_seq >= self._before.get(session, 0)
+        ]
+
+    def finish(self) -> None:
+        """Report the deleted messages that no trim covers."""
+        for session, where, last_seq in self.unnamed():
+            self._findings.add("gone", where, f"session {session!r}: seq {last_seq} was deleted, but no trim covers it")
+
+
+class KeyJudge:
+    """Checks one partition's idempotency keys in log order, and forgets each key when it expires."""
+
+    def __init__(self, findings: Findings, honoured_ms: int = DEFAULT_LIMITS.key_honoured_ms) -> None:
+        self._findings, self._honoured_us = findings, honoured_ms * 1000
+        self._leaps: Times = ()  # the most recently recorded clock jumps of the log
+        self._unsure_until_us = 0  # Until this time, an alias may refer to a key dropped before the jumps were known.
+        self._seqs: dict[tuple[str, str], int] = {}  # (session, key) -> the seq of its newest message
+        # (session, seq) -> (key, stored_at_us, digest), oldest first
+        self._keyed: dict[tuple[str, int], tuple[str, int, bytes]] = {}
+
+    def take(self, where: str, run: Run, keys: list[str | None]) -> None:
+        """Record the keys of a run's messages, and report duplicates."""
+        self._forget(run.stored_at_us)
+        for k, key in enumerate(keys):
+            if key is None:
+                continue
+            seq, name = run.first_seq + k, (run.session, key)
+            if name in self._seqs:
+                text = f"session {run.session!r}: key {key!r} is at seq {self._seqs[name]}, and again at {seq}"
+                self._findings.add("key-duplicate", where, text)
+            self._seqs[name] = seq
+            self._keyed[run.session, seq] = key, run.stored_at_us, digest_of(run.bodies[k])
+
+    def take_gone(self, record: Gone) -> None:
+        """Record the keys that remain from a run whose messages were deleted."""
+        self._forget(record.stored_at_us)
+        for k, key, digest in record.keyed:
+            self._seqs[record.session, key] = record.first_seq + k
+            self._keyed[record.session, record.first_seq + k] = key, record.stored_at_us, digest
+
+    def take_leaps(self, record: Leaps) -> None:
+        """Use the record's clock jumps to compute the ages of keys from now on."""
+        self._leaps = record.leaps
+        self._unsure_until_us = record.stored_at_us + self._honoured_us
+
+    def take_alias(self, where: str, alias: Alias) -> None:
+        """Check that an alias refers to a message with an unexpired key and the same body."""
+        self._forget(alias.stored_at_us)
+        known = self._keyed.get((alias.session, alias.seq))
+        if known is None and alias.stored_at_us < self._unsure_until_us:
+            return
+        if known is None or known[2] != alias.digest:
+            why = "has no unexpired key" if known is None else "has a different body"
+            text = f"sender {alias.sender_id!r} in {alias.session!r}: n {alias.n} refers to seq {alias.seq}, which {why}"
+            self._findings.add("alias", where, text)
+
+    def _forget(self, now_us: int) -> None:
+        over_us = ago(self._leaps, now_us, self._honoured_us)
+        while self._keyed:
+            place, (key, stored_at_us, _) = next(iter(self._keyed.items()))
+            if stored_at_us > over_us:
+                return
+            del self._keyed[place]
+            session, seq = place
+            if self._seqs.get((session, key)) == seq:
+                del self._seqs[session, key]

@@ -1,0 +1,193 @@
+"""`trilogue verify` for a stopped system: lock and read the stores' logs on this machine, without changing anything.
+
+Damage on one store loses nothing, because `trilogue up` backfills the frames from other stores. So a damaged frame is reported
+separately from a lost frame, which no store has. Damage that a store has already recovered from is only a note.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from trilogue.actors.journal import FilesMedium, Medium, try_lock
+from trilogue.actors.journal.identity import read_identity
+from trilogue.actors.journal.media.files import segment_path
+from trilogue.actors.journal.media.redis_address import is_redis, parse_place
+from trilogue.actors.journal.scan import Damage, Scanner
+from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryUnusable, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.store.contents import StoreContents
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionJudge
+from trilogue.cluster.admin.verify.running_system import verify
+from trilogue.cluster.commands.show import Bars
+from trilogue.cluster.config.placement import own_directory
+from trilogue.cluster.config.settings import redis_credentials
+from trilogue.cluster.files import ClusterRecord, read_record, store_names
+from trilogue.cluster.locate import data_unless_running, locate
+from trilogue.cluster.terminal import run, to_paste
+
+ALL = "the stores"
+
+
+class ScannedStore(NamedTuple):
+    """One store's log and the result of scanning it."""
+
+    name: str
+    medium: Medium
+    held: StoreContents
+    scanner: Scanner
+
+    @property
+    def has_recovered(self) -> bool:
+        """True if the store has restored every frame that it lost to damage."""
+        return not self.scanner.lost and all(map(self.held.is_whole, self.held.state.partitions))
+
+
+def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dict[str, Any]:
+    """Return the report of `trilogue verify`, from the running stores or, if the system is down, from their directories."""
+    directory = run(data_unless_running(address, data))
+    if directory is not None and read_record(directory) is not None:
+        return verify_down(directory, bars)
+    known = locate(address, data)
+    known.trust.need_all_rights("read the stores")
+    return run(verify(known, bars))
+
+
+def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
+    """Return the report of `trilogue verify` for a stopped system, with `offline` set to true.
+
+    Raises `Unavailable` if the directory has no data, and `DirectoryInUse` if a store is in use.
+    """
+    started = time.monotonic()
+    record = read_record(data)
+    if record is None:
+        raise Unavailable(f"there is no data in {data}: name the directory with --data")
+    if record.unmigrated:
+        raise DirectoryUnusable(f"{data} was written by an earlier release: `{to_paste('up', '--data', data)}` migrates it")
+    findings, notes, damaged_files, lost = Findings(), list[str](), dict[str, list[str]](), 0
+    with ExitStack() as opened:
+        stores: list[ScannedStore] = []
+        for number, name in enumerate(store_names(record), 1):
+            bars.advance("reading the stores", number, len(store_names(record)))
+            try:
+                medium = open_medium(data, record, name, opened)
+                identity = read_identity(medium, cluster=record.cluster, log_id=record.log_id) if medium is not None else None
+                if medium is None or identity is None:
+                    notes.append(f"{name} has no log on this machine: it was not read")
+                    continue
+                held = StoreContents(record.log_id, DEFAULT_LIMITS)
+                scanner = Scanner(medium, identity, held.replay)
+                scanner.run(medium.segments())
+                stores.append(ScannedStore(name, medium, held, scanner))
+            except (DataError, Unavailable) as error:
+                findings.add("unreachable", name, str(error))
+        for store in stores:
+            for damage in store.scanner.damage:
+                where = _where(record, store.name, damage)
+                if store.has_recovered:
+                    notes.append(f"{where} is damaged, but its contents have already been restored")
+                else:
+                    findings.add("damaged", where, damage.what)
+                    file = str(segment_path(store.medium.directory, damage.segment))
+                    files = damaged_files.setdefault(store.name, [])
+                    if file not in files and not record.server_of(store.name):
+                        files.append(file)
+        for partition in sorted({partition for store in stores for partition in store.held.partitions()}):
+            lost += _judge(record, partition, stores, findings, notes, bars)
+    return {
+        "ok": findings.problem_count == 0,
+        "cluster": record.cluster,
+        "data": str(data),
+        "partitions": record.partitions,
+        "stores": sorted(store.name for store in stores),
+        "counts": {name: getattr(findings, name) for name in ("frames", "bytes", "messages", "skips", "sessions", "senders")},
+        "problem_count": findings.problem_count,
+        "problems": [problem._asdict() for problem in findings.problems],
+        "notes": notes,
+        "seconds": round(time.monotonic() - started, 3),
+        "offline": True,
+        "damaged_files": damaged_files,
+        "mendable": bool(damaged_files) and not lost,
+        "repairs": [],  # set by `repair`
+    }
+
+
+def open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> Medium | None:
+    """Lock and open the store's storage backend. Return None if it is not on this machine."""
+    url = record.url_of(name)
+    if is_redis(url):
+        from trilogue.actors.journal.media.redis import RedisMedium
+
+        directory = data / name
+        if directory.is_dir():
+            opened.callback(try_lock(directory, allow_tmpfs=True).release)
+        medium = RedisMedium(parse_place(url), redis_credentials(), directory, record.cluster, name)
+        opened.callback(medium.close)
+        return medium
+    directory = Path(own_directory(record, name, data))
+    if not directory.is_dir():
+        return None
+    opened.callback(try_lock(directory, allow_tmpfs=True).release)
+    return FilesMedium(directory)
+
+
+def _judge(
+    record: ClusterRecord, partition: int, stores: list[ScannedStore], findings: Findings, notes: list[str], bars: Bars
+) -> int:
+    """Check the partition's log, reading each frame from any store that has it. Return the number of lost frames."""
+    if partition >= record.partitions:
+        findings.add("misplaced", f"partition {partition}", "the stores hold frames of this partition, which does not exist")
+        return 0
+    chain, lost = chain_of(partition, stores), 0
+    judge = PartitionJudge(partition, record.partitions, {ALL: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
+    for index, crc in enumerate(chain, 1):
+        frame = next(copies_of(partition, index, crc, stores), None) if crc is not None else None
+        if frame is None:
+            judge.unreadable(ALL, "no store has an intact copy")
+            lost += 1
+        else:
+            judge.take(ALL, [frame])
+        bars.advance(f"partition {partition}", index, len(chain))
+    judge.finish(len(chain))
+    notes += [
+        f"{store.name} lacks frames of partition {partition}, such as frame {lacks[0]}: `trilogue up` backfills them"
+        for store in stores
+        if (lacks := store.held.state.partition(partition).lacks)
+    ]
+    return lost
+
+
+def chain_of(partition: int, stores: list[ScannedStore]) -> list[int | None]:
+    """Return each frame's CRC in index order, or None where no store knows it. The chain is traced back from the last frame."""
+    states = [store.held.state.partition(partition) for store in stores]
+    end = max(states, key=lambda state: (state.last_epoch, state.last_index))
+    crc: int | None = end.last_crc
+    chain: list[int | None] = []
+    for index in range(end.last_index, 0, -1):
+        chain.append(crc)
+        crc = next((state.crc_below(index) for state in states if crc is not None and state.crc_at(index) == crc), None)
+    return chain[::-1]
+
+
+def copies_of(partition: int, index: int, crc: int, stores: list[ScannedStore]) -> Iterator[bytes]:
+    """Yield the undamaged copies of a frame."""
+    for store in stores:
+        places = store.held.places.get(partition)
+        position = places.at(index) if places is not None else None
+        if position is None or store.held.crc_at(partition, index) != crc:
+            continue
+        try:
+            frame = store.medium.read(*position)
+            if header_of(frame, position.size).header_crc == crc:
+                yield frame
+        except (Corrupt, ProtocolError):
+            continue
+
+
+def _where(record: ClusterRecord, name: str, damage: Damage) -> str:
+    path = f"segment {damage.segment}" if is_redis(record.url_of(name)) else segment_path(Path(), damage.segment).name
+    return f"{name} {path} bytes {damage.start}-{damage.end - 1}" if damage.end > damage.start else f"{name} {path}"

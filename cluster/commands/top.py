@@ -1,0 +1,175 @@
+"""`trilogue top`: show the system's status every second, with rates and latencies computed from counter differences."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+from typing import Any, Final, NamedTuple
+
+from rich import box
+from rich.console import Console, ConsoleOptions, RenderResult
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from trilogue.actors.protocol.errors import Unavailable, counted
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.counters import BUCKETS_S
+from trilogue.cluster.admin.nodes import machines_of
+from trilogue.cluster.commands.show import Paper, problems_in_words, size
+from trilogue.cluster.locate import Known
+from trilogue.cluster.status import Watcher
+
+BARS: Final = "▁▂▃▄▅▆▇█"
+LOOKS_KEPT_MAX: Final = 60
+WIDTH_WITHOUT_GRAPHS: Final = 68
+
+
+class Look(NamedTuple):
+    """An actor's activity since the last poll: messages per second in and out (bytes for a store), and latency quantiles."""
+
+    taken: float = 0.0
+    given: float = 0.0
+    p50_s: float = 0.0
+    p99_s: float = 0.0
+
+
+def quantile_s(waits: Sequence[int], share: float) -> float:
+    """Estimate the `share` quantile from histogram buckets, as Prometheus does. Return 0 for an empty histogram."""
+    rank = share * sum(waits)
+    for low_s, high_s, inside, upto in zip((0.0, *BUCKETS_S), BUCKETS_S, waits, accumulate(waits), strict=False):
+        if inside and upto >= rank:
+            return high_s - (high_s - low_s) * (upto - rank) / inside
+    return BUCKETS_S[-1] if rank else 0.0
+
+
+def look_between(before: dict[str, Any], now: dict[str, Any], seconds: float) -> Look:
+    """Compute an actor's activity between two statuses. A restarted process shows none until its second poll."""
+    if "counts" not in now or before.get("pid") != now["pid"] or now["counts"]["bytes_in"] < before["counts"]["bytes_in"]:
+        return Look()
+    old, new = before["counts"], now["counts"]
+    waits = [later - earlier for earlier, later in zip(old["waits"], new["waits"], strict=True)]
+    names = ("bytes_in", "bytes_out") if now["role"] == "store" else ("messages_in", "messages_out")
+    taken, given = ((new[name] - old[name]) / seconds for name in names)
+    return Look(taken, given, quantile_s(waits, 0.5), quantile_s(waits, 0.99))
+
+
+class Top:
+    """The screen of `top`, as a Rich renderable. Pass each new status to `take`."""
+
+    def __init__(self, name: str, status: dict[str, Any], now_s: float) -> None:
+        self.trouble = ""  # the error from the last poll, if it failed
+        self._name, self._status, self._at_s = name, status, now_s
+        self._looks = defaultdict[object, deque[Look]](lambda: deque([Look()], LOOKS_KEPT_MAX))  # by partition, or by store
+
+    def take(self, status: dict[str, Any], now_s: float) -> None:
+        """Update the screen's data with the current status."""
+        before, now = self._status["actors"], status["actors"]
+        actors = {one["partition"]: one["actor"] for one in status["partitions"]} | {name: name for name in _stores(status)}
+        for row, name in actors.items():
+            self._looks[row].append(look_between(before.get(name, {}), now.get(name, {}), now_s - self._at_s))
+        self._status, self._at_s, self.trouble = status, now_s, ""
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        status = self._status
+        newest = [self._looks[one["partition"]][-1] for one in status["partitions"]]
+        stored, delivered = f"{sum(one.taken for one in newest):,.0f}", f"{sum(one.given for one in newest):,.0f}"
+        yield Text.assemble(
+            (f" trilogue {self._name} ", "bold reverse"), "  ", (stored, "bold cyan"), " stored/s   ", (delivered, "bold cyan"),
+            " delivered/s   ", counted(status["failovers"] or 0, "failover"), "\n",
+        )  # fmt: skip
+        problems = [self.trouble] if self.trouble else problems_in_words(status)
+        yield from (Text(f" ▲ {text}", "bold yellow") for text in problems)
+        if not problems:
+            yield Text(" ● every partition takes messages, and has all its copies", "green")
+        width = max(1, min(LOOKS_KEPT_MAX, (options.max_width - WIDTH_WITHOUT_GRAPHS - 4) // 2))
+        for table in (self._partitions(width), self._stores(width), self._machines()):
+            yield from ("", table)
+
+    def _partitions(self, width: int) -> Table:
+        table = _table(
+            {"partition": 11, "stores": 9, ">stored/s": 9, "": width, ">ack p50": 9, ">p99": 7, " ": width, ">lag": 9}
+        )
+        for one in self._status["partitions"]:
+            looks, writer = self._looks[one["partition"]], self._status["actors"].get(one["actor"], {})
+            table.add_row(
+                f"{one['partition']} [dim]{one['actor'] or 'none'}",
+                " ".join(name.removeprefix("store-") for name in one["stores"]),
+                f"{looks[-1].taken:,.0f}", *_graphs(looks, width), f"{writer.get('readers_lag', 0):,}",
+                style=None if one["state"] == "open" else "yellow",
+            )  # fmt: skip
+        return table
+
+    def _stores(self, width: int) -> Table:
+        table = _table({"store": 11, "on disk": 9, ">in/s": 9, "": width, ">fsync p50": 9, ">p99": 7, " ": width, ">free": 9})
+        there = {one["name"]: one for one in self._status["stores"]}
+        for name in _stores(self._status):
+            looks, one = self._looks[name], there.get(name, {})
+            table.add_row(
+                name, size(one.get("bytes")), size(round(looks[-1].taken)), *_graphs(looks, width),
+                size(one.get("disk_bytes_free")), style=None if one.get("state") == "open" else "yellow",
+            )  # fmt: skip
+        return table
+
+    def _machines(self) -> Table:
+        table = _table({"machine": 15, "state": 13, ">actors": 6, ">writers": 7, ">copies": 6, ">votes": 5, ">connections": 11})
+        for one in machines_of(self._status):
+            connections = sum(self._status["actors"][name].get("connections", 0) for name in one["actors"])
+            numbers = len(one["actors"]), len(one["partitions"]), one["copies"], one["votes"], connections
+            table.add_row(Text(one["machine"]), one["state"], *map(str, numbers), style="yellow" if one["missing"] else None)
+        return table
+
+
+def _stores(status: dict[str, Any]) -> list[str]:
+    names = (name for name in (*status["actors"], *status["missing"]) if name.startswith("store-"))
+    return sorted(names, key=lambda name: (len(name), name))
+
+
+def _table(widths: dict[str, int]) -> Table:
+    """Return a table with these headers and widths. A header that starts with ">" is right-aligned."""
+    table = Table(box=box.SIMPLE_HEAD, show_edge=False, border_style="dim", padding=(0, 0, 0, 1))
+    for head, width in widths.items():
+        table.add_column(head.lstrip(">"), justify="right" if head.startswith(">") else "left", min_width=width, no_wrap=True)
+    return table
+
+
+def _graphs(looks: Sequence[Look], width: int) -> Iterator[Text | str]:
+    """Yield the throughput graph, the p50 and p99 latencies, and the p99 graph."""
+    shown = [*looks][-width:]
+    yield _graph([one.taken for one in shown], width, "cyan")
+    yield from (f"{1000 * s:.{1 if s < 0.1 else 0}f} ms" if s else "-" for s in (shown[-1].p50_s, shown[-1].p99_s))
+    yield _graph([one.p99_s for one in shown], width, "magenta")
+
+
+def _graph(values: Sequence[float], width: int, style: str) -> Text:
+    highest = max(values)
+    # The tallest bar is unused, so that rows do not touch.
+    bars = (BARS[round((len(BARS) - 2) * value / highest)] if value else " " for value in values)
+    return Text("".join(bars).rjust(width), style)
+
+
+async def top(known: Known, seconds: int | None) -> None:
+    """Show a live view until Ctrl-C. With `seconds`, or without a terminal, poll for that long and print the final view."""
+    watcher, paper, clock = Watcher(known), Paper(), asyncio.get_running_loop().time
+    status = await watcher.status()
+    picture = Top(watcher.name, status, clock())
+
+    async def look() -> None:
+        await asyncio.sleep(DEFAULT_LIMITS.watch_ms / 1000)
+        try:
+            picture.take(await watcher.status(), clock())
+        except Unavailable as error:
+            picture.trouble = str(error)
+
+    if seconds is None and paper.is_terminal:
+        with Live(picture, console=paper, screen=True, auto_refresh=False) as live:
+            while True:
+                await look()
+                live.refresh()
+    for _ in range(seconds or 1):
+        await look()
+    if not paper.is_terminal:
+        paper.width = WIDTH_WITHOUT_GRAPHS + 4 + 2 * min(seconds or 1, LOOKS_KEPT_MAX)
+    paper.print(picture)

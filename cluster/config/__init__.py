@@ -1,0 +1,1 @@
+"""The user's settings, and the placement of actors that follows from them."""

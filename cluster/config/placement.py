@@ -1,0 +1,284 @@
+"""Chooses each actor's machine and port and each store's directory, and describes which losses the placement survives.
+
+A store runs where its directory is, even if the machine's address has changed. If a requested port is unavailable, startup
+fails. Other ports are reused across restarts where possible, so that known addresses stay valid.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import random
+import socket
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from trilogue.actors.journal.media.redis_address import parse_place
+from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, UsageError, counted
+from trilogue.cluster.config.settings import ANY_HOST, FILE, LOOPBACK, split_listen
+from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_names
+
+PORTS: Final = range(20_000, 32_000)
+"""Above the ports of Ray's workers, and below the ephemeral ports, which an outgoing connection could take during a restart."""
+PORT_TRIES: Final = 200
+
+
+class Node(NamedTuple):
+    """A live Ray node. `host` is its machine's address, which the nodes of a simulated cluster share. `has` holds its labels
+    (KEY=VALUE) and resource names. `cpus` is the CPU count that it declares to Ray."""
+
+    node_id: str
+    host: str
+    has: frozenset[str] = frozenset()
+    cpus: float = 0
+
+
+def fitting(record: ClusterRecord, nodes: Iterable[Node]) -> list[Node]:
+    """Return the nodes that have all the labels and resources in `record.on`."""
+    return [node for node in nodes if node.has.issuperset(record.on)]
+
+
+def plan(record: ClusterRecord, nodes: Sequence[Node], here: Node, found: Mapping[str, str]) -> dict[str, str]:
+    """Return {store: machine}. A store in `found` stays on the machine where its directory was found.
+
+    A new store goes to the machine with the fewest stores, preferring `here`. A store whose directory was not found keeps its
+    machine, which is either down or has lost the directory.
+    """
+    names = store_names(record)
+    before = record.places.hosts if record.places is not None else {}
+    now_at = {before[name]: host for name, host in found.items() if name in before}  # a machine's address may have changed
+    hosts = {name: now_at.get(host, host) for name, host in before.items()} | dict(found)
+    fit = {node.host for node in fitting(record, nodes)} - {*record.drained}
+    machines = [here.host] * (here.host in fit) + sorted(fit - {here.host}) or [here.host]
+    if not found and len(set(before.values())) == 1:
+        hosts = dict.fromkeys(before, machines[0])  # all stores were on one machine, and their directories are gone
+    for name in names:
+        if name not in hosts:
+            count = Counter(hosts.values())
+            hosts[name] = min(machines, key=lambda host: (count[host], machines.index(host)))
+    return {name: hosts[name] for name in names}
+
+
+def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[Node]) -> None:
+    """Raise `InvalidSettings` unless enough stores are on nodes that match `record.on`, or on machines that are down."""
+    what, fit = " and ".join(record.on), {node.host for node in fitting(record, nodes)}
+    if record.on and not fit:
+        raise InvalidSettings(
+            f"no node has {what}: start Ray on some with --labels or --resources, or take all nodes with `--on any`"
+        )
+    leaving = {node.host for node in nodes} - fit | {*record.drained}
+    left = sum(host not in leaving for host in hosts.values())
+    if record.on and left < record.min_copies:
+        raise InvalidSettings(
+            f"only {counted(left, 'disk')} would be on nodes with {what}, and each message needs {record.min_copies}: add some "
+            f"there with --stores {record.stores + record.copies - left}"
+        )
+
+
+def lacking(
+    record: ClusterRecord, actors: Mapping[str | None, int], nodes: Iterable[Node], free: Mapping[str, Mapping[str, float]]
+) -> str:
+    """Return a one-line description of a node that lacks the resources to reserve, or "" if all have enough. `actors` maps node
+    ids to the number of actors planned there, and `free` to their unreserved resources."""
+    for node in nodes:
+        count, has = actors.get(node.node_id, 0), free.get(node.node_id, {})
+        cpus, memory = has.get("CPU", 0), int(has.get("memory", 0))
+        if has and (cpus < count * record.cpus or memory < count * record.memory):
+            return (
+                f"Ray has {cpus:g} CPUs and {memory >> 20:,} MiB of memory free on {node.host}, and {counted(count, 'actor')} "
+                f"there want {record.cpus:g} and {record.memory >> 20:,} MiB each: give less with --cpus and --memory, or end "
+                "what else runs there"
+            )
+    return ""
+
+
+def own_directory(record: ClusterRecord, store: str, data: Path) -> str:
+    """Return the store's local directory: the one in its URL, or a subdirectory of `data`. A Redis store also has one, for its
+    lock and its witness file."""
+    url = record.url_of(store)
+    return url.removeprefix(FILE) if url.startswith(FILE) else str(data / store)
+
+
+def node_of(store: str, hosts: Mapping[str, str], nodes: Iterable[Node]) -> str | None:
+    """Return the id of the node that should run `store`, or None if its machine has no live node. The stores of a machine with
+    several nodes (a simulated cluster) are spread over those nodes."""
+    on_host = sorted(node.node_id for node in nodes if node.host == hosts[store])
+    neighbours = [name for name, host in hosts.items() if host == hosts[store]]
+    return on_host[neighbours.index(store) % len(on_host)] if on_host else None
+
+
+def spread_over(number: int, nodes: Iterable[Node], others: Sequence[str] = ()) -> str | None:
+    """Return the id of the node for SessionActor `number`, or None if there are no nodes. Prefers the machine with the fewest
+    `others`, and breaks ties round-robin. Ray's SPREAD would put zero-CPU actors together."""
+    order = sorted(nodes)
+    turned = order[number % len(order) :] + order[: number % len(order)] if order else []
+    return min(turned, key=lambda node: others.count(node.host)).node_id if turned else None
+
+
+def one_too_many(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
+    """Pick at most one SessionActor to move off a machine that has at least two more than another, preferring a spare. `at`
+    maps actors to machines. Nothing moves unless a spare exists to take over the partition."""
+    count = Counter(at.values())
+    if not spares or not count.keys() <= {*machines}:
+        return []
+    fewest = min(count[machine] for machine in machines)
+    crowded = [name for name, machine in at.items() if count[machine] >= fewest + 2]
+    return sorted(crowded, key=lambda name: (-count[at[name]], name not in spares))[:1]
+
+
+def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained: Collection[str]) -> list[str]:
+    """Pick at most one Supervisor to move, because its machine is drained or also runs the other Supervisor. Both Supervisors
+    pick the same one, so they never stop each other."""
+    is_together = at[STANDBY] == at[SUPERVISOR] and any(home not in (at[STANDBY], *drained) for home in homes)
+    if at[STANDBY] in drained or is_together:
+        return [STANDBY]
+    return [SUPERVISOR] if at[SUPERVISOR] in drained else []
+
+
+def apart_from(taken: Collection[str], nodes: Sequence[Node]) -> str | None:
+    """Return the id of the first node outside the machines in `taken`, else of the first node, or None without nodes."""
+    return next((node.node_id for node in (*(one for one in nodes if one.host not in taken), *nodes)), None)
+
+
+def drained(record: ClusterRecord, machine: str, stores: Mapping[str, str], leaving: Collection[str] = ()) -> ClusterRecord:
+    """Return the record with `machine` drained. `stores` maps each responding store to its machine, and `leaving` are the
+    machines already being evacuated.
+
+    Raises `UsageError` if too few disks would remain, or if the system does not use `machine`.
+    """
+    machine, stores = machine_name(machine), {name: machine_name(host) for name, host in stores.items()}
+    left = [host for host in stores.values() if host not in (machine, *record.drained, *leaving)]
+    homes = record.places.hosts if record.places is not None else {}  # includes machines that are down
+    if machine not in (*stores.values(), *homes.values(), *record.drained):
+        there = ", ".join(sorted(set(stores.values())))
+        raise UsageError(f"nothing of this system is on {machine}: name one of {there}")
+    if len(left) < record.min_copies:
+        raise UsageError(
+            f"without {machine} only {counted(len(left), 'disk')} would be left, and each message needs {record.min_copies}: "
+            "add a machine, or allow fewer copies (`--min-copies` of `trilogue up`)"
+        )
+    return record._replace(drained=tuple(dict.fromkeys([*record.drained, machine])))
+
+
+def undrained(record: ClusterRecord, machine: str) -> ClusterRecord:
+    """Return the record with `machine` back in use. Raises `UsageError` if it was not drained."""
+    machine = machine_name(machine)
+    if machine not in map(machine_name, record.drained):
+        raise UsageError(f"{machine} is not drained; these are: {', '.join(record.drained) or 'none'}")
+    return record._replace(drained=tuple(host for host in record.drained if machine_name(host) != machine))
+
+
+def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
+    """Return a one-line description of the losses that the copies survive. `servers` maps Redis stores to their URLs."""
+    there = {name: parse_place(url) for name, url in servers.items()}
+    # A Redis server on loopback runs on the same machine as its store.
+    data_hosts = {**hosts, **{name: place.host for name, place in there.items() if place.host not in LOOPBACK}}
+    text = _protection(data_hosts, copies)
+    if servers:
+        text += f"; {', '.join(f'{name} is on {url}' for name, url in sorted(servers.items()))}"
+    shared = len({place[:2] for place in there.values()}) < len(servers)
+    return text + (": they share a server, which is lost as one" if shared else "")
+
+
+def _protection(hosts: Mapping[str, str], copies: int) -> str:
+    machines = min(copies, len(set(hosts.values())))
+    if copies == 1:
+        return "one copy only: a lost disk loses messages"
+    where = f"{copies} copies on {counted(machines, 'machine')}"
+    if machines == copies > 2:
+        return f"{where}: {copies - 1} lost disks or machines lose nothing"
+    if machines > 1:
+        return f"{where}: a lost disk or machine loses nothing"
+    return f"{where}: a crashed process loses nothing; a lost disk or machine can lose messages"
+
+
+# ---------------------------------------------------------------------- addresses and ports
+
+
+def machine_name(host: str) -> str:
+    """Return the canonical form of a host for comparisons: an IPv6 address is compressed and has no brackets."""
+    try:
+        return str(ipaddress.ip_address(host.removeprefix("[").removesuffix("]")))
+    except ValueError:
+        return host
+
+
+def machine_of(address: str) -> str:
+    """Return the `machine_name` of an actor's "host:port"."""
+    return machine_name(address.rpartition(":")[0])
+
+
+def listening(asked: str | None, machines: int) -> tuple[str, int]:
+    """Return the (host, first port) for the actors to listen on. With several machines the host must be a wildcard. Raises
+    `LaunchError` if stores on several machines would share an address."""
+    host, port = split_listen(asked or (f"{LOOPBACK[0]}:0" if machines == 1 else f"{ANY_HOST[0]}:0"))
+    if machines > 1 and host not in ANY_HOST:
+        raise LaunchError(
+            f"the stores are on {machines} machines and cannot share the address {host}: leave --listen out, or write "
+            f"{ANY_HOST[0]}:{port}: each actor then listens on its own machine's address"
+        )
+    return host, port
+
+
+def check_host(host: str) -> None:
+    """Raise `LaunchError` unless this machine can listen on `host`."""
+    try:
+        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(address)
+    except OSError as error:
+        raise LaunchError(
+            f"cannot listen on {host}: {error.strerror or error}; give --listen an address of this machine"
+        ) from None
+
+
+def choose_ports(names: Sequence[str], host: str, first: int, before: Mapping[str, int]) -> dict[str, int]:
+    """Return a port for each actor: consecutive from `first` or, if `first` is 0, its previous port or else a free one. Raises
+    `LaunchError` if a requested port is in use."""
+    probe = host if host in LOOPBACK else ("::" if ":" in host else "0.0.0.0")
+    if first:
+        if first + len(names) - 1 > 65_535:
+            raise LaunchError(f"--listen {host}:{first}: {len(names)} ports are needed from there on: choose a lower one")
+        for port in range(first, first + len(names)):
+            if not is_free(probe, port):
+                raise LaunchError(f"port {port} on {host} is taken: choose another one with --listen {host}:PORT (0: any)")
+        return {name: first + k for k, name in enumerate(names)}
+    chosen: dict[str, int] = {}
+    for name in names:
+        candidates = [before.get(name, 0), *random.sample(PORTS, PORT_TRIES)]
+        free = (port for port in candidates if port and port not in chosen.values() and is_free(probe, port))
+        chosen[name] = next(free, 0)
+    return chosen
+
+
+def free_port(candidates: Iterable[int], host: str = "127.0.0.1") -> int:
+    """Return the first free port in `candidates`. Raises `LaunchError` if none is free."""
+    for port in candidates:
+        if is_free(host, port):
+            return port
+    raise LaunchError(f"no free port was found on {host}: try again")
+
+
+def is_free(host: str, port: int) -> bool:
+    """Return whether a socket can currently listen on `host:port`."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((host, port))
+            probe.listen(1)
+        except OSError:
+            return False
+    return True
+
+
+def outward_address() -> str:
+    """Return this machine's address on its network, or loopback if it has none. Sends no packet."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect(("192.0.2.1", 9))  # A documentation address: this only consults the routing table.
+            return str(probe.getsockname()[0])
+        except OSError:
+            return "127.0.0.1"

@@ -1,0 +1,461 @@
+"""Validates the user's settings and applies them to the ClusterRecord.
+
+Five numbers are easily confused. `copies`: how many stores hold each message. `stores`: the total number of stores; those
+beyond `copies` are spares. `min_copies`: the fewest copies with which a partition continues while stores are missing and no
+spare is left. `spare_sessions`: idle SessionActors that wait to take over. `partitions`: each is served by one SessionActor.
+
+1. The partition count of existing data never changes. Stores can be added, but never removed or moved.
+2. Changed settings are returned, not written. The system may still be running with the old ones, so ``startup`` writes them
+   only after checking that it can start.
+3. An error names the option, and explains in one line what to pass.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import math
+import os
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from trilogue.actors.config import Credentials
+from trilogue.actors.journal.media.redis_address import is_redis, parse_place, shown_of
+from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, SettingsDiffer, UsageError
+from trilogue.actors.protocol.ids import PARTITIONS_MAX
+from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
+from trilogue.actors.text_files import read_text
+from trilogue.client.addresses import host_problem, shown_address
+from trilogue.client.paths import whole_path
+from trilogue.cluster.config.quantities import FOREVER as FOREVER
+from trilogue.cluster.config.quantities import PLAUSIBLE_CAPACITY_BYTES_MIN, bytes_of, time_text
+from trilogue.cluster.config.quantities import KeepBytes as KeepBytes
+from trilogue.cluster.config.quantities import KeepFor as KeepFor
+from trilogue.cluster.config.quantities import bytes_text as bytes_text
+from trilogue.cluster.config.quantities import seconds_of as seconds_of
+from trilogue.cluster.config.quantities import size_of as size_of
+from trilogue.cluster.config.spread import apply_spread
+from trilogue.cluster.files import (
+    ClusterRecord,
+    data_home,
+    make_directory,
+    read_record,
+    store_name,
+    write_record,
+    write_whole,
+)
+
+PARTITIONS_DEFAULT: Final = 4
+PARTITIONS_PER_MACHINE: Final = 2
+DEFAULT_PARTITIONS_MAX: Final = 64
+COPIES_DEFAULT: Final = 3
+SPARE_STORES: Final = 1
+SPARE_SESSIONS_DEFAULT: Final = 1
+LEAST_COPIES: Final = 2
+"""The lowest `min_copies`, unless the data was created with one copy: a single disk does not make a message durable."""
+BOUNDS: Final = {
+    "partitions": (1, PARTITIONS_MAX),
+    "copies": (1, COPIES_MAX),
+    "stores": (1, STORES_MAX),
+    "min_copies": (1, COPIES_MAX),
+    "spare_sessions": (0, 64),
+}
+AT_A_START: Final = ("cpus", "memory", "tls", "mutual")
+"""Settings that can change only at a restart."""
+CHANGEABLE: Final = ("copies", "stores", "min_copies", "spare_sessions", "keep_s", "keep_bytes", "on")
+"""Settings that can change while the system runs."""
+LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
+ANY_HOST: Final = ("0.0.0.0", "::")
+FILE: Final = "file://"
+ANY: Final = "any"
+OFF: Final = "off"
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The user's requested settings. None means the existing data's value, or the default for new data.
+
+    `keep_s` and `keep_bytes` are 0 to keep everything. `urls` are the stores' locations; "" is the default directory. `on`
+    lists the labels and resources that a Ray node needs. Ray reserves `cpus` and `memory` for each store and SessionActor.
+    """
+
+    data: Path
+    partitions: int | None = None
+    copies: int | None = None
+    stores: int | None = None
+    min_copies: int | None = None
+    spare_sessions: int | None = None
+    keep_s: int | None = None
+    keep_bytes: int | None = None
+    urls: tuple[str, ...] | None = None
+    listen: str | None = None
+    allow_tmpfs: bool = False
+    name: str | None = None
+    on: tuple[str, ...] | None = None
+    cpus: float | None = None
+    memory: int | None = None
+    tls: str | None = None
+    mutual: bool | None = None
+    spread: bool | None = None  # deprecated: see ``spread``
+
+
+def settings_of(
+    *,
+    data: str | os.PathLike[str] | None = None,
+    partitions: int | None = None,
+    copies: int | None = None,
+    stores: int | Sequence[str] | None = None,
+    min_copies: int | None = None,
+    spare_sessions: int | None = None,
+    keep_for: KeepFor | None = None,
+    keep_bytes: KeepBytes | None = None,
+    listen: str | None = None,
+    allow_tmpfs: bool = False,
+    name: str | None = None,
+    on: str | Sequence[str] | None = None,
+    cpus: float | None = None,
+    memory: KeepBytes | None = None,
+    tls: str | os.PathLike[str] | None = None,
+    mutual: bool | None = None,
+    spread: bool | None = None,
+) -> Settings:
+    """Validate the options and return `Settings`. `stores` is a count, or one URL per store. Raises `InvalidSettings`."""
+    if data is not None and (not os.fspath(data) or "\0" in os.fspath(data)):
+        raise InvalidSettings(f"--data {os.fspath(data)!r} is no path: name a directory")
+    if name is not None and not re.fullmatch(r"[\w-]{0,64}", name, re.ASCII):
+        raise InvalidSettings(f"--name {name!r}: write letters, digits, - and _, 64 at most")
+    home = data_home() if data is None else Path()
+    directory = whole_path(data) if data is not None else home.with_name(f"{home.name}-{name}") if name else home
+    urls: tuple[str, ...] | None = None
+    if stores is not None and not isinstance(stores, int):
+        urls = _normal_urls(map(str, stores), directory)
+        stores = len(urls)
+    settings = Settings(
+        data=directory, partitions=partitions, copies=copies, stores=stores, min_copies=min_copies,
+        spare_sessions=spare_sessions, keep_s=seconds_of(keep_for) if keep_for is not None else None,
+        keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
+        urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_what_nodes_need(on) if on else None,
+        cpus=cpus,
+        memory=None if memory is None else size_of("--memory", memory, warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN),
+        tls=None if tls is None else "" if tls == OFF else str(whole_path(tls)), mutual=bool(mutual) if tls == OFF else mutual,
+        spread=spread,
+    )  # fmt: skip
+    if cpus is not None and not (0 <= cpus <= 1 or (cpus > 1 and cpus % 1 == 0)):
+        raise InvalidSettings(f"--cpus {cpus}: Ray reserves a fraction of one CPU, as in 0.5, or a whole number; 0 is none")
+    for name, (least, most) in BOUNDS.items():
+        value = getattr(settings, name)
+        if value is not None and not (type(value) is int and least <= value <= most):
+            raise InvalidSettings(f"--{name.replace('_', '-')} {value}: give a whole number from {least} to {most}")
+    if settings.copies is not None and settings.stores is not None and settings.stores < settings.copies:
+        how = f"--stores {copies} at least" if urls is None else f"give --store {copies} times at least"
+        raise InvalidSettings(f"{copies} copies need as many stores: {how}")
+    if listen is not None:
+        split_listen(listen)
+    return settings
+
+
+def _what_nodes_need(on: str | Sequence[str]) -> tuple[str, ...]:
+    """Parse `--on` into sorted, unique labels and resources, or () for `ANY`. Raises `InvalidSettings`."""
+    asked = {on} if isinstance(on, str) else {*on}
+    for one in asked:
+        if not re.fullmatch(r"[^\s=]+(=[^\s=]*)?", one) or (one == ANY and len(asked) > 1):
+            raise InvalidSettings(f"--on {one!r}: write KEY=VALUE for a label, NAME for a resource, or only `--on {ANY}`")
+    return tuple(sorted(asked - {ANY}))
+
+
+def split_listen(listen: str, option: str = "--listen") -> tuple[str, int]:
+    """Parse HOST:PORT, HOST (any free port) or PORT (on loopback) into (host, port). Raises `InvalidSettings`."""
+    text = str(listen).strip()
+    host, colon, port = text.rpartition(":")
+    if _is_port(text) and int(text):
+        host = LOOPBACK[0]
+    elif not colon or text.endswith("]") or (_is_ipv6(text) and not _is_ipv6(host)):
+        host, port = text, "0"
+    host = host.strip("[]")
+    problem = host_problem(host, text)
+    if not problem and _is_port(host) and int(host):
+        problem = f"{host} is a port, not a host"
+    if not problem and not _is_port(port):
+        problem = "its port is not a number up to 65535"
+    if problem:
+        advice = "write HOST:PORT, with port 0 for any free one"
+        raise InvalidSettings(f"{option} {shown_address(text)} is no address ({problem}): {advice}")
+    return host, int(port)
+
+
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and len(text) < 10 and int(text) <= 65_535
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        ipaddress.IPv6Address(text)
+    except ValueError:
+        return False
+    return True
+
+
+# ---------------------------------------------------------------------- applying settings
+
+
+def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterRecord, str]:
+    """Return the record of `settings.data` with the settings applied, and the token. Both are created for a new directory.
+    `nodes` is the number of Ray nodes, or None if not yet known; it determines how many stores new data gets.
+
+    Raises `DirectoryUnusable`, `NewerFormat`, `InvalidSettings`, or `SettingsDiffer` if an immutable setting differs.
+    """
+    make_directory(settings.data)
+    record = read_record(settings.data)
+    if record is None:
+        record = _create(settings)
+    record = _as_asked(settings, record, 1 if nodes is None or settings.spread is False else nodes)
+    if nodes is not None:
+        record = apply_spread(record, settings.spread, nodes)
+    return record, _token(settings.data)
+
+
+def system_name(settings: Settings) -> str:
+    """Return the system's name from the settings, else from the data, else from TRILOGUE_NAME. It is usually empty."""
+    if settings.name is not None:
+        return settings.name
+    record = read_record(settings.data)
+    return record.name if record is not None else os.environ.get("TRILOGUE_NAME", "")
+
+
+def _create(settings: Settings) -> ClusterRecord:
+    orphan = next((path for path in settings.data.glob("store*/store.json")), None)
+    if orphan is not None:
+        raise DirectoryUnusable(
+            f"{settings.data} holds stores ({orphan.parent.name}) but no cluster.json: restore it, or use another --data"
+        )
+    stores = settings.stores or 0
+    copies = settings.copies or min(COPIES_DEFAULT, stores or COPIES_DEFAULT)
+    record = ClusterRecord(
+        cluster=secrets.token_hex(16),
+        log_id=secrets.randbits(63) | 1,
+        partitions=settings.partitions or PARTITIONS_DEFAULT,
+        copies=copies,
+        stores=stores,
+        created=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+        first_stores=stores,
+        min_copies=copies,
+        spare_sessions=SPARE_SESSIONS_DEFAULT,
+        urls=settings.urls if settings.urls and any(settings.urls) else (),
+        name=system_name(settings),
+    )
+    _as_asked(settings, record, 1)
+    write_record(settings.data, record)
+    return record
+
+
+def _token(data: Path) -> str:
+    """Read the system's token, or create it at the first start."""
+    path = data / "token"
+    try:
+        token = read_text(path).strip()
+    except FileNotFoundError:
+        token = secrets.token_hex(32)
+        write_whole(path, token.encode() + b"\n", mode=0o600)
+    except OSError as error:
+        raise DirectoryUnusable(f"cannot read {path}: {error.strerror}") from None
+    if not token:
+        raise DirectoryUnusable(f"{path} is empty: remove it, and the next start makes a new one")
+    return token
+
+
+def _as_asked(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterRecord:
+    for name, change in (("partitions", "re-partitioning"), ("name", "another name")):
+        asked, have = getattr(settings, name), getattr(record, name)
+        if asked is not None and asked != have:
+            raise SettingsDiffer(
+                f"{settings.data} was created with --{name} {have!r}, not {asked}: {change} does not exist yet; "
+                "leave it out, or use another --data"
+            )
+    copies = settings.copies or record.copies
+    if copies != record.copies and 1 in (copies, record.copies):
+        raise SettingsDiffer(
+            f"{settings.data} has --copies {record.copies}, not {copies}: one copy stays one, and more stay at least "
+            f"{LEAST_COPIES}; leave it out, or use another --data"
+        )
+    if settings.urls is not None and record.places is None:
+        record = record._replace(stores=0, first_stores=0, urls=())  # The first start failed before creating any store.
+    urls = _urls_as_asked(settings, record)
+    machines = record.places.machines if record.places is not None else nodes
+    enough = stores_for(copies, machines) if copies > record.copies or not record.stores else 0
+    stores = settings.stores or max(record.stores, enough)
+    if stores < record.stores:
+        raise SettingsDiffer(
+            f"{settings.data} has {record.stores} stores, not {stores}: taking stores away does not exist yet; "
+            f"use --stores {record.stores} or more"
+        )
+    if stores < copies:
+        raise InvalidSettings(f"{copies} copies need as many stores: --stores {copies} at least")
+    may_change = {name: getattr(settings, name) for name in {*AT_A_START, *CHANGEABLE} - {"stores"}}
+    changed: dict[str, Any] = {"min_copies": min(record.min_copies, copies)}
+    changed |= {name: value for name, value in may_change.items() if value is not None}
+    if record.places is None and nodes > 1:  # Enough spares for all partitions of a lost node, even soon after another loss.
+        changed.setdefault("spare_sessions", min(math.ceil(record.partitions / max(1, nodes - 2)), BOUNDS["spare_sessions"][1]))
+    if settings.stores is not None:
+        changed["stores_asked"] = True
+    record = record._replace(urls=urls, stores=stores, first_stores=record.first_stores or stores, **changed)
+    if record.mutual and not record.tls:
+        raise InvalidSettings("--mutual needs certificates: give --tls DIR, too")
+    least = min(LEAST_COPIES, record.copies)
+    if not least <= record.min_copies <= record.copies:
+        bounds = f"a whole number from {least} to {record.copies}" if least < record.copies else str(least)
+        raise InvalidSettings(f"--min-copies {record.min_copies}: with {record.copies} copies give {bounds}")
+    return record
+
+
+def changed(record: ClusterRecord, asked: Mapping[Any, Any]) -> ClusterRecord:
+    """Return a running system's record with the `asked` settings applied. Raises `UsageError` or `SettingsDiffer`."""
+    asked = {name: tuple(map(str, value)) if isinstance(value, list | tuple) else value for name, value in asked.items()}
+    if not all(name in CHANGEABLE and type(value) is (tuple if name == "on" else int) for name, value in asked.items()):
+        raise UsageError(f"only {', '.join(CHANGEABLE)} of a running system can be changed")
+    return _as_asked(Settings(Path("the data"), **asked), record, 1)
+
+
+def partitions_for(machines: int, cores: int) -> int:
+    """Return the default partition count for new data on a cluster with `machines` machines and `cores` cores in total.
+
+    The count never changes, so each machine gets two: a cluster of twice the size still has one on each. A SessionActor uses at
+    most one core, so more partitions than cores gain nothing. Each partition shrinks batches and uses memory, hence the cap.
+    """
+    return max(PARTITIONS_DEFAULT, min(PARTITIONS_PER_MACHINE * machines, cores, DEFAULT_PARTITIONS_MAX))
+
+
+def stores_for(copies: int, nodes: int) -> int:
+    """Return the default store count for new data: enough per node that all copies still fit after any node is lost, or `copies
+    + 1` on one or two nodes."""
+    if nodes <= 2 or copies == 1:
+        return copies + SPARE_STORES
+    return min(nodes * math.ceil(copies / (nodes - 1)), STORES_MAX)
+
+
+def _urls_as_asked(settings: Settings, record: ClusterRecord) -> tuple[str, ...]:
+    """Return the URLs of all stores, old and new. Raises `SettingsDiffer` if the settings move or omit an existing store."""
+    if settings.urls is None:
+        return record.urls
+    known = [*record.urls, *[""] * (record.stores - len(record.urls))]
+    for number, (was, asked) in enumerate(zip(known, settings.urls, strict=False), 1):
+        if was != asked:
+            default = f"{FILE}{settings.data / store_name(number)}"
+            raise SettingsDiffer(
+                f"{store_name(number)} of {settings.data} is at {was or default}, not at {asked or default}: moving a store "
+                "does not exist yet; name the stores in the order in which they were made"
+            )
+    if len(settings.urls) < len(known):
+        raise SettingsDiffer(
+            f"{settings.data} has {len(known)} stores, not {len(settings.urls)}: taking stores away does not exist yet; "
+            "name all of them, or none"
+        )
+    return settings.urls if any(settings.urls) else ()
+
+
+def check_running(settings: Settings, record: ClusterRecord, address: str, end_first: str = "end it first") -> None:
+    """Raise `SettingsDiffer` if the settings conflict with the running system, which has `record` and whose first actor is at
+    `address`. `end_first` is the advice on how to stop it."""
+    if len(_urls_as_asked(settings, record)) > record.stores:
+        raise SettingsDiffer(f"{len(settings.urls or ())} places for {record.stores} stores: {end_first}, then start it so")
+    for name in (*BOUNDS, "name"):
+        asked, have = getattr(settings, name), getattr(record, name)
+        if asked is not None and (asked < have if name == "stores" else asked != have and name not in CHANGEABLE):
+            raise SettingsDiffer(
+                f"the system runs with {name}={have!r}, not {asked}: leave it out, or use another data directory"
+            )
+    for name in AT_A_START:
+        asked, have = getattr(settings, name), getattr(record, name)
+        if asked not in (None, have):
+            raise SettingsDiffer(
+                f"the system runs with {option_text(name, have)}: leave it out, or {end_first}, then start it so"
+            )
+    _check_address(settings, address, end_first)
+
+
+def changes(settings: Settings) -> dict[str, Any]:
+    """Return the requested settings that can be changed while the system runs."""
+    return {name: value for name in CHANGEABLE if (value := getattr(settings, name)) is not None}
+
+
+def option_text(name: str, value: Any) -> str:
+    """Format a setting as an option of `trilogue up`."""
+    texts: dict[str, Callable[[], str]] = {
+        "keep_s": lambda: f"--keep-for {time_text(value)}",
+        "keep_bytes": lambda: f"--keep-bytes {bytes_text(value)}",
+        "tls": lambda: f"--tls {value or OFF}",
+        "mutual": lambda: "--mutual" if value else "--no-mutual",
+        "cpus": lambda: f"--cpus {value:g}",
+        "memory": lambda: f"--memory {bytes_text(value)}",
+        "on": lambda: " ".join(f"--on {one}" for one in value or [ANY]),
+    }
+    return texts[name]() if name in texts else f"--{name.replace('_', '-')} {value}"
+
+
+def _check_address(settings: Settings, address: str, end_first: str) -> None:
+    if settings.listen is None:
+        return
+    host, port = split_listen(settings.listen)
+    at, _, its_port = address.rpartition(":")
+    is_there = at.strip("[]") == host or (host in ANY_HOST and at.strip("[]") not in LOOPBACK)
+    if not is_there or (port and its_port != str(port)):
+        raise SettingsDiffer(f"the system runs already and listens at {address}, not at {settings.listen}: {end_first}")
+
+
+# ---------------------------------------------------------------------- store URLs
+
+
+def _normal_urls(urls: Iterable[str], data: Path) -> tuple[str, ...]:
+    """Return the URLs in canonical form, with "" for the default directory. Raises `InvalidSettings`."""
+    normal = tuple(_normal_url(url, number, data) for number, url in enumerate(urls, 1))
+    for url in filter(None, normal):
+        if normal.count(url) > 1:
+            raise InvalidSettings(f"--store {url} is named twice: each store needs a place of its own")
+    return normal
+
+
+def _normal_url(url: str, number: int, data: Path) -> str:
+    if is_redis(url):
+        if not url.isprintable():
+            raise InvalidSettings("--store names a Redis server with a character that cannot be printed: write it again")
+        return parse_place(url).url
+    is_file = url.startswith(FILE)
+    if not is_file or url == FILE or "\0" in url:
+        # Show the value if it looks like a directory; otherwise hide the parts that could be a password.
+        shown = url if is_file or re.fullmatch(r"[\w./~-]*", url) else shown_of(url)
+        raise InvalidSettings(f"--store {shown}: write file://DIR, redis://HOST:PORT/DB or rediss://HOST:PORT/DB")
+    directory = whole_path(url.removeprefix(FILE))
+    return "" if directory == data / store_name(number) else f"{FILE}{directory}"
+
+
+def redis_credentials() -> Credentials:
+    """Read the Redis user name and password from the environment. Raises `InvalidSettings`."""
+    names = ("TRILOGUE_REDIS_USERNAME", "TRILOGUE_REDIS_PASSWORD", "TRILOGUE_REDIS_PASSWORD_FILE")
+    username, password, file = (os.environ.get(name, "") for name in names)
+    if password and file:
+        raise InvalidSettings(f"{names[1]} and {names[2]} are both set: leave one of them out")
+    if file:
+        try:
+            password = read_text(file).strip()
+        except OSError as error:
+            raise InvalidSettings(
+                f"{names[2]} names {file}, which cannot be read ({error.strerror}): name the file with the password"
+            ) from None
+        if not password:
+            raise InvalidSettings(f"{names[2]} names {file}, which is empty: write the password into it")
+    if username and not password:
+        raise InvalidSettings(f"{names[0]} is set without a password: set {names[1]} or {names[2]}, too")
+    return Credentials(username, password)
+
+
+# ---------------------------------------------------------------------- retention
+
+
+def kept_in_words(seconds: int, size: int) -> str:
+    """Describe the retention settings in one line."""
+    parts = [f"messages older than {time_text(seconds)}"] * bool(seconds)
+    parts += [f"the oldest of more than {bytes_text(size)} in a partition"] * bool(size)
+    return f"deletes {' and '.join(parts)}" if parts else "keeps everything"

@@ -1,0 +1,1 @@
+"""The Supervisor and its state machines."""

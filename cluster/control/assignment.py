@@ -1,0 +1,379 @@
+"""The Supervisor's pure state machine that assigns partitions to SessionActors.
+
+`Assignment` takes the latest reports of the SessionActors and stores, and returns takeover orders. A wrong order is harmless,
+because the stores refuse the writer. Rules:
+
+1. No order is issued until every SessionActor and store has responded, or until `supervisor_grace_ms` after the first response.
+   A new Supervisor thus learns the current owners first, without waiting long for missing actors.
+2. A partition's owner is the SessionActor that claims it in the highest known epoch. An actor that claims a lower epoch has
+   been replaced, and exits on its own.
+3. A disconnected owner is replaced at once, an unresponsive one after `supervisor_silent_ms`. An owner whose recent responses
+   were late gets more time, and pauses of the Supervisor itself do not count (``protocol.timing.failure_detector``).
+4. A partition has at most one order at a time, given to a spare: an actor with no partition and no other order. The order ends
+   when the spare owns the partition, refuses, disconnects, becomes unresponsive, gives up, or does not own the partition within
+   `supervisor_take_ms`. After a failure another spare is ordered.
+5. Spares are preferred in this order: those that have not failed to take this partition; the one with the partition's number
+   (session-3 for partition 3); those whose number matches no partition. A spare that failed is not ordered again for
+   `supervisor_again_ms`.
+6. An order carries the partition's highest known epoch, and the spare replaces the writer of that epoch.
+7. A SessionActor that must leave its machine gets no orders. It is stopped at once if it owns no partition. Owners are stopped
+   one at a time, and only while every partition is served and a spare exists.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, TypeAlias
+
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.timing.failure_detector import AwakeTime, Silence
+
+NO_PARTITION: Final = -1
+
+
+class Answered(NamedTuple):
+    """A SessionActor reported its partition (or `NO_PARTITION`), its epoch (0 if it has none yet) and its state."""
+
+    name: str
+    partition: int
+    epoch: int
+    state: str
+    now_ms: int
+
+
+class Lost(NamedTuple):
+    """The connection to a SessionActor was lost."""
+
+    name: str
+    now_ms: int
+
+
+class Epochs(NamedTuple):
+    """A store reported its epoch for each partition: {partition: epoch}."""
+
+    store: str
+    epochs: dict[int, int]
+    now_ms: int
+
+
+class Begun(NamedTuple):
+    """A SessionActor started a takeover. If it later reports no partition, it has given up."""
+
+    name: str
+    partition: int
+    now_ms: int
+
+
+class Refused(NamedTuple):
+    """A SessionActor refused a takeover order, or did not respond to it."""
+
+    name: str
+    partition: int
+    text: str
+    now_ms: int
+
+
+class Wanted(NamedTuple):
+    """The desired set of SessionActors changed. Actors outside `sessions`, and those in `leaving`, must be stopped."""
+
+    sessions: tuple[str, ...]
+    leaving: frozenset[str]
+    now_ms: int
+
+
+class Tick(NamedTuple):
+    """A periodic timer tick, which drives the timeouts."""
+
+    now_ms: int
+
+
+class Order(NamedTuple):
+    """Order a SessionActor to take over a partition from the writer of `epoch` (0 if there was no writer)."""
+
+    name: str
+    partition: int
+    epoch: int
+
+
+class End(NamedTuple):
+    """Stop this SessionActor. If it is still desired, the Supervisor recreates it on another machine."""
+
+    name: str
+
+
+class AskStores(NamedTuple):
+    """Query the stores for the partitions' epochs, because a refused order may have carried a stale epoch."""
+
+
+Event: TypeAlias = Answered | Lost | Epochs | Begun | Refused | Wanted | Tick
+Effect: TypeAlias = Order | End | AskStores
+
+
+class Serving(NamedTuple):
+    """A partition's row in `trilogue status`. `since_ms` is when `owner` took over or, if it is "", when the last was lost."""
+
+    owner: str
+    epoch: int
+    state: str
+    since_ms: int
+    failovers: int
+
+
+@dataclass(slots=True)
+class _Actor:
+    """A SessionActor's latest report, and the partition it was ordered to take over."""
+
+    name: str
+    number: int
+    silence: Silence | None = None  # failure detector, created at the first response on the current connection
+    partition: int = NO_PARTITION
+    epoch: int = 0
+    state: str = ""
+    ordered: int = NO_PARTITION
+
+
+@dataclass(slots=True)
+class _Partition:
+    """A partition's highest known epoch, its owner, its pending takeover order, and the times of failed takeovers."""
+
+    orphan_ms: int  # when the partition lost its owner
+    epoch: int = 0
+    owner: str = ""
+    served: tuple[str, int] = ("", 0)  # the last owner, and its epoch
+    served_ms: int = 0
+    failovers: int = 0
+    ordered: str = ""
+    ordered_ms: int = 0
+    begun: bool = False
+    failed: dict[str, int] = field(default_factory=dict)
+    problem: str = ""
+
+
+class Assignment:
+    """Assigns partitions to SessionActors. Pass every event to `handle`, and execute the effects it returns."""
+
+    def __init__(self, sessions: Sequence[str], stores: Sequence[str], partitions: int, limits: Limits, now_ms: int) -> None:
+        self._actors = {name: _Actor(name, number) for number, name in enumerate(sessions)}
+        self._partitions = [_Partition(now_ms) for _ in range(partitions)]
+        self._limits = limits
+        self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # The shell ticks at this interval.
+        self._unheard = {*sessions, *stores}  # actors that have not responded yet (rule 1)
+        self._leaving: frozenset[str] = frozenset()
+        self._ended_ms: dict[str, int] = {}  # leaving actor -> when it was told to stop
+        self.leads = True
+        """Whether to emit `Order` and `End` effects. False in the standby Supervisor, which only observes."""
+        self._first_heard_ms: int | None = None
+        self._now_ms = now_ms
+
+    def handle(self, event: Event) -> list[Effect]:
+        """Apply one event and return the effects to execute."""
+        effects: list[Effect] = []
+        self._pass_time(event.now_ms)
+        match event:
+            case Answered():
+                if not self._on_answered(event):
+                    return []
+            case Lost(name, _):
+                self._on_lost(name)
+            case Epochs(store, epochs, _):
+                self._unheard.discard(store)
+                for number, epoch in epochs.items():
+                    self._learn(number, epoch)
+            case Begun(name, number, _):
+                if name in self._actors and self._actors[name].ordered == number:
+                    self._partitions[number].begun = True
+            case Refused(name, number, text, _):
+                if self._failed(number, name, f"{name} cannot take it over: {text}"):
+                    effects.append(AskStores())
+            case Wanted(sessions, leaving, _):
+                self._actors = {name: _Actor(name, number) for number, name in enumerate(sessions)} | self._actors
+                self._leaving = leaving | (self._actors.keys() - set(sessions))
+            case Tick():
+                self._on_tick()
+        self._find_owners()
+        return effects + self._orders() + self._ends()
+
+    # ------------------------------------------------------------------ status
+
+    def serving(self) -> list[Serving]:
+        """Return the status of each partition, in partition order."""
+        return [
+            Serving(one.owner, one.epoch, self._state_of(one), one.served_ms if one.owner else one.orphan_ms, one.failovers)
+            for one in self._partitions
+        ]
+
+    def spares(self) -> list[str]:
+        """Return the SessionActors that are available for a takeover."""
+        return [name for name, actor in self._actors.items() if self._is_spare(actor)]
+
+    def _state_of(self, partition: _Partition) -> str:
+        if partition.owner:
+            return self._actors[partition.owner].state
+        if partition.ordered:
+            actor = self._actors[partition.ordered]
+            return actor.state if actor.partition != NO_PARTITION else f"waiting: {actor.name} is taking it over"
+        if not self._may_order():
+            return "waiting: the Supervisor has just started, and learns who serves what"
+        if not any(map(self._is_spare, self._actors.values())):
+            return "waiting: no spare SessionActor is there (Ray restarts a killed one within a few seconds)"
+        return f"waiting: {partition.problem or 'it is given to a spare SessionActor at once'}"
+
+    # ------------------------------------------------------------------ events
+
+    def _pass_time(self, now_ms: int) -> None:
+        self._now_ms = now_ms
+        if slept_ms := self._awake.pass_to(now_ms):
+            for partition in self._partitions:
+                partition.ordered_ms += slept_ms
+
+    def _on_answered(self, event: Answered) -> bool:
+        """Record a SessionActor's report, and return whether it changed anything."""
+        actor = self._actors.get(event.name)
+        if actor is None or not NO_PARTITION <= event.partition < len(self._partitions):
+            return False
+        known = self._is_heard(actor)
+        if actor.silence is None:
+            limits = self._limits
+            actor.silence = Silence(limits.supervisor_silent_ms, limits.supervisor_ping_ms, limits, self._awake.ms)
+        else:
+            actor.silence.heard(self._awake.ms)
+        said = (event.partition, event.epoch, event.state)
+        before = actor.partition
+        if known and (before, actor.epoch, actor.state) == said and actor.ordered == NO_PARTITION:
+            return False
+        self._unheard.discard(event.name)
+        if self._first_heard_ms is None:
+            self._first_heard_ms = event.now_ms
+        actor.partition, actor.epoch, actor.state = said
+        if event.partition != NO_PARTITION:
+            partition = self._partitions[event.partition]
+            self._learn(event.partition, event.epoch)
+            if not (event.epoch or partition.ordered or event.name in partition.failed):
+                self._give(event.partition, actor)  # A previous Supervisor issued this order.
+            if partition.ordered == event.name:
+                partition.begun = True
+        elif actor.ordered != NO_PARTITION and self._partitions[actor.ordered].begun:
+            self._failed(actor.ordered, event.name, f"{event.name} has tried to take it over, and has given up")
+        return True
+
+    def _on_lost(self, name: str) -> None:
+        actor = self._actors.get(name)
+        if actor is None:
+            return
+        actor.silence, actor.partition, actor.epoch = None, NO_PARTITION, 0
+        self._ended_ms.pop(name, None)
+        self._failed(actor.ordered, name, f"{name} was lost while it took it over")
+
+    def _on_tick(self) -> None:
+        for number, partition in enumerate(self._partitions):
+            if not partition.ordered:
+                continue
+            if not self._is_heard(self._actors[partition.ordered]):
+                self._failed(number, partition.ordered, f"{partition.ordered} fell silent while it took it over")
+            elif self._now_ms - partition.ordered_ms >= (take_ms := self._limits.supervisor_take_ms):
+                self._failed(number, partition.ordered, f"{partition.ordered} did not get it within {take_ms // 1000} s")
+
+    def _learn(self, number: int, epoch: int) -> None:
+        if 0 <= number < len(self._partitions):
+            partition = self._partitions[number]
+            partition.epoch = max(partition.epoch, epoch)
+
+    def _failed(self, number: int, name: str, why: str) -> bool:
+        """Record that `name` failed to take over partition `number`. Return False if it had no such order."""
+        if number == NO_PARTITION or name not in self._actors or self._actors[name].ordered != number:
+            return False
+        partition = self._partitions[number]
+        self._end_order(partition)
+        partition.failed[name] = self._now_ms
+        partition.problem = why
+        return True
+
+    def _end_order(self, partition: _Partition) -> None:
+        self._actors[partition.ordered].ordered = NO_PARTITION
+        partition.ordered = ""
+
+    # ------------------------------------------------------------------ decisions
+
+    def _find_owners(self) -> None:
+        """Set each partition's owner to the connected, responsive actor that claims it in its highest epoch."""
+        claims: dict[int, str] = {}
+        for name, actor in self._actors.items():
+            number = actor.partition
+            if number != NO_PARTITION and 0 < actor.epoch == self._partitions[number].epoch and self._is_heard(actor):
+                claims[number] = name
+        for number, partition in enumerate(self._partitions):
+            owner = claims.get(number, "")
+            if partition.owner and not owner:
+                partition.orphan_ms = self._now_ms
+            partition.owner = owner
+            if owner and (owner, partition.epoch) != partition.served:
+                partition.failovers += partition.served != ("", 0)
+                partition.served, partition.served_ms = (owner, partition.epoch), self._now_ms
+                partition.failed.clear()
+                partition.problem = ""
+            if owner and partition.ordered == owner:
+                self._end_order(partition)
+
+    def _orders(self) -> list[Effect]:
+        if not self.leads or not self._may_order():
+            return []
+        orphans = [number for number, one in enumerate(self._partitions) if not one.owner and not one.ordered]
+        if not orphans:
+            return []
+        spares = {spare.number: spare for spare in map(self._actors.__getitem__, self.spares())}
+        # Match numbers first, so that after a cold start session-3 serves partition 3 if possible.
+        at_home = [number for number in orphans if number in spares and not self._partitions[number].failed]
+        effects: list[Effect] = [self._order(number, spares.pop(number)) for number in at_home]
+        for number in orphans:
+            willing = [spare for spare in spares.values() if self._may_try(number, spare)]
+            if willing and not self._partitions[number].ordered:
+                best = min(willing, key=lambda spare: self._rank(number, spare))
+                effects.append(self._order(number, spares.pop(best.number)))
+        return effects
+
+    def _ends(self) -> list[Effect]:
+        if not self.leads:
+            return []
+        leaving = [one for name, one in self._actors.items() if name in self._leaving and self._is_heard(one)]
+        chosen = [one for one in leaving if one.partition == one.ordered == NO_PARTITION]
+        if not chosen and all(one.owner for one in self._partitions) and self.spares():
+            chosen = leaving[:1]
+        again_ms = self._limits.supervisor_again_ms
+        due = [one.name for one in chosen if self._now_ms - self._ended_ms.get(one.name, -again_ms) >= again_ms]
+        self._ended_ms |= dict.fromkeys(due, self._now_ms)
+        return [End(name) for name in due]
+
+    def _order(self, number: int, spare: _Actor) -> Order:
+        self._give(number, spare)
+        return Order(spare.name, number, self._partitions[number].epoch)
+
+    def _give(self, number: int, actor: _Actor) -> None:
+        partition = self._partitions[number]
+        partition.ordered, partition.ordered_ms, partition.begun = actor.name, self._now_ms, False
+        actor.ordered = number
+
+    def _may_order(self) -> bool:
+        if not self._unheard:
+            return True
+        first = self._first_heard_ms
+        if first is None or self._now_ms - first < self._limits.supervisor_grace_ms:
+            return False
+        self._unheard.clear()
+        return True
+
+    def _may_try(self, number: int, spare: _Actor) -> bool:
+        failed_ms = self._partitions[number].failed.get(spare.name)
+        return failed_ms is None or self._now_ms - failed_ms >= self._limits.supervisor_again_ms
+
+    def _rank(self, number: int, spare: _Actor) -> tuple[int, int, int]:
+        failed_ms = self._partitions[number].failed.get(spare.name, -1)
+        place = 0 if spare.number == number else 1 if spare.number >= len(self._partitions) else 2
+        return failed_ms, place, spare.number
+
+    def _is_heard(self, actor: _Actor) -> bool:
+        return actor.silence is not None and not actor.silence.is_gone(self._awake.ms)
+
+    def _is_spare(self, actor: _Actor) -> bool:
+        is_free = actor.partition == actor.ordered == NO_PARTITION and actor.name not in self._leaving
+        return is_free and self._is_heard(actor)

@@ -1,0 +1,218 @@
+"""Maintains the register's voter set (`Charter`), replacing stores that are lost.
+
+`CharterWatch` is pure and makes the decisions. `RegisterKeeper` polls the stores over the Supervisor's connections and changes
+the voter set. A mistake is harmless: a needless change leaves the register intact, and an unfinished change is completed by the
+next writer that needs the register, or by the next Supervisor.
+
+1. A voter that responds with a different acceptor id has lost its state, and the voter set is changed at once to list it with
+   the new id. A voter that is unresponsive for `register_gone_ms` is replaced by the first other store that responds. A store
+   that merely restarts is back long before that.
+2. The voter set never shrinks: a lost voter stays until a store can replace it. A set of one or two voters grows to three as
+   soon as enough stores exist.
+3. The voter set changes only while a majority of the voters responds. Without a majority, `trilogue rescue` is needed.
+4. After each change, all keys are copied to the new voters. From then on the previous voters may be lost.
+5. A store with an outdated voter set is sent the newest one, so that it does not vote under the old one.
+6. A store that is being evacuated is replaced, and never chosen as a replacement.
+7. Voters are on different machines if possible. A store on a machine without a voter is preferred, and once it has been up for
+   `register_gone_ms`, it replaces one of two voters that share a machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.register.voter_set import FOUNDERS, Charter, founders_of
+from trilogue.actors.protocol.timing.failure_detector import AwakeTime
+from trilogue.actors.replication.register_client import RegisterClient
+from trilogue.actors.runtime.process import spawn, until_beat_s
+
+logger = logging.getLogger(__name__)
+
+
+class Health(NamedTuple):
+    """The health of the voter set: the voters that respond, and those considered `gone`, each with the reason."""
+
+    charter: Charter
+    answering: tuple[str, ...]
+    gone: dict[str, str]
+
+    @property
+    def may_lose(self) -> int:
+        """How many more voters can be lost without losing the majority. Negative if no majority responds now."""
+        return len(self.answering) - self.charter.majority
+
+    @property
+    def lost(self) -> bool:
+        """Whether so many voters are gone that the majority will not recover without an operator."""
+        return len(self.charter.acceptors) - len(self.gone) < self.charter.majority
+
+
+class CharterWatch:
+    """Decides when the voter set must change. Call `look` periodically with the stores' responses."""
+
+    def __init__(self, stores: Sequence[str], limits: Limits, now_ms: int) -> None:
+        self._stores, self._gone_ms = tuple(stores), limits.register_gone_ms
+        self._awake = AwakeTime(now_ms, limits.register_look_ms)
+        self._heard_ms = dict.fromkeys(stores, now_ms)
+        self._back_ms: dict[str, int] = {}  # responding store -> when it started responding
+        self._leaving: frozenset[str] = frozenset()
+        self.health: Health | None = None
+
+    def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
+        """Set the current stores, and those in `leaving` that are being evacuated."""
+        self._stores, self._leaving = tuple(stores), leaving
+
+    def look(
+        self, charter: Charter, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
+    ) -> tuple[str, ...] | None:
+        """Return the new voters, or None if no change is needed. `acceptors` maps each store that just responded to its
+        acceptor id, and `machines` maps stores to their machines where known."""
+        self._awake.pass_to(now_ms)
+        self._heard_ms |= dict.fromkeys(acceptors, self._awake.ms)
+        self._back_ms = {name: self._back_ms.get(name, self._awake.ms) for name in acceptors}
+        self.health = health = self._health(charter, acceptors)
+        if health.may_lose < 0:
+            return None
+        wanted = list(charter.acceptors)
+        spares = [name for name in self._stores if name in acceptors and name not in (*wanted, *self._leaving)]
+
+        def on_its_machine(name: str) -> int:
+            at = machines.get(name, name)
+            return sum(machines.get(other, other) == at for other in wanted if other != name)
+
+        def replace(name: str) -> None:
+            at = wanted.index(name)
+            del wanted[at]
+            wanted.insert(at, best())
+
+        def best() -> str:
+            spares.sort(key=on_its_machine)
+            return spares.pop(0)
+
+        changed = False
+        for name in health.gone:
+            if name in acceptors:
+                changed = True  # The store remains a voter, with its new acceptor id.
+            elif spares:
+                replace(name)
+                changed = True
+        for name in [name for name in wanted if name in self._leaving][: len(spares)]:
+            replace(name)
+            changed = True
+        while spares and len(wanted) < FOUNDERS:
+            wanted.append(best())
+            changed = True
+        close = [name for name in wanted if on_its_machine(name)]
+        settled = [name for name in spares if self._awake.ms - self._back_ms[name] >= self._gone_ms]
+        if close and not changed and any(not on_its_machine(name) for name in settled):
+            replace(close[-1])
+            changed = True
+        return tuple(wanted) if changed else None
+
+    def _health(self, charter: Charter, acceptors: Mapping[str, str]) -> Health:
+        gone: dict[str, str] = {}
+        for name, acceptor in charter.acceptors.items():
+            if acceptors.get(name, acceptor) != acceptor:
+                gone[name] = "its directory was emptied"
+            elif self._awake.ms - self._heard_ms.setdefault(name, self._awake.ms) >= self._gone_ms:
+                gone[name] = "it does not answer"
+        answering = tuple(name for name, acceptor in charter.acceptors.items() if acceptors.get(name) == acceptor)
+        return Health(charter, answering, gone)
+
+
+class RegisterKeeper:
+    """Polls the stores and applies the decisions of `CharterWatch`. Create it inside a running event loop. `connection_to`
+    returns a store's connection, or None while disconnected. `keys` are all keys of the register."""
+
+    def __init__(
+        self, stores: Sequence[str], keys: Iterable[str], limits: Limits, connection_to: Callable[[str], Connection | None]
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._keys, self._limits, self._connection_to = tuple(keys), limits, connection_to
+        self._stores = tuple(stores)
+        self._register = RegisterClient(founders_of(stores), connection_to, limits, others=lambda: self._stores)
+        self._watch = CharterWatch(stores, limits, self._now_ms())
+        self._news = asyncio.Event()
+        self._moves = 0
+        self._problem = ""
+        self.leads = True
+        """Whether to poll the stores. True only in the leading Supervisor."""
+        self.has_looked = False
+        self.settled = 0
+        """The number of the latest voter set whose stores have received all keys."""
+        spawn(self._run(), "the register's keeper")
+
+    def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
+        """Set the current stores as in `CharterWatch.change`, and poll at once."""
+        self._stores = tuple(stores)
+        self._watch.change(stores, leaving)
+        self._news.set()
+
+    @property
+    def charter(self) -> Charter:
+        """The newest voter set seen so far. Its number is 0 if none has been seen."""
+        return self._watch.health.charter if self._watch.health is not None else Charter(0, {})
+
+    def look_soon(self) -> None:
+        """Poll without waiting for the interval, because a store has just connected."""
+        self._news.set()
+
+    def status(self) -> dict[str, Any]:
+        """Return the register's part of `trilogue status`. `Health` defines `may_lose` and `lost`."""
+        health = self._watch.health
+        return {
+            "charter": health.charter.number if health is not None else 0,
+            "stores": list(health.charter.acceptors) if health is not None else [],
+            "answering": list(health.answering) if health is not None else [],
+            "gone": health.gone if health is not None else {},
+            "may_lose": health.may_lose if health is not None else None,
+            "lost": health is not None and health.lost,
+            "moves": self._moves,
+            "problem": self._problem,
+        }
+
+    def _now_ms(self) -> int:
+        return int(self._loop.time() * 1000)
+
+    async def _run(self) -> None:
+        while True:
+            self._news.clear()
+            try:
+                if self.leads:
+                    await self._look()
+                self._problem = ""
+            except (Unavailable, ProtocolError) as error:
+                self._problem = str(error)
+            try:
+                async with asyncio.timeout(until_beat_s(self._limits.register_look_ms / 1000)):
+                    await self._news.wait()
+            except TimeoutError:
+                continue
+
+    async def _look(self) -> None:
+        charter, acceptors, behind = await self._register.survey()
+        self.has_looked = True
+        if charter is None:
+            return  # The first writer has not created the register yet.
+        await self._register.tell(charter, behind)
+        machines = {name: link.machine for name in acceptors if (link := self._connection_to(name)) is not None}
+        wanted = self._watch.look(charter, acceptors, self._now_ms(), machines)
+        health = self._watch.health
+        assert health is not None
+        if wanted is not None:
+            logger.info("the metadata quorum moves to %s; gone: %s", ", ".join(wanted), ", ".join(health.gone) or "none")
+            charter = await self._register.move_charter(wanted, self._keys, timeout_ms=self._limits.register_move_ms)
+            self._moves += 1
+            self._watch.look(charter, acceptors, self._now_ms(), machines)
+        elif charter.number != self.settled and health.may_lose >= 0:
+            await self._register.settle(self._keys, timeout_ms=self._limits.register_move_ms)
+        else:
+            return
+        self.settled = charter.number

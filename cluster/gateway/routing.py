@@ -1,0 +1,548 @@
+"""The gateway's ASGI application: HTTP routes on top of one client. Rules:
+
+1. The gateway holds no state that another gateway would need. A write gets its response only after it is committed (G1).
+2. Checks run in this order: token, the member's limits, body, rights. All of them precede any request to the system, so a
+   refusal does not reveal whether a session exists.
+3. At most `http_bodies_bytes_max` of request bodies are held in memory. Further requests wait before their body is read.
+4. After a 503, a write may have been applied. After any other error status it was not (G8).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import mimetypes
+import os
+import random
+import signal
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, MutableMapping, Sequence
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl, quote
+
+from trilogue.actors.protocol.errors import (
+    ClientClosed,
+    HistoryTrimmed,
+    MessageTooLarge,
+    NotAuthorized,
+    SessionClosed,
+    TrilogueError,
+    Unavailable,
+    UsageError,
+)
+from trilogue.actors.protocol.ids import POSITIONS, check_session, partition_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.messages import messages_of
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Outcome, Relay, Relayed
+from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client import Client
+from trilogue.client.client import parts_of
+from trilogue.cluster.config.settings import LOOPBACK
+from trilogue.cluster.gateway import streams
+from trilogue.cluster.gateway.live import Followed, Live, Reader
+from trilogue.cluster.gateway.members import Account, Admission, Members, TokenPolicy
+from trilogue.cluster.gateway.responses import (
+    RETRY_SOON,
+    Answer,
+    BadRequest,
+    Header,
+    Request,
+    decoded,
+    encoding_of,
+    json_answer,
+    problem,
+    too_large,
+    value_of,
+)
+from trilogue.cluster.gateway.streams import FIRST, NOW, Page, Reading
+from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
+
+logger = logging.getLogger(__name__)
+
+Scope = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
+Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
+
+ALWAYS: Final = ((b"x-content-type-options", b"nosniff"),)
+PREFLIGHT: Final = (
+    (b"access-control-allow-methods", b"GET, HEAD, POST, PUT, DELETE"),
+    (b"access-control-allow-headers", b"*, authorization"),
+    (b"access-control-max-age", b"7200"),
+)
+OF_PAGE: Final = (
+    (b"content-security-policy", b"default-src 'self'; frame-ancestors 'none'; base-uri 'none'"),
+    (b"cache-control", b"no-cache"),
+)
+PROXY_HEADERS: Final = frozenset((
+    b"forwarded", b"via", b"x-real-ip", b"x-client-ip", b"true-client-ip", b"cf-connecting-ip", b"fastly-client-ip",
+    b"fly-client-ip", b"x-cluster-client-ip", b"x-original-forwarded-for", b"x-envoy-external-address",
+))  # fmt: skip
+"""Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
+STOPPING_S: Final = 120
+"""Seconds after a stop signal during which new streams are closed too, because the server may keep accepting requests."""
+
+
+class Call(NamedTuple):
+    """An authenticated and admitted request, as passed to a route."""
+
+    request: Request
+    rights: Rights
+    account: Account
+    scope: Scope
+    receive: Receive
+    send: Send
+
+
+Route = Callable[[Call], Awaitable[Answer | None]]
+"""A route handler. It returns None if it has already sent the response."""
+
+
+class Gateway:
+    """Serves sessions over HTTP: `uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")`, or in FastAPI or Ray Serve.
+
+    Args:
+        keys: Files with the keys that verify tokens, reread when they change. Without keys, only this machine is served.
+        origins: Further web origins whose pages may use the gateway, or "*" for all.
+        client: A factory, called with `limits=`, that returns a client with the system's own token.
+        limits: The gateway's limits and timeouts.
+        audiences: If given, a token's `aud` must be one of these.
+        issuers: If given, a token's `iss` must be one of these.
+        leeway_s: Seconds of tolerance for both `nbf` and `exp`. By default a token may be 60 s early, but never late.
+    """
+
+    def __init__(
+        self,
+        *,
+        keys: Sequence[str | Path] = (),
+        origins: Sequence[str] = (),
+        client: Callable[..., Client] = Client,
+        limits: Limits = DEFAULT_LIMITS,
+        audiences: Sequence[str] = (),
+        issuers: Sequence[str] = (),
+        leeway_s: float | None = None,
+    ) -> None:
+        self._keys, self._make_client, self._limits = keys, client, limits
+        self._origins = {origin.rstrip("/").encode() for origin in origins}
+        self._policy = TokenPolicy(_listed(audiences), _listed(issuers), leeway_s)
+        self._open_in: asyncio.AbstractEventLoop | None = None
+        self._opening: asyncio.Task[None] | None = None
+        self._counts = Counter[str]()
+        self._gaps: set[int] = set()  # hashes of the sequence gaps refused since the last cleanup
+        changes: dict[str, Route] = dict.fromkeys(("POST", "PUT", "DELETE"), self._change)
+        self._routes: dict[str, dict[str, Route]] = {
+            "stream/": {"GET": self._get, "HEAD": self._get, **changes},
+            "message/": {"PUT": self._edit, "DELETE": self._edit},
+            "unread": {"GET": self._unread},
+            "read": {"POST": self._read},
+            "me": {"GET": self._me},
+        }
+
+    async def open(self, url: str = "") -> None:
+        """Read the keys and connect to the system. `url` appears in `trilogue status`. Raises the errors of `Client.open`.
+
+        An ASGI server calls this at startup. For a mounted app, which gets no startup event, the first request calls it.
+        """
+        limits = self._limits
+        self._members, self._admission = Members(self._keys, limits, self._policy), Admission(limits)
+        self._client = await self._make_client(limits=replace(limits, request_timeout_ms=limits.http_answer_ms // 3)).open()
+        self._history, self._relays, self._positions, self._bulk = parts_of(self._client)
+        try:
+            self._history.links.routes.trust.need_all_rights("be a gateway")
+        except NotAuthorized:
+            await self._client.close()
+            raise
+        self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
+        self._live = Live(self._client, self._relays, self._tasks, limits)
+        self._loop = self._open_in = asyncio.get_running_loop()
+        self._reporter = Reporter(self._history.links.routes, limits, partial(self._status, url))
+        self._tasks.spawn(self._go_round(), "the gateway's rounds")
+        self._tasks.spawn(self._reporter.run(), "the gateway's reports")
+
+    def end_streams(self) -> None:
+        """End all requests that are waiting for messages or for admission, because they would delay the server's shutdown."""
+        if self._open_in is not None:
+            self._live.end_readers()
+            self._admission.end_waits()
+
+    async def close(self) -> None:
+        """Close all streams and disconnect from the system. Does nothing if the gateway is not open."""
+        if self._open_in is None:
+            return
+        self.end_streams()
+        self._open_in = None
+        client, reporter = self._client, self._reporter
+        await self._tasks.end(ClientClosed("this gateway is shutting down"))
+        await reporter.report(STOPPED)
+        await client.close()
+
+    async def _open_on_demand(self) -> None:
+        """Open the gateway once for all concurrent requests. After a failure, the next request tries again."""
+        if self._opening is None or self._opening.done() or self._opening.get_loop() is not asyncio.get_running_loop():
+            self._opening = asyncio.create_task(self._open_in_server())
+        try:
+            await asyncio.shield(self._opening)
+        except TrilogueError as error:
+            raise Unavailable(f"the gateway cannot start: {error}") from None
+
+    async def _open_in_server(self) -> None:
+        """Open the gateway inside another program's server.
+
+        Such a server waits for all requests before it sends the lifespan's shutdown event, and a stream can last for an hour.
+        So the streams end at the signal itself, which is then passed to the server's handler.
+        """
+        if self._open_in is not asyncio.get_running_loop():
+            await self.open()
+        if threading.current_thread() is threading.main_thread():
+            for number in (signal.SIGINT, signal.SIGTERM):
+                if callable(handler := signal.getsignal(number)):
+                    signal.signal(number, partial(self._on_signal, handler))
+
+    def _on_signal(self, handler: Callable[..., object], *arguments: object) -> None:
+        if self._open_in is not None and not self._open_in.is_closed():
+            self._open_in.call_soon_threadsafe(lambda: self._tasks.spawn(self._keep_ending_streams(), "the end of streams"))
+        handler(*arguments)
+
+    async def _keep_ending_streams(self) -> None:
+        for _ in range(STOPPING_S):
+            self.end_streams()
+            await asyncio.sleep(1)
+
+    async def _go_round(self) -> None:
+        while True:
+            await self._live.round()
+            self._admission.tidy()
+            self._gaps.clear()
+
+    def _status(self, url: str) -> dict[str, Any]:
+        place = url.partition("://")[2] or f"pid-{os.getpid()}"
+        name = f"{socket.gethostname()}/{place}"
+        return {"name": name, "url": url, **self._live.counts, **self._counts, "delayed": self._admission.delayed}
+
+    # ------------------------------------------------------------------ dispatch
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await (self._lifespan(receive, send) if scope["type"] == "lifespan" else send({"type": "websocket.close"}))
+            return
+        headers = dict(scope["headers"])
+        if b"content-encoding" in headers:  # Each occurrence of this header adds an encoding layer.
+            headers[b"content-encoding"] = b",".join(text for name, text in scope["headers"] if name == b"content-encoding")
+        self._counts["requests"] += 1
+        try:
+            answer = await self._answer(scope, headers, receive, send)
+        except BadRequest as bad:
+            answer = bad.answer
+        except TrilogueError as error:
+            answer = _answer_of(error)
+        if answer is not None:
+            status, own, body = streams.for_producer(answer) if b"producer-id" in headers else answer
+            if status >= 400:
+                self._counts["refused" if status < 500 else "failed"] += 1
+            size = [] if status in (204, 304) or scope["method"] == "HEAD" else [(b"content-length", b"%d" % len(body))]
+            await send({"type": "http.response.start", "status": status, "headers": [*own, *size, *self._for(headers)]})
+            await send({"type": "http.response.body", "body": body if size else b""})
+
+    async def _lifespan(self, receive: Receive, send: Send) -> None:
+        await receive()
+        try:
+            await self._open_in_server()
+        except TrilogueError as error:
+            await send({"type": "lifespan.startup.failed", "message": str(error)})
+            raise
+        await send({"type": "lifespan.startup.complete"})
+        await receive()
+        await self.close()
+        await send({"type": "lifespan.shutdown.complete"})
+
+    def _for(self, headers: dict[bytes, bytes]) -> Sequence[Header]:
+        """Return the headers added to every response, including CORS headers if the request's origin is allowed."""
+        if not self._origins or not self._origins & {b"*", origin := headers.get(b"origin", b"*")}:
+            return ALWAYS
+        return *ALWAYS, (b"access-control-allow-origin", origin), (b"access-control-expose-headers", b"*"), (b"vary", b"origin")
+
+    async def _answer(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> Answer | None:
+        method, path = scope["method"], scope["path"].removeprefix(scope.get("root_path", "").rstrip("/"))
+        if method == "OPTIONS":
+            return Answer(204, PREFLIGHT)
+        if self._open_in is not asyncio.get_running_loop():
+            await self._open_on_demand()
+        word, slash, name = path.removeprefix("/v1/").partition("/")
+        if (methods := self._routes.get(word + slash)) is None:
+            return await self._public(method, path)
+        if method not in methods:
+            return problem(405, f"use {' or '.join(methods)}", (b"allow", ", ".join(methods).encode()))
+        if not self._members.has_keys and _is_proxied(headers):
+            return problem(403, "a gateway without a key serves no requests that come through a proxy: give it --key")
+        if not self._members.has_keys and not self._is_near(scope, headers):
+            return problem(403, "a gateway without a key serves only its own machine and origin: give it --key or --origin")
+        rights = self._members.rights_of(headers, time.time())
+        streams.check_not_reserved(name)
+        request = Request(method, name, scope["query_string"], headers)
+        return await self._admit(methods[method], request, rights, scope, receive, send)
+
+    async def _admit(
+        self, route: Route, request: Request, rights: Rights, scope: Scope, receive: Receive, send: Send
+    ) -> Answer | None:
+        """Wait until the member's limits admit the request, then read the body and call the route."""
+        headers, bytes_max = request.headers, self._limits.body_bytes_max
+        length, encoding = headers.get(b"content-length", b""), encoding_of(headers)
+        declared = int(length) if length.isdigit() else None
+        if declared is not None and declared > bytes_max:
+            raise too_large(bytes_max)
+        is_read = request.method in ("GET", "HEAD")
+        if declared is None and is_read and b"transfer-encoding" not in headers:
+            declared = 0
+        is_live = is_read and "live" in dict(parse_qsl(request.query.decode("latin-1")))
+        reserved = bytes_max if declared is None or encoding else declared
+        ticket = await self._admission.enter(rights, is_live=is_live, body_bytes=reserved)
+        try:
+            body = await _read_body(headers, receive, declared, bytes_max)
+            try:
+                body = decoded(body, encoding, bytes_max)
+            except BadRequest:
+                self._admission.received(ticket, rights, bytes_max)  # A failed decompression still costs budget.
+                raise
+            self._admission.received(ticket, rights, len(body))
+            answer = await route(Call(request._replace(body=body), rights, ticket.account, scope, receive, send))
+            if answer is not None and answer.body:
+                ticket.account.budget.spend(rights, self._loop.time(), size_bytes=len(answer.body))
+            return answer
+        finally:
+            self._admission.leave(ticket)
+
+    def _is_near(self, scope: Scope, headers: dict[bytes, bytes]) -> bool:
+        """Return whether the request is local and from an allowed origin. Host is checked too, to stop DNS rebinding."""
+        host, origin = headers.get(b"host", b""), headers.get(b"origin")
+        name = (host if host.endswith(b"]") else host.rsplit(b":", 1)[0]).strip(b"[]").decode("latin-1")
+        is_own = origin is None or origin.partition(b"://")[2] == host or bool(self._origins & {b"*", origin})
+        return is_own and name in LOOPBACK and (scope.get("client") or ("",))[0] in LOOPBACK
+
+    async def _public(self, method: str, path: str) -> Answer:
+        if path == "/healthz":
+            links = self._history.links
+            for partition in range(await links.partitions()):
+                links.link(partition)
+            standing = self._client.state.standing
+            return json_answer({"system": standing, **self._live.counts}, 503 if standing == "offline" else 200)
+        found = _page_files().get("/index.html" if path == "/" else path) if method in ("GET", "HEAD") else None
+        return found or problem(404, "nothing is here: sessions are at /v1/stream/NAME")
+
+    # ------------------------------------------------------------------ writing
+
+    async def _change(self, call: Call) -> Answer:
+        answer = await self._relay(call.rights, *streams.change_of(call.request))
+        if answer.status != 201:
+            return answer
+        scheme, path = call.scope.get("scheme", "http").encode(), quote(call.scope["path"]).encode()
+        return Answer(
+            201, [*answer.headers, (b"location", b"%b://%b%b" % (scheme, call.request.headers.get(b"host", b""), path))]
+        )
+
+    async def _edit(self, call: Call) -> Answer:
+        relay = streams.edit_of(call.request)
+        return await self._relay(call.rights, relay._replace(of_anyone=bool(call.rights.may("trim")(relay.session))), "")
+
+    async def _relay(self, rights: Rights, relay: Relay, producer: str) -> Answer:
+        _check(rights, relay._replace(closes=False))
+        if relay.session.startswith(POSITIONS):
+            return problem(403, "positions are changed by POST /v1/read")
+        if relay.action == CREATE:
+            created = await self._relays.create(relay, rights.name)
+            if created.outcome != Outcome.OVERTAKEN:
+                return streams.changed(relay, created)
+        if relay.closes and not rights.may("trim")(relay.session):
+            life = await self._relays.created_life(relay.session, rights.name) if relay.action == APPEND else None
+            if life is None:
+                return problem(403, f"{rights.name} has not created this session: closing it needs the right to trim")
+            relay = relay._replace(life=life)
+        answer = await self._submit(relay, rights.name, producer)
+        if answer.outcome == Outcome.OTHER_TYPE and streams.fits_type(relay.content_type, answer.properties.content_type):
+            answer = await self._submit(relay._replace(content_type=answer.properties.content_type), rights.name, producer)
+        if answer.outcome == Outcome.GAP:
+            await self._delay_repeated_gap(hash((rights.name, relay.session, producer, relay.n, answer.last_n)))
+        return streams.MISSING if answer.outcome == Outcome.OTHER_LIFE else streams.changed(relay, answer)
+
+    async def _submit(self, relay: Relay, sender: str, producer: str) -> Relayed:
+        return await (self._relays.of_producer(relay, sender, producer) if producer else self._relays.once(relay, sender))
+
+    async def _delay_repeated_gap(self, gap: int) -> None:
+        """Throttle a producer that keeps hitting the same sequence gap, for example after its session was recreated."""
+        if gap in self._gaps:
+            await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
+        elif len(self._gaps) < self._limits.http_connections_max:
+            self._gaps.add(gap)
+
+    # ------------------------------------------------------------------ members
+
+    async def _me(self, call: Call) -> Answer:
+        return json_answer({"name": call.rights.name, "tokens": self._members.has_keys})
+
+    async def _unread(self, call: Call) -> Answer:
+        counts = await self._positions.unread(call.rights.name, call.rights.may("read"))
+        self._pay_for(call, len(counts))
+        return json_answer(counts)
+
+    def _pay_for(self, call: Call, sessions: int) -> None:
+        call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)
+
+    async def _read(self, call: Call) -> Answer:
+        positions, most = value_of(call.request.body), self._limits.heads_sessions_max
+        if not isinstance(positions, dict) or len(positions) > most:
+            return problem(400, f'send up to {most} sessions with the last seq that was read in each: {{"kitchen": 17}}')
+        self._pay_for(call, len(positions))
+        for session, seq in positions.items():
+            if seq is not None:
+                _check(call.rights, Relay(session))
+        await self._positions.read(call.rights.name, positions)
+        return Answer(204)
+
+    # ------------------------------------------------------------------ reading
+
+    async def _get(self, call: Call) -> Answer | None:
+        request, session = call.request, call.request.name
+        _check(call.rights, Relay(session))
+        reading, state = streams.reading_of(request, self._limits), await self._relays.look(session)
+        if not state.exists:
+            return streams.MISSING
+        if request.method == "HEAD":
+            return streams.described(state)
+        if reading.view == "edits":
+            stores = self._bulk.stores_of(partition_of(session, await self._bulk.partitions()))
+            edits, more = await self._bulk.edits(stores, (session, reading.revision))
+            return streams.edits_read(state, edits, more[1] if more else None)
+        if reading.after > state.head:
+            return problem(400, "this offset is behind the session's end: begin again with offset=-1")
+        if reading.live == "sse":
+            await self._send_events(call, reading, await self._first_page(session, reading, state))
+            return None
+        page = await self._first_page(session, reading, state)
+        if reading.live and not page.messages and not page.is_end:
+            page = await self._poll(call, reading, page)
+        if page.state.properties.life != state.properties.life:
+            return streams.MISSING
+        return streams.read(request, reading, page, streams.cursor_of(reading, time.time(), random.random()))
+
+    async def _first_page(self, session: str, reading: Reading, state: Relayed) -> Page:
+        after = {FIRST: state.properties.after, NOW: state.head}.get(reading.after, reading.after)
+        while True:
+            try:
+                return await self._page(session, state, after, reading.limit)
+            except HistoryTrimmed as trimmed:
+                if reading.after != FIRST:
+                    raise
+                after = trimmed.first_available - 1
+
+    async def _page(self, session: str, state: Relayed, after: int, limit: int, followed: Followed | None = None) -> Page:
+        """Return the messages after `after`, up to `state.head`. Readers at the same offset share one read."""
+        if (limit := min(limit, state.head - after)) <= 0:
+            return Page(state, after)
+        if followed is None or not (messages := followed.after(after, limit)):
+            read = partial(self._history.page, session, after, limit, self._limits.page_bytes_max)
+            runs, _ = await self._tasks.share(f"{after} {limit} {state.properties.revision} {session}", read)
+            messages = [message for run in runs for message in messages_of(run)]
+        return Page(state, after + len(messages), messages)
+
+    @contextlib.contextmanager
+    def _waiting(self, call: Call, state: Relayed, seconds: float) -> Iterator[tuple[Reader, Followed]]:
+        """Register a live reader that ends after `seconds`, when its token expires, or when its connection closes."""
+        reader = Reader()
+        left = asyncio.ensure_future(call.receive())  # After the body, the only event is the disconnect.
+        left.add_done_callback(reader.end)
+        timer = self._loop.call_later(min(seconds, call.rights.expires_s - time.time()), reader.end)
+        try:
+            with self._live.reading(call.request.name, state, reader) as followed:
+                yield reader, followed
+        finally:
+            left.cancel()
+            timer.cancel()
+
+    async def _poll(self, call: Call, reading: Reading, page: Page) -> Page:
+        with self._waiting(call, page.state, self._limits.long_poll_ms / 1000) as (reader, followed):
+            while not reader.is_over and not followed.has_news(page):
+                await reader.wait()
+            return await self._page(call.request.name, followed.state, page.upto, reading.limit, followed)
+
+    async def _send_events(self, call: Call, reading: Reading, page: Page) -> None:
+        """Stream server-sent events. On an error the stream just closes; the client gets the error when it reconnects."""
+        send, budget, first = call.send, call.account.budget, page.state.properties
+        cursor = streams.cursor_of(reading, time.time(), random.random())
+        headers = [*streams.events_headers(page.state, reading.view), *self._for(call.request.headers)]
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        with (
+            self._waiting(call, page.state, self._limits.sse_ms / 1000) as (reader, followed),
+            contextlib.suppress(TrilogueError),
+        ):
+            while (page.state.properties.life, page.state.properties.content_type) == (first.life, first.content_type):
+                events = (followed.event(page, reading.view) if page.messages else b"") + streams.control_event(page, cursor)
+                await send({"type": "http.response.body", "body": events, "more_body": True})
+                budget.spend(call.rights, self._loop.time(), size_bytes=len(events))
+                page, events = Page(page.state, page.upto), b""  # Free the messages while waiting.
+                await reader.pause(budget.wait_s(self._loop.time()))
+                while not (reader.is_over or page.is_end or followed.has_news(page)):
+                    await reader.wait()
+                    if not followed.has_news(page):
+                        await send({"type": "http.response.body", "body": b":\n\n", "more_body": True})
+                if reader.is_over or page.is_end:
+                    break
+                page = await self._page(call.request.name, followed.state, page.upto, reading.limit, followed)
+        await send({"type": "http.response.body", "body": b""})
+
+
+def _listed(values: Sequence[str]) -> list[str]:
+    """Treat a single string as one value, not as a sequence of characters."""
+    return [values] if isinstance(values, str) else [*values]
+
+
+def _is_proxied(headers: dict[bytes, bytes]) -> bool:
+    return any(name in PROXY_HEADERS or name.startswith(b"x-forwarded") for name in headers)
+
+
+async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: int | None, bytes_max: int) -> bytes:
+    body, is_more = bytearray(), True
+    while is_more:
+        event = await receive()
+        if event["type"] != "http.request":
+            raise BadRequest(400, "the request has ended before its body")
+        body += event.get("body", b"")
+        if len(body) > bytes_max:
+            raise too_large(bytes_max)
+        is_more = event.get("more_body", False)
+    if not body and b"upgrade" in headers and (declared or b"transfer-encoding" in headers):
+        raise BadRequest(
+            400, 'the server has dropped the body because of Upgrade: omit that header, or run uvicorn with http="h11"'
+        )
+    return bytes(body)
+
+
+def _check(rights: Rights, relay: Relay) -> None:
+    check_session(relay.session)
+    if refusal := rights.relay_refusal(relay, rights.name):
+        raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for one that may")
+
+
+def _answer_of(error: TrilogueError) -> Answer:
+    if isinstance(error, HistoryTrimmed):
+        return streams.gone(error.first_available)
+    if isinstance(error, MessageTooLarge):
+        return problem(413, str(error))
+    if isinstance(error, UsageError | SessionClosed):
+        return problem(400, str(error))
+    logger.warning("a request has failed: %s", error)  # The error may contain internal addresses, so it is only logged.
+    return problem(503, "the system does not answer. A message may be stored: send it again, with the same number", RETRY_SOON)
+
+
+@cache
+def _page_files() -> dict[str, Answer]:
+    def answer_with(file: Path) -> Answer:
+        kind = f"{mimetypes.guess_type(file)[0] or 'text/plain'}; charset=utf-8"
+        return Answer(200, [(b"content-type", kind.encode()), *OF_PAGE], file.read_bytes())
+
+    return {f"/{file.name}": answer_with(file) for file in Path(__file__).with_name("page").glob("*.*")}

@@ -1,0 +1,254 @@
+"""Locates the running system and sends requests to its actors, for commands and `launch`. Works even when Ray is down.
+
+The location comes from the first of these that exists: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of this user's
+last `up`, the run file in the default data directory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from trilogue.actors.net.connection import Connection, Refused, connect
+from trilogue.actors.net.tokens import Trust, read_token
+from trilogue.actors.protocol.errors import DataError, NotAuthorized, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.addresses import split_addresses
+from trilogue.client.paths import whole_path
+from trilogue.cluster.files import RunFile, data_home, find_run_file
+from trilogue.cluster.terminal import to_paste
+
+if TYPE_CHECKING:
+    from trilogue.client import Client
+
+_LIMITS = replace(DEFAULT_LIMITS, handshake_timeout_ms=DEFAULT_LIMITS.ask_timeout_ms)
+Found = TypeVar("Found")
+
+# ---------------------------------------------------------------------- finding
+
+
+class Known(NamedTuple):
+    """A located system: its actors' addresses, its token and its run file. `run` is None if only an address is known."""
+
+    addresses: list[str]
+    token: str
+    run: RunFile | None
+    token_file: str = ""
+    tls: str = ""
+
+    @classmethod
+    def of(cls, run: RunFile) -> Known:
+        """Build from a run file, with the system's own token and certificates. Raises `NotAuthorized`."""
+        return cls(run.addresses, run.token(), run, run.token_file, run.tls)
+
+    @property
+    def trust(self) -> Trust:
+        """The credentials for connecting to the system."""
+        return Trust(self.token, self.token_file, self.tls)
+
+    def client(self, **options: Any) -> Client:
+        """Return an unopened client for the system."""
+        from trilogue.client import Client
+
+        token = Path(self.token_file) if self.token_file else self.token
+        return Client(address=",".join(self.addresses), token=token, tls=self.tls, **options)
+
+    def silent(self, answers: Mapping[str, Any]) -> TrilogueError:
+        """Return the error for when no actor responded: a wrong token, how to start the system, or the connection error."""
+        why = _why_none(answers)
+        if isinstance(why, NotAuthorized):
+            return why
+        if self.run is not None:
+            what = "the system is down" if self.run.ray.temp_dir else "the system is down, or this machine is cut off"
+            return Unavailable(f"nothing answers: {what}; start it with `{up_again(self.run.facts)}`")
+        return Unavailable(f"no trilogue answers at {', '.join(self.addresses)}: {why}")
+
+
+def up_again(facts: Mapping[str, Any]) -> str:
+    """Return the command that restarts the system described by `facts` (a `RunFile.facts`)."""
+    data, ray = facts["data"], facts["ray"]
+    joined = ray is not None and not ray["temp_dir"]
+    return to_paste("up", *(("--ray-address", ray["address"]) if joined else ()), *(("--data", data) if data else ()))
+
+
+def locate(address: str | None, data: Path | None) -> Known:
+    """Locate the system without contacting it. Raises `Unavailable` if no location is known, `NotAuthorized` if there is no
+    token, and `UsageError` for a malformed address."""
+    source, named = "--address", address
+    if named is None and data is None and (named := os.environ.get("TRILOGUE_ADDRESS") or None) is not None:
+        source = "TRILOGUE_ADDRESS"
+    if named is not None:
+        addresses = split_addresses(named, source)
+        run = _run_file_with(addresses, data)
+        others = run.addresses if run is not None else []  # The named actor may be down.
+        return _known(list(dict.fromkeys([*addresses, *others])), run)
+    run = find_run_file(data)
+    if run is None and data is None:
+        run = find_run_file(data_home())
+    if run is None:
+        where = f" on {whole_path(data)}" if data is not None else ""
+        option = ("--data", data) if data is not None else ()
+        up = to_paste("up", *option)
+        raise Unavailable(f"nothing is running{where}: start it with `{up}`; --address names one that runs elsewhere")
+    return _known(run.addresses, run)
+
+
+def _known(addresses: list[str], run: RunFile | None) -> Known:
+    """Build a `Known`. A token file or certificates named in the environment override the system's own."""
+    token_file = os.environ.get("TRILOGUE_TOKEN_FILE") or (run.token_file if run is not None else "")
+    if not token_file:
+        raise NotAuthorized(f"no token for {addresses[0]}: set TRILOGUE_TOKEN_FILE to the token file that `trilogue up` wrote")
+    tls = os.environ.get("TRILOGUE_TLS_DIR") or (run.tls if run is not None else "")
+    return Known(addresses, read_token(token_file), run, token_file, tls)
+
+
+async def data_unless_running(address: str | None, data: Path | None) -> Path | None:
+    """Return None if the system responds, or else its data directory, for commands that also work offline. Raises
+    `NotAuthorized`, or `Unavailable` if a system named by address does not respond."""
+    try:
+        await check_answers(locate(address, data))
+    except Unavailable:
+        if address is not None or (data is None and os.environ.get("TRILOGUE_ADDRESS")):
+            raise
+        run = find_run_file(None) if data is None else None
+        return whole_path(data) if data is not None else Path(run.data) if run is not None else data_home()
+    return None
+
+
+def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
+    """Return the run file that lists one of `addresses`, or None if it is missing or damaged."""
+    with contextlib.suppress(DataError, Unavailable):
+        run = find_run_file(data)
+        return run if run is not None and set(addresses) & set(run.addresses) else None
+    return None
+
+
+async def run_file_behind(known: Known) -> RunFile | None:
+    """Return the system's run file, even if only an address is known, or None if its data is not on this machine."""
+    if known.run is not None:
+        return known.run
+    where = await ask(await first_that_answers(known.addresses, known.trust), known.trust, Say.WHERE)
+    for status in (await ask_all(where["addresses"], known.trust, Say.STATUS)).values():
+        if is_answer(status) and status.get("directory"):
+            run = find_run_file(Path(status["directory"]).parent)
+            if run is not None and run.cluster == where["cluster"]:
+                return run
+    return None
+
+
+# ---------------------------------------------------------------------- requests
+
+
+@contextlib.asynccontextmanager
+async def connection_to(address: str, trust: Trust | str) -> AsyncIterator[Connection]:
+    """Open a connection for the duration of the block. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`."""
+    connection = await connect(address, trust, on_message=_ignore, on_closed=_ignore, limits=_LIMITS)
+    try:
+        yield connection
+    finally:
+        connection.close()
+
+
+async def ask(address: str, trust: Trust | str, say: Say, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms) -> Any:
+    """Send one request and return the response. Raises `Unavailable` (also if refused), `NotAuthorized`, `ProtocolError`."""
+    async with connection_to(address, trust) as connection:
+        try:
+            return await connection.request(say, *items, timeout_ms=timeout_ms)
+        except Refused as refusal:
+            raise Unavailable(refusal.text) from None
+
+
+async def ask_all(
+    addresses: Iterable[str], trust: Trust | str, say: Say, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
+) -> dict[str, Any]:
+    """Send the same request to all addresses concurrently, and return {address: response or `TrilogueError`}."""
+
+    async def one(address: str) -> Any:
+        try:
+            return await ask(address, trust, say, timeout_ms=timeout_ms)
+        except TrilogueError as error:
+            return error
+
+    known = list(dict.fromkeys(addresses))
+    return dict(zip(known, await asyncio.gather(*map(one, known)), strict=True))
+
+
+def is_answer(answer: Any) -> bool:
+    """Return whether a value from `ask_all` is a response rather than an error."""
+    return not isinstance(answer, TrilogueError)
+
+
+def _why_none(answers: Mapping[str, Any]) -> TrilogueError:
+    wrong_token = (answer for answer in answers.values() if isinstance(answer, NotAuthorized))
+    return next(wrong_token, None) or Unavailable(str(next(iter(answers.values()), "no address is known")))
+
+
+async def first_that_answers(addresses: Iterable[str], trust: Trust | str) -> str:
+    """Return the first address at which an actor responds. Raises `Unavailable` if none does, or `NotAuthorized`."""
+    answers = await ask_all(addresses, trust, Say.PING)
+    for address, answer in answers.items():
+        if is_answer(answer):
+            return address
+    raise _why_none(answers)
+
+
+async def check_answers(known: Known) -> None:
+    """Raise `Unavailable` or `NotAuthorized`, with advice, unless one of the system's actors responds."""
+    answers = await ask_all(known.addresses, known.trust, Say.PING)
+    if not any(map(is_answer, answers.values())):
+        raise known.silent(answers)
+
+
+@contextlib.asynccontextmanager
+async def client_of(known: Known) -> AsyncIterator[Client]:
+    """Yield an open client for the system. Raises the same errors as `check_answers`."""
+    await check_answers(known)
+    async with known.client() as client:
+        yield client
+
+
+async def stop_workers(known: Known, group: str | None = None) -> list[str]:
+    """Stop the workers of one group, or of all groups, after their pending commits, and return their names. Raises
+    `Unavailable` if some workers do not exit in time."""
+    limits, clock, stopped = DEFAULT_LIMITS, asyncio.get_running_loop().time, set[str]()
+    routes = filter(is_answer, (await ask_all(known.addresses, known.trust, Say.WHERE)).values())
+    by_epoch = sorted((*writer, number) for route in routes for number, writer in route.get("writers", {}).items())
+    writers = {number: address for _, address, number in by_epoch}.values()
+    deadline = clock() + (limits.worker_end_ms + limits.feed_silent_ms) / 1000
+    while True:
+        left: set[str] = set()
+        for address, status in (await ask_all(writers, known.trust, Say.STATUS, limits.request_timeout_ms)).items():
+            if not is_answer(status):
+                raise Unavailable(f"cannot list the workers of a SessionActor: {status}")
+            for name, workers in status.get("workers", {}).items():
+                if group in (None, name):
+                    left.update(workers)
+                    await ask(address, known.trust, Say.DISMISS, name, False, timeout_ms=limits.request_timeout_ms)
+        if not left:
+            return sorted(stopped)
+        if clock() > deadline:
+            raise Unavailable(f"these workers do not exit: {', '.join(sorted(left))}; a handler may hang: kill their processes")
+        stopped |= left
+        await asyncio.sleep(limits.wait_look_ms / 1000)
+
+
+def _ignore(*_: Any) -> None:
+    """Ignore unsolicited messages and the closing of the connection."""
+
+
+# ---------------------------------------------------------------------- waiting
+
+
+def wait_for(look: Callable[[], Found], timeout_ms: int) -> Found:
+    """Poll `look` until it returns a true value or the timeout expires, and return its last result. Blocks the thread."""
+    deadline = time.monotonic() + timeout_ms / 1000
+    while not (found := look()) and time.monotonic() < deadline:
+        time.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)
+    return found

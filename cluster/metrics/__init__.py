@@ -1,0 +1,1 @@
+"""Metrics, their exporters, the Grafana dashboard and the alert rules."""

@@ -1,0 +1,179 @@
+"""The Grafana dashboard and the Prometheus alert rules. In a query, `@name` stands for the trilogue metric `name`."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import yaml
+
+from trilogue.cluster.files import write_whole
+from trilogue.cluster.metrics.definitions import PREFIX
+
+SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
+GRID_WIDTH, PANEL_HEIGHT = 24, 7
+
+
+class Panel(NamedTuple):
+    """One graph. `unit` is a Grafana unit id, and `queries` maps each legend to its query."""
+
+    title: str
+    unit: str
+    queries: dict[str, str]
+
+
+def _rate(name: str, by: str = "") -> str:
+    return f"sum by ({by}) (rate(@{name}[$__rate_interval]))"
+
+
+def _each(label: str, name: str, how: str = "max") -> dict[str, str]:
+    return {"partition {{partition}}" if label == "partition" else f"{{{{{label}}}}}": f"{how} by ({label}) (@{name})"}
+
+
+ROWS: Final = {
+    "Messages": (
+        Panel("Messages per second", "short", {
+            "stored": _rate("stored_messages_total"), "delivered": _rate("delivered_messages_total"),
+            "retried": _rate("retried_messages_total"), "frames": _rate("frames_total"),
+        }),
+        Panel("Ack latency", "s", {
+            f"p{p}": f"histogram_quantile(0.{p}, {_rate('ack_seconds_bucket', 'le')})" for p in (50, 99)
+        }),
+        Panel("Network traffic", "Bps", {"in": _rate("received_bytes_total"), "out": _rate("sent_bytes_total")}),
+        Panel("Readers' lag, in messages", "short", _each("partition", "reader_lag_messages")),
+    ),
+    "Safety": (
+        Panel("Copies", "short", {
+            "below target": "sum(@missing_copies)", "refilling": "sum(@refilling_stores)",
+            "damaged frames": "sum(@damaged_frames)",
+        }),
+        Panel("Availability and spares", "short", {
+            "open partitions": "sum(min by (partition) (@partition_open))", "open stores": "sum(max by (actor) (@store_open))",
+            "spare SessionActors": "min(@spare_session_actors)", "spare votes": "min(@register_spare_votes)",
+        }),
+        Panel("Failovers", "short", _each("partition", "failovers_total")),
+        Panel("Last takeover duration", "s", _each("partition", "takeover_seconds")),
+    ),
+    "Stores": (
+        Panel("fsync, p99", "s", {"{{actor}}": f"histogram_quantile(0.99, {_rate('fsync_seconds_bucket', 'le, actor')})"}),
+        Panel("Written", "Bps", {"{{actor}}": _rate("written_bytes_total", "actor")}),
+        Panel("Free disk", "bytes", _each("actor", "disk_free_bytes", "min")),
+        Panel("Clocks", "s", {"log time ahead": "max(@log_time_ahead_seconds)", "jump": "max(abs(@clock_jump_seconds))"}),
+    ),
+    "Pressure": (
+        Panel("Waiting for a frame", "bytes", _each("partition", "waiting_bytes")),
+        Panel("Back-pressure", "short", {
+            "frames in flight": "sum(@uncommitted_frames)", "partitions not reading": "sum(@back_pressure)",
+            "throttled requests per second": _rate("held_back_requests_total"),
+        }),
+        Panel("Look-ups per second", "short", {
+            "hot": f"clamp_min({_rate('lookups_total')} - {_rate('cold_lookups_total')}, 0)",
+            "cold": _rate("cold_lookups_total"),
+        }),
+        Panel("Refusals per second", "short", {
+            "{{reason}}": _rate("refusals_total", "reason"), "connections": _rate("turned_away_connections_total"),
+        }),
+    ),
+    "Handlers": (
+        Panel("Workers", "short", _each("group", "handler_workers")),
+        Panel("Messages behind", "short", _each("group", "handler_behind_messages")),
+        Panel("Oldest unhandled message", "s", _each("group", "handler_oldest_seconds")),
+        Panel("Parked sessions", "short", _each("group", "handler_parked_sessions")),
+    ),
+}  # fmt: skip
+
+
+class Alert(NamedTuple):
+    """An alert that fires once `query` has returned a result for the duration `lasts`. `{name}` in `text` is a label."""
+
+    name: str
+    query: str
+    lasts: str
+    severity: str
+    text: str
+
+
+# A system is known if it reported recently or this alert was active for it, so the alert never expires on its own.
+_KNOWN_SYSTEMS: Final = (
+    "group by (system) (last_over_time(@partition_open[1d]))"
+    ' or group by (system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'
+)
+
+ALERTS: Final = (
+    Alert("Silent", f"({_KNOWN_SYSTEMS}) unless group by (system) (@partition_open)",
+          "2m", "critical", "no Supervisor is reporting metrics: run `trilogue status`"),
+    Alert("StoreClosed", "max by (system, actor) (@store_open) == 0",
+          "5m", "warning", "{actor} accepts no messages, for example because it is full: `trilogue status` shows why"),
+    Alert("PartitionClosed", "max by (system, partition) (@partition_open) == 0",
+          "1m", "critical", "partition {partition} accepts no messages: `trilogue status` shows why"),
+    Alert("NoMajority", "max by (system) (@register_spare_votes) < 0",
+          "1m", "critical", "the metadata quorum has lost its majority, so no failover is possible: see `trilogue status`"),
+    Alert("CopiesBelowTarget", "min by (system, partition) (@missing_copies) > 0",
+          "10m", "warning", "partition {partition} has too few copies: bring its stores back, or `trilogue up --stores N`"),
+    Alert("RefillDoesNotEnd", "max by (system) (@refilling_stores) > 0 or max by (system) (@damaged_frames) > 0",
+          "1h", "warning", "stores have been missing frames for an hour: see `trilogue logs --level warning`"),
+    Alert("DiskFullInADay", "min by (system, actor) (predict_linear(@disk_free_bytes[3h], 86400)) <= 0",
+          "30m", "warning", "{actor} will be full within a day: add disk space, or `trilogue up --keep-bytes SIZE`"),
+    Alert("Clock", "max by (system, actor) (abs(@log_time_ahead_seconds) > 5 or abs(@clock_jump_seconds) > 5)",
+          "5m", "warning", "{actor} has detected a wrong clock: run `trilogue doctor`"),
+    Alert("SessionsParked", "max by (system, group) (@handler_parked_sessions) > 0",
+          "5m", "warning", "handlers of {group} have failed: see `trilogue handlers status`"),
+)  # fmt: skip
+
+
+def dashboard() -> dict[str, Any]:
+    """Return the dashboard in Grafana's JSON model."""
+    panels: list[dict[str, Any]] = []
+    for number, (title, row) in enumerate(ROWS.items()):
+        top, width = number * (PANEL_HEIGHT + 1), GRID_WIDTH // len(row)
+        place = {"x": 0, "y": top, "w": GRID_WIDTH, "h": 1}
+        panels.append({"type": "row", "title": title, "collapsed": False, "panels": [], "gridPos": place})
+        panels += (_graph(one, {"x": k * width, "y": top + 1, "w": width, "h": PANEL_HEIGHT}) for k, one in enumerate(row))
+    systems = f"label_values({PREFIX}connections, system)"
+    return {
+        "uid": "trilogue", "title": "trilogue", "schemaVersion": 39, "graphTooltip": 1, "refresh": "10s",
+        "time": {"from": "now-1h", "to": "now"},
+        "templating": {"list": [
+            {"name": "datasource", "type": "datasource", "query": "prometheus"},
+            {"name": "system", "type": "query", "datasource": SOURCE, "query": systems, "refresh": 2},
+        ]},
+        "panels": [{"id": number, **panel} for number, panel in enumerate(panels, 1)],
+    }  # fmt: skip
+
+
+def _graph(panel: Panel, place: dict[str, int]) -> dict[str, Any]:
+    targets = [
+        {"refId": letter, "legendFormat": legend, "expr": re.sub(r"@(\w+)", rf'{PREFIX}\1{{system="$system"}}', query)}
+        for letter, (legend, query) in zip("ABCDEF", panel.queries.items(), strict=False)
+    ]
+    look = {"fillOpacity": 8, "showPoints": "never", "axisSoftMin": 0, "axisSoftMax": 0.01 if panel.unit == "s" else 1}
+    return {
+        "type": "timeseries", "title": panel.title, "gridPos": place, "datasource": SOURCE, "targets": targets,
+        "fieldConfig": {"defaults": {"unit": panel.unit, "custom": look}, "overrides": []},
+    }  # fmt: skip
+
+
+def alert_rules() -> dict[str, Any]:
+    """Return the contents of the Prometheus rule file."""
+    rules = [
+        {
+            "alert": f"Trilogue{one.name}",
+            "expr": one.query.replace("@", PREFIX),
+            "for": one.lasts,
+            "labels": {"severity": one.severity},
+            "annotations": {"summary": re.sub(r"{(\w+)}", r"{{ $labels.\1 }}", "{system}: " + one.text)},
+        }
+        for one in ALERTS
+    ]
+    return {"groups": [{"name": "trilogue", "rules": rules}]}
+
+
+def write_files(directory: Path) -> dict[str, str]:
+    """Write the dashboard and the alert rules, and return their paths. Raises `OSError` or `DirectoryUnusable`."""
+    directory.mkdir(parents=True, exist_ok=True)
+    board, alerts = directory / "trilogue-dashboard.json", directory / "trilogue-alerts.yml"
+    write_whole(board, json.dumps(dashboard(), indent=1).encode() + b"\n")
+    write_whole(alerts, yaml.safe_dump(alert_rules(), sort_keys=False, width=200).encode())
+    return {"dashboard": str(board), "alerts": str(alerts)}

@@ -1,0 +1,182 @@
+"""All metrics, and their two routes to Prometheus: Ray's exporter and `trilogue metrics`. Rules:
+
+1. A metric is a function of the status of one actor or one handler group. So `top`, `trilogue metrics` and Ray's exporter show
+   the same values, and no code on the message path depends on metrics.
+2. Names are the same on both routes. Ray prefixes each name with `ray_`, so `trilogue metrics` does too.
+3. The labels are `system`, `actor`, `partition`, `group`, `gateway` and `reason`. No label value comes from a message.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import accumulate
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.runtime.counters import BUCKETS_S
+
+PREFIX: Final = "ray_trilogue_"
+Status = Mapping[str, Any]
+USUAL_REFUSALS: Final = dict.fromkeys((Code.FORBIDDEN.name, Code.UNAVAILABLE.name, Code.OUT_OF_ORDER.name), 0)
+
+
+class Metric(NamedTuple):
+    """A metric definition. `value` maps a status to a number, or to None if there is currently none. With a `label`, it returns
+    one number per label value. For a histogram, whose label is "le", it returns `Counts`."""
+
+    name: str
+    help: str
+    value: Callable[[Status], Any]
+    label: str = ""
+
+    @property
+    def kind(self) -> str:
+        """The Prometheus metric type."""
+        return "histogram" if self.label == "le" else "counter" if self.name.endswith("_total") else "gauge"
+
+
+def _count(name: str) -> Callable[[Status], Any]:
+    return lambda s: s["counts"][name]
+
+
+def _journal(name: str) -> Callable[[Status], Any]:
+    return lambda s: (s["journal"] or {}).get(name)
+
+
+def _each_partition(value: Callable[[Status], Any]) -> Callable[[Status], Any]:
+    return lambda s: {number: value(one) for number, one in s["partitions"].items()}
+
+
+OF_ACTORS: Final = (
+    Metric("received_bytes_total", "Bytes received on the actor's port", _count("bytes_in")),
+    Metric("sent_bytes_total", "Bytes sent from the actor's port", _count("bytes_out")),
+    Metric("connections", "Open authenticated connections", lambda s: s["connections"]),
+    Metric("turned_away_connections_total", "Connections closed without a valid token", _count("turned_away")),
+    Metric("held_back_requests_total", "Requests delayed by a rate limit or by a slow-reading client", _count("held_back")),
+    Metric("refusals_total", "Refused requests and runs", lambda s: USUAL_REFUSALS | s["counts"]["refusals"], "reason"),
+)
+OF_WRITERS: Final = (
+    Metric("stored_messages_total", "Messages that were committed", _count("messages_in")),
+    Metric("delivered_messages_total", "Messages delivered to subscriptions and history reads", _count("messages_out")),
+    Metric("retried_messages_total", "Retried messages that were deduplicated", _count("retries")),
+    Metric("frames_total", "Non-empty frames written", _count("frames")),
+    Metric("ack_seconds", "Per message: time from its frame's first seq to the ack", lambda s: s["counts"], "le"),
+    Metric("lookups_total", "Lookups of a session's state", _count("lookups")),
+    Metric("cold_lookups_total", "Session lookups that missed the cache and queried a store", _count("cold_lookups")),
+    Metric("hot_sessions", "Sessions in memory", lambda s: s["hot_sessions"]),
+    Metric("waiting_bytes", "Bytes queued for the next frames", lambda s: s["waiting_bytes"]),
+    Metric("uncommitted_frames", "Frames in flight to the stores", lambda s: s["frames_under_way"]),
+    Metric("back_pressure", "1 while reading from clients is paused by a full queue", lambda s: s["is_paused"]),
+    Metric("followed_sessions", "Sessions with a subscription", lambda s: s["subscriptions"]),
+    Metric("reader_lag_messages", "Committed messages not yet delivered (a lower bound)", lambda s: s["readers_lag"]),
+    Metric("missing_copies", "Complete copies short of --copies", lambda s: max(0, s["copies_wanted"] - s["whole_copies"])),
+    Metric("refilling_stores", "Replicas that are being backfilled", lambda s: len(refilling(s))),
+    Metric("takeover_seconds", "Time from takeover order to open partition", lambda s: s["took_ms"]["open"] / 1000),
+    Metric("log_time_ahead_seconds", "How far the log's time is ahead of the stores' clocks", lambda s: s["clock_ahead_s"]),
+)
+OF_STORES: Final = (
+    Metric("store_open", "1 while the store accepts frames", lambda s: s["state"] == "open"),
+    Metric("fsync_seconds", "Duration of one write and fdatasync, or of the Redis equivalent", lambda s: s["counts"], "le"),
+    Metric("written_bytes_total", "Bytes appended to the store's log", _journal("bytes_written")),
+    Metric("log_bytes", "Size of the store's log", _journal("bytes")),
+    Metric("disk_free_bytes", "Free space on the store's disk or Redis server", lambda s: s["disk_bytes_free"]),
+    Metric("damaged_frames", "Damaged frames not yet restored (a lower bound)", lambda s: len(s["frames_bad"])),
+    Metric("filled_frames_total", "Frames backfilled from other stores", lambda s: s["frames_filled"]),
+    Metric("clock_jump_seconds", "Size of the clock jump on the store's machine", lambda s: s["clock_jump_s"]),
+)
+OF_THE_LEADER: Final = (
+    Metric("partition_open", "1 if accepting messages", _each_partition(lambda one: one["state"] == "open"), "partition"),
+    Metric("failovers_total", "Changes of the partition's writer", _each_partition(lambda one: one["failovers"]), "partition"),
+    Metric("spare_session_actors", "SessionActors without a partition", lambda s: len(s["spare_sessions"])),
+    Metric("register_spare_votes", "Voters beyond a majority; negative without a quorum", lambda s: s["register"]["may_lose"]),
+)
+OF_GROUPS: Final = (
+    Metric("handler_workers", "Workers of the group", lambda s: len(s["workers"])),
+    Metric("handler_behind_sessions", "Sessions with unhandled messages", lambda s: s["behind"]["sessions"]),
+    Metric("handler_behind_messages", "Unhandled messages", lambda s: s["behind"]["messages"]),
+    Metric("handler_oldest_seconds", "Age of the oldest unhandled message", lambda s: s["behind"]["oldest_s"]),
+    Metric("handler_parked_sessions", "Sessions whose handler has failed", lambda s: sum(not p["paused"] for p in s["parked"])),
+)
+OF_GATEWAYS: Final = (
+    Metric("gateway_up", "1 while the gateway reports to the Supervisor", lambda s: s["state"] == "open"),
+    Metric("gateway_readers", "Open event streams and long polls", lambda s: s["readers"]),
+    Metric("gateway_sessions", "Sessions that the gateway follows for its readers", lambda s: s["sessions"]),
+    Metric("gateway_requests_total", "HTTP requests", lambda s: s["requests"]),
+    Metric("gateway_delayed_requests_total", "Requests delayed by a limit", lambda s: s["delayed"]),
+    Metric("gateway_refused_requests_total", "Responses with a status from 400 to 499", lambda s: s["refused"]),
+    Metric("gateway_failed_requests_total", "Responses with a status of 500 or above", lambda s: s["failed"]),
+)
+METRICS: Final = (*OF_ACTORS, *OF_WRITERS, *OF_STORES, *OF_THE_LEADER, *OF_GROUPS, *OF_GATEWAYS)
+
+
+def refilling(writer: Status) -> list[str]:
+    """Return the partition's replicas that still lack older frames."""
+    return [name for name in writer["members"] if any(name not in stores for _, stores in writer["ranges"])]
+
+
+class Sample(NamedTuple):
+    """The current value of one series."""
+
+    metric: Metric
+    name: str
+    labels: dict[str, str]
+    value: float
+
+
+def samples_of(system: str, status: Status) -> Iterator[Sample]:
+    """Yield all series of one status. An actor of an older release yields none."""
+    if "group" in status:
+        yield from _samples(OF_GROUPS, status, {"system": system, "group": status["group"]})
+    elif "counts" in status:
+        labels = {"system": system, "actor": status["name"]}
+        yield from _samples(OF_ACTORS, status, labels)
+        if status["role"] == "store":
+            yield from _samples(OF_STORES, status, labels)
+        elif status.get("leads"):
+            yield from _samples(OF_THE_LEADER, status, labels)
+            for gateway in status.get("gateways", ()):
+                yield from _samples(OF_GATEWAYS, gateway, {**labels, "gateway": gateway["name"]})
+        elif "open" in status.get("took_ms", ()):
+            yield from _samples(OF_WRITERS, status, {**labels, "partition": str(status["partition"])})
+
+
+def _samples(metrics: Iterable[Metric], status: Status, labels: dict[str, str]) -> Iterator[Sample]:
+    for metric in metrics:
+        name, value = PREFIX + metric.name, metric.value(status)
+        if metric.kind == "histogram":
+            for bound, count in zip((*BUCKETS_S, "+Inf"), accumulate(value["waits"]), strict=True):
+                yield Sample(metric, f"{name}_bucket", {**labels, "le": str(bound)}, float(count))
+            yield Sample(metric, f"{name}_count", labels, float(sum(value["waits"])))
+            yield Sample(metric, f"{name}_sum", labels, value["waited_s"])
+        elif metric.label:
+            for key, number in value.items():
+                yield Sample(metric, name, {**labels, metric.label: str(key).lower()}, float(number))
+        elif value is not None:
+            yield Sample(metric, name, labels, float(value))
+
+
+class RayExport:
+    """Exports samples through `ray.util.metrics`. Buckets become gauges, because Ray's histogram needs one call per value."""
+
+    def __init__(self) -> None:
+        self._metrics: dict[str, Any] = {}
+        self._counted: dict[tuple[str, ...], float] = {}
+
+    def put(self, samples: Iterable[Sample]) -> None:
+        """Publish the current values."""
+        from ray.util.metrics import Counter, Gauge
+
+        for metric, name, labels, value in samples:
+            is_counter, series = metric.kind == "counter", (name, *labels.values())
+            if name not in self._metrics:
+                kind = Counter if is_counter else Gauge
+                self._metrics[name] = kind(name.removeprefix("ray_"), metric.help, (*labels,))
+            if value < self._counted.get(series, value):  # a gateway has restarted under the same name
+                self._counted[series] = 0.0
+            if not is_counter:
+                self._metrics[name].set(value, labels)
+            elif value > self._counted.get(series, -1.0):
+                # Ray rejects an increment of 0, and Prometheus misses the first increase of a counter that it has never seen.
+                self._metrics[name].inc(value - self._counted.get(series, 0.0) or sys.float_info.min, labels)
+                self._counted[series] = value

@@ -1,0 +1,73 @@
+"""`trilogue metrics`: serve all metrics of a system at one address, for Ray clusters without Ray's exporter."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import threading
+from collections.abc import Iterable
+from time import monotonic
+from typing import Any
+
+import prometheus_client
+from prometheus_client.registry import Collector, CollectorRegistry
+
+from trilogue.actors.net.connection import join_address
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.handlers import operating
+from trilogue.cluster.locate import Known
+from trilogue.cluster.metrics.definitions import PREFIX, Sample, samples_of
+from trilogue.cluster.status import Watcher
+
+
+class SystemCollector(Collector):
+    """Queries the actors on each scrape, but at most once per `watch_ms`, because scrapes are unauthenticated.
+
+    There are no series while no actor responds. Handler metrics require the system token.
+    """
+
+    def __init__(self, known: Known) -> None:
+        """Take the first sample. Raises `Unavailable` or `NotAuthorized` if the system cannot be queried."""
+        self._watcher, self._lock = Watcher(known), threading.Lock()
+        self._groups: list[dict[str, Any]] = []
+        self._groups_s = -math.inf
+        self._samples, self._samples_s = asyncio.run(self._ask()), monotonic()
+        self._registry = CollectorRegistry()
+        self._registry.register(self)
+
+    def text(self) -> str:
+        """Return all series in the Prometheus text format."""
+        return prometheus_client.generate_latest(self._registry).decode()
+
+    def serve(self, host: str, port: int) -> str:
+        """Serve scrapes in a background thread, and return the listen address. Raises `OSError`."""
+        server, _ = prometheus_client.start_http_server(port, host, self._registry)
+        return join_address(host, server.server_port)
+
+    def collect(self) -> Iterable[prometheus_client.Metric]:
+        with self._lock:
+            if monotonic() - self._samples_s >= DEFAULT_LIMITS.watch_ms / 1000:
+                self._samples = []
+                with contextlib.suppress(Unavailable):
+                    self._samples = asyncio.run(self._ask())
+                self._samples_s = monotonic()
+            samples = self._samples
+        families: dict[str, prometheus_client.Metric] = {}
+        for metric, name, labels, value in samples:
+            if metric.name not in families:
+                family = PREFIX + metric.name.removesuffix("_total")
+                families[metric.name] = prometheus_client.Metric(family, metric.help, metric.kind)
+            families[metric.name].add_sample(name, labels, value)
+        return families.values()
+
+    async def _ask(self) -> list[Sample]:
+        status, known, limits = await self._watcher.status(), self._watcher.known, DEFAULT_LIMITS
+        if known.trust.rights is None and monotonic() - self._groups_s >= limits.handlers_metrics_ms / 1000:
+            self._groups, self._groups_s = [], monotonic()
+            with contextlib.suppress(Unavailable, TimeoutError):
+                async with asyncio.timeout(2 * limits.status_ms / 1000), known.client() as client:
+                    groups = await operating.groups(client)
+                    self._groups = await asyncio.gather(*(operating.status(client, name) for name in groups))
+        return [sample for one in (*status["actors"].values(), *self._groups) for sample in samples_of(self._watcher.name, one)]

@@ -1,0 +1,1 @@
+"""Starts and stops Ray, a system and its handler workers."""

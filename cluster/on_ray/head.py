@@ -1,0 +1,436 @@
+"""Starts, joins and stops Ray. `up` starts its own head, `launch` starts a private Ray, and both can join a running one.
+
+1. Ray's address is always explicit. A Ray that trilogue did not start is never stopped, and `ray stop` is never called.
+2. A Ray started by trilogue listens only on loopback, requires a token, sends no usage statistics, and has its own TEMP_DIR.
+3. The head that `up` starts runs in its own POSIX session, together with the GCS, the raylet and the actors. The session id
+   identifies exactly these processes, and is written to the run file before any of them runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import random
+import secrets
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from trilogue.actors.protocol.errors import LaunchError
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.connection.discovery import RAY_NAMESPACE
+from trilogue.cluster.config.placement import free_port
+from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
+from trilogue.cluster.locate import wait_for
+from trilogue.cluster.on_ray.ray_auth import check_ray_version, check_token, enable_token
+from trilogue.cluster.on_ray.ray_start import without_unused_processes
+from trilogue.cluster.terminal import one_line
+
+HEAD_PORTS: Final = range(6400, 8200)
+"""Avoids 8265 (which Ray reserves even without a dashboard), Ray's worker ports 10002-19999, and the ephemeral ports."""
+HEAD_CPUS: Final = 2
+STARTING_WORKERS_MAX: Final = 8
+OBJECT_STORE_BYTES: Final = 78_643_200  # Ray's minimum; messages never pass through the object store.
+TEMP_DIR_BYTES_MAX: Final = 43
+"""Ray's longest socket path, TEMP_DIR/session_2026-12-17_18-41-19_123456_1234567/sockets/plasma_store, must fit 107 bytes."""
+
+# This shell runs the command only after reading a line, and exits if we die first. That lets us write the run file first.
+WHEN_TOLD: Final = ("/bin/sh", "-c", 'read -r _ && exec "$@" </dev/null', "sh")
+
+QUIET: Final = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
+OURS: Final = {
+    **QUIET,
+    # Ray binds to loopback only if it believes that the machine cannot form clusters, which this switch declares (the default
+    # on macOS). Otherwise all its ports are open to the network, protected only by the token.
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
+    # Ray runs its workers at niceness 15. Any busy program would starve them, and each message waits for three stores.
+    "RAY_worker_niceness": "0",
+    # When any program fills the machine, Ray's memory monitor kills Ray's workers, however small they are. Ray also marks them
+    # as the kernel's first victims. Without both, the kernel kills the process that uses the most memory.
+    "RAY_memory_monitor_refresh_ms": "0",
+    "RAY_worker_oom_score_adjustment": "0",
+}
+AUTO: Final = "auto"
+NOT_FOR_RAY: Final = ("RAY_ADDRESS", "PYTHONOPTIMIZE")
+"""Variables meant for the user's programs, which our Ray must not inherit: they select another Ray or disable assertions."""
+
+# ---------------------------------------------------------------------- starting
+
+
+def head_environment(token_file: Path) -> dict[str, str]:
+    """Return the environment variables needed to start our head or connect to it."""
+    return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token_file), **OURS}
+
+
+@contextlib.contextmanager
+def environment_of(values: dict[str, str]) -> Iterator[None]:
+    """Set `values` and unset `NOT_FOR_RAY` in the environment during the block, for child processes to inherit."""
+    before = {key: os.environ.get(key) for key in (*values, *NOT_FOR_RAY)}
+    os.environ.update(values)
+    for key in NOT_FOR_RAY:
+        os.environ.pop(key, None)
+    try:
+        yield
+    finally:
+        for key, value in before.items():
+            if value is None:
+                os.environ.pop(key, None)
+            else:
+                os.environ[key] = value
+
+
+@contextlib.contextmanager
+def own_signals() -> Iterator[None]:
+    """Restore the SIGTERM handler after the block, because `ray.init` installs one that exits at once with a stack trace (Ray
+    2.61). A program without its own handler keeps Ray's, which raises `SystemExit`."""
+    before = signal.getsignal(signal.SIGTERM)
+    try:
+        yield
+    finally:
+        if threading.current_thread() is threading.main_thread():
+            had_one = before not in (None, signal.SIG_DFL)
+            signal.signal(signal.SIGTERM, before if had_one else signal.getsignal(signal.SIGTERM))
+
+
+def ensure_ray_token(data: Path) -> Path:
+    """Return the path of our head's token file, creating it if needed. It lives in `data`, so ~/.ray is untouched."""
+    path = data / "ray_token"
+    if not path.exists():
+        write_whole(path, secrets.token_hex(32).encode(), mode=0o600)
+    return path
+
+
+def short_temp_dir() -> Path:
+    """Create a temporary directory with a short path. Raises the same errors as `_temp_dir_name`."""
+    path = _temp_dir_name()
+    path.mkdir(mode=0o700)
+    return path
+
+
+def _temp_dir_name() -> Path:
+    """Return an unused directory path short enough for Ray's sockets, or raise `LaunchError` if there is none."""
+    try:
+        base = Path("/tmp" if os.access("/tmp", os.W_OK | os.X_OK) else tempfile.gettempdir()).absolute()
+    except FileNotFoundError:
+        raise LaunchError("no directory for temporary files can be written: set TMPDIR to one, with a short name") from None
+    path = base / f"trilogue-{secrets.token_hex(4)}"
+    if len(os.fsencode(path)) > TEMP_DIR_BYTES_MAX:
+        raise LaunchError(
+            f"{base} is too long a name for Ray's sockets: make /tmp writable, or set TMPDIR to a directory with a shorter name"
+        )
+    return path
+
+
+def start_head(
+    data: Path, begun: Callable[[RayRun], object], timeout_s: float, meanwhile: Callable[[RayRun], object] = lambda _: None
+) -> RayRun:
+    """Start a Ray head that outlives this process. Raises `LaunchError` with Ray's last line of output on failure.
+
+    `begun` is called before the head runs and must persist the `RayRun`, so that the head can be found if this process is
+    killed. `meanwhile` is called while the head starts.
+    """
+    check_ray_version()
+    token_file, temp_dir = ensure_ray_token(data), _temp_dir_name()
+    port = free_port(random.sample(HEAD_PORTS, 64))
+    output = data / "logs" / "ray-start.log"
+    make_directory(output.parent)
+    command = [
+        sys.executable, "-m", "trilogue.cluster.on_ray.ray_start", "start", "--head", "--node-ip-address=127.0.0.1",
+        f"--port={port}", f"--temp-dir={temp_dir}", f"--num-cpus={HEAD_CPUS}",
+        f"--object-store-memory={OBJECT_STORE_BYTES}", "--include-dashboard=false", "--include-log-monitor=false",
+        "--disable-usage-stats", "--log-style=record",
+    ]  # fmt: skip
+    # The head must read the token from its file, not from RAY_AUTH_TOKEN.
+    environment = {key: value for key, value in os.environ.items() if key not in (*NOT_FOR_RAY, "RAY_AUTH_TOKEN")}
+    # By default Ray starts only HEAD_CPUS workers at a time, however many cores the machine has.
+    at_a_time = max(HEAD_CPUS, min(len(os.sched_getaffinity(0)), STARTING_WORKERS_MAX))
+    environment.setdefault("RAY_worker_maximum_startup_concurrency", str(at_a_time))
+    with output.open("wb") as sink:
+        process = subprocess.Popen(
+            [*WHEN_TOLD, *command],
+            env={**environment, **head_environment(token_file)},
+            stdin=subprocess.PIPE,
+            stdout=sink,
+            stderr=sink,
+            start_new_session=True,
+            cwd="/",
+        )
+    ray_run = RayRun(f"127.0.0.1:{port}", str(temp_dir), process.pid, boot_mark(), str(token_file))
+    try:
+        begun(ray_run)
+        temp_dir.mkdir(mode=0o700)
+        deadline = time.monotonic() + timeout_s
+        assert process.stdin is not None
+        with contextlib.suppress(BrokenPipeError), process.stdin:  # The exit code reports an early exit.
+            process.stdin.write(b"start\n")
+        meanwhile(ray_run)
+        if process.wait(max(0.0, deadline - time.monotonic())) != 0:
+            said = [line.strip() for line in output.read_text(errors="replace").splitlines() if line.strip()]
+            raise LaunchError(f"Ray did not start: {said[-1] if said else 'it printed nothing'}; see {output}")
+    except BaseException as error:
+        end_session(ray_run)
+        process.kill()
+        process.wait()
+        shutil.rmtree(temp_dir, ignore_errors=True)
+        if isinstance(error, subprocess.TimeoutExpired):
+            raise LaunchError(
+                f"Ray did not start within {timeout_s:.0f} s: see {output}, or give it more time with --timeout"
+            ) from None
+        raise
+    return replace(ray_run, pids={f"{name_of(one)}-{one.pid}": one.pid for one in members(ray_run)})
+
+
+def start_private() -> RayRun:
+    """Start and connect to a Ray that stops with this process. Raises `LaunchError`."""
+    check_ray_version()
+    temp_dir = short_temp_dir()
+    needs_token = enable_token()
+    if not _home_takes_token():
+        os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
+    options: dict[str, Any] = {"_node_ip_address": "127.0.0.1", "_temp_dir": str(temp_dir)}
+    with environment_of(OURS), own_signals():
+        import ray
+
+        try:
+            with without_unused_processes():
+                context: Any = ray.init(
+                    address="local",
+                    namespace=RAY_NAMESPACE,
+                    include_dashboard=False,
+                    log_to_driver=False,
+                    logging_level=logging.ERROR,
+                    object_store_memory=OBJECT_STORE_BYTES,
+                    **options,
+                )
+            if needs_token:
+                check_token()
+        except BaseException as error:
+            ray.shutdown()
+            shutil.rmtree(temp_dir, ignore_errors=True)
+            if isinstance(error, Exception):
+                raise LaunchError(f"Ray did not start: {one_line(error)}") from None
+            raise
+    return RayRun(str(context.address_info["gcs_address"]), str(temp_dir), boot=boot_mark(), pids={PROGRAM: os.getpid()})
+
+
+def _home_takes_token() -> bool:
+    """Return whether Ray can find an existing token, or create one in its default location."""
+    if os.environ.get("RAY_AUTH_TOKEN_PATH"):
+        return True
+    home = Path(os.environ.get("HOME") or "nowhere")
+    token = home / ".ray" / "auth_token"
+    nearest = next((path for path in (token, token.parent, home) if path.exists()), None)
+    return home.is_absolute() and nearest is not None and os.access(nearest, os.R_OK if nearest == token else os.W_OK)
+
+
+# ---------------------------------------------------------------------- joining
+
+
+def prepare_join(ray_run: RayRun) -> None:
+    """Import Ray with our head's authentication settings, which Ray reads only on import."""
+    os.environ.update(head_environment(Path(ray_run.token_file)))
+    import_module("ray")
+
+
+def join(address: str, environment: dict[str, str] | None = None) -> None:
+    """Connect to the Ray at `address` ("auto" for the local one). `environment` holds the variables for our own head. Raises
+    `LaunchError` quickly if Ray does not respond or requires a token that we lack."""
+    if address != AUTO:
+        check_reachable(address)
+    if environment:
+        os.environ.update(environment)
+    else:
+        check_welcome(address)
+    import ray
+
+    try:
+        with own_signals():
+            ray.init(
+                address=address,
+                namespace=RAY_NAMESPACE,
+                log_to_driver=False,
+                logging_level=logging.ERROR,
+                configure_logging=False,
+            )
+    except Exception as error:
+        raise LaunchError(f"cannot join Ray at {address}: {one_line(error)}") from None
+    if environment:
+        check_token()
+
+
+def check_reachable(address: str) -> None:
+    """Raise `LaunchError` unless `address` accepts connections. Ray itself would retry for 80 seconds."""
+    host, _, port = address.rpartition(":")
+    if "://" in address:
+        raise LaunchError(
+            f"{address} leads to a Ray cluster from outside, where no actor of ours could be reached: run the program on the "
+            "cluster instead, with `ray job submit --address http://HEAD:8265 -- python PROGRAM`"
+        )
+    if not host or not port.isdecimal():
+        raise LaunchError(f"--ray-address {address!r} is no address: write HOST:PORT of the head's GCS, or {AUTO}")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), DEFAULT_LIMITS.ray_connect_ms / 1000).close()
+    except OSError as error:
+        raise LaunchError(f"no Ray at {address}: {error.strerror or error}; is its head up?") from None
+
+
+def check_welcome(address: str) -> None:
+    """Raise `LaunchError` quickly if the Ray at `address` requires a token that this process lacks. A subprocess tries to
+    connect and is killed at the first refusal, because Ray would retry for 20 seconds."""
+    ask = "import sys, ray; ray.init(address=sys.argv[1], log_to_driver=False); print('WELCOME', flush=True)"
+    process = subprocess.Popen(
+        [sys.executable, "-c", ask, address],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        env={**os.environ, **QUIET},
+    )
+    watchdog = threading.Timer(DEFAULT_LIMITS.ray_welcome_ms / 1000, process.kill)
+    watchdog.daemon = True
+    watchdog.start()
+    last = "no answer"
+    try:
+        assert process.stdout is not None
+        for line in process.stdout:
+            if "WELCOME" in line:
+                return
+            if any(refusal in line for refusal in ("InvalidAuthToken", "Unauthenticated", "AuthenticationError")):
+                raise LaunchError(
+                    f"the Ray at {address} requires a token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH to the file "
+                    "with its token"
+                )
+            last = line.strip() or last
+        raise LaunchError(f"the Ray at {address} does not accept the connection: {last}")
+    finally:
+        watchdog.cancel()
+        process.kill()
+        process.wait()
+
+
+# ---------------------------------------------------------------------- stopping
+
+
+def end_head(ray_run: RayRun, data: Path) -> int:
+    """Stop our head and all its processes, save its logs in DATA/logs, and return the number of processes stopped. If the head
+    exited long ago, this only cleans up its temporary directory."""
+    if not ray_run.session_id:
+        return 0
+    ended = end_session(ray_run)
+    keep_logs(ray_run.temp_dir, data)
+    return ended
+
+
+def keep_logs(temp_dir: str, data: Path) -> None:
+    """Move Ray's latest logs to DATA/logs/ray and remove the temporary directory, if its name shows that it is ours."""
+    directory = Path(temp_dir)
+    if not temp_dir or not directory.name.startswith("trilogue-") or not directory.is_dir():
+        return
+    kept = data / "logs" / "ray"
+    with contextlib.suppress(OSError, shutil.Error):
+        shutil.rmtree(kept, ignore_errors=True)
+        shutil.copytree(directory / "session_latest" / "logs", kept, ignore_dangling_symlinks=True)
+    shutil.rmtree(directory, ignore_errors=True)
+
+
+def end_session(ray_run: RayRun) -> int:
+    """Stop all processes of this head, wait for them to exit, and return how many there were."""
+    limits = DEFAULT_LIMITS
+    found = members(ray_run)
+    # Stop the raylet first, so that it cannot restart other processes.
+    _end([one for one in found if name_of(one) == "raylet"], "terminate", limits.raylet_end_ms)
+    _end(members(ray_run), "terminate", limits.process_end_ms)
+
+    def is_over() -> bool:
+        # The second scan finds children of processes that exited during the first scan.
+        left = members(ray_run) or members(ray_run)
+        _end(left, "kill", limits.process_end_ms)
+        return not left
+
+    wait_for(is_over, limits.process_kill_ms)
+    return len(found)
+
+
+def _end(processes: list[psutil.Process], how: str, wait_ms: int) -> None:
+    for process in processes:
+        with contextlib.suppress(psutil.Error):
+            getattr(process, how)()
+    psutil.wait_procs(processes, wait_ms / 1000)
+
+
+# ---------------------------------------------------------------------- processes
+
+
+def members(ray_run: RayRun) -> list[psutil.Process]:
+    """Return the live processes of this head, even while the session leader (`ray start`) is still running.
+
+    After all of them have exited, the kernel may reuse the session id. If the leader's command line lacks our temporary
+    directory, the session belongs to another program and is ignored.
+    """
+    leader = ray_run.session_id
+    if leader <= 1 or ray_run.boot != boot_mark() or (alive(leader) and not _mentions(leader, ray_run.temp_dir)):
+        return []
+    found = []
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):
+            if os.getsid(process.pid) == leader and process.status() != psutil.STATUS_ZOMBIE:
+                found.append(process)
+    return found
+
+
+def _mentions(pid: int, temp_dir: str) -> bool:
+    """Return whether the process's command line mentions `temp_dir`. Also true if it is just starting or exiting."""
+    try:
+        words = psutil.Process(pid).cmdline()
+        return bool(temp_dir) and (not words or any(temp_dir in word for word in words))
+    except psutil.NoSuchProcess:
+        return True
+    except psutil.Error:
+        return False
+
+
+def boot_mark() -> str:
+    """Return an identifier of this boot and pid namespace. Process ids are meaningful only within it."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot}/{os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        return f"{psutil.boot_time():.0f}"
+
+
+def alive(pid: int) -> bool:
+    """Return whether the process exists and is not a zombie."""
+    try:
+        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
+    except psutil.Error:
+        return False
+
+
+def name_of(process: psutil.Process) -> str:
+    """Return the process's name, or "" if it has just exited."""
+    with contextlib.suppress(psutil.Error):
+        return str(process.name())
+    return ""
+
+
+def wait_for_actors(pids: Iterable[int], timeout_ms: int) -> None:
+    """Wait for the local Ray actors among `pids` to exit."""
+    actors = []
+    for pid in pids:
+        with contextlib.suppress(psutil.Error):
+            if "".join(psutil.Process(pid).cmdline()[:1]).startswith("ray::"):
+                actors.append(pid)
+    wait_for(lambda: not any(map(alive, actors)), timeout_ms)

@@ -1,0 +1,338 @@
+"""`launch` starts a system on Ray, or finds the running one, and returns a `Cluster`.
+
+`Cluster` stops Ray only if `launch` started it. Leaving the `with` block does not stop a system that was already running, and a
+forked child process never stops its parent's system.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from trilogue.actors.net.connection import join_address
+from trilogue.actors.net.tokens import Trust
+from trilogue.actors.protocol.deprecation import warn_deprecated
+from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, TrilogueError
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.platforms import check_platform
+from trilogue.client import ownership
+from trilogue.client.connection.discovery import SUPERVISORS, Found, forget, namespace_of, remember
+from trilogue.cluster.config.settings import (
+    KeepBytes,
+    KeepFor,
+    Settings,
+    changes,
+    check_running,
+    option_text,
+    settings_of,
+    system_name,
+)
+from trilogue.cluster.config.spread import spread_advice
+from trilogue.cluster.files import (
+    Desired,
+    RayRun,
+    RunFile,
+    find_run_file,
+    make_directory,
+    read_record,
+    remove_run_files,
+    store_name,
+)
+from trilogue.cluster.locate import Known, locate, wait_for
+from trilogue.cluster.machines import adopt, living_nodes
+from trilogue.cluster.on_ray.head import head_environment, join, keep_logs, start_private
+from trilogue.cluster.on_ray.startup import answers_of, check_free, end_actors, sized_for_cluster, start_lock, start_system
+from trilogue.cluster.terminal import run, to_paste
+
+
+class Cluster:
+    """A running system. As a context manager, it shuts the system down on exit, but only if `launch` started it."""
+
+    def __init__(self, desired: Desired, known: RunFile, *, created: bool, owns_ray: bool) -> None:
+        self._desired, self._known = desired, known
+        self._created, self._owns_ray, self._ended = created, owns_ray, False
+        self._pid = ownership.pid
+        remember(Found(self.addresses, self.token, "launch()", known.tls), desired.record.namespace)
+
+    @property
+    def address(self) -> str:
+        """The "host:port" of one actor. A client discovers all the other actors through it."""
+        return self.addresses[0]
+
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses that all actors had at startup."""
+        return self._known.addresses
+
+    @property
+    def run_file(self) -> RunFile:
+        """The system's run file, through which commands locate it."""
+        return self._known
+
+    @property
+    def token(self) -> str:
+        """The system's shared secret, for `Client(address=…, token=…)`."""
+        return Trust(self._desired.token, self._known.token_file).tokens()[0]
+
+    @property
+    def data(self) -> Path:
+        """The data directory."""
+        return Path(self._desired.data)
+
+    def status(self) -> dict[str, Any]:
+        """Return the current status, in the format of `trilogue status --json`. Raises `Unavailable` if no actor responds."""
+        from trilogue.cluster.status import gather
+
+        known = _run_file_of(self._desired) or self._known
+        return run(gather(Known(known.addresses, self.token, known, tls=known.tls)))
+
+    def shutdown(self) -> None:
+        """Stop the system's actors, and Ray if `launch` started it. The data is kept.
+
+        Does nothing when called again, or in a forked child process, because the system belongs to the parent.
+        """
+        if self._ended or self._pid != ownership.pid:
+            return
+        self._ended = True
+        forget(self._desired.record.namespace)
+        atexit.unregister(self.shutdown)
+        import ray
+
+        if ray.is_initialized():
+            end_actors(self._desired)
+            if self._owns_ray:
+                ray.shutdown()
+        if self._owns_ray:
+            keep_logs(self._known.ray.temp_dir, self.data)
+        remove_run_files(self._known)
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        if self._created:
+            self.shutdown()
+
+    def __repr__(self) -> str:
+        record = self._desired.record
+        return f"<Cluster {record.cluster[:8]} at {self.address}, {record.partitions} partitions, data {self._desired.data}>"
+
+
+def launch(
+    *,
+    partitions: int | None = None,
+    copies: int | None = None,
+    stores: int | Sequence[str] | None = None,
+    spare_sessions: int | None = None,
+    min_copies: int | None = None,
+    keep_for: KeepFor | None = None,
+    keep_bytes: KeepBytes | None = None,
+    data: str | os.PathLike[str] | None = None,
+    listen: str | None = None,
+    ray_address: str | None = None,
+    spread: bool | None = None,
+    allow_tmpfs: bool = False,
+    name: str | None = None,
+    on: str | Sequence[str] | None = None,
+    cpus: float | None = None,
+    memory: str | int | None = None,
+    tls: str | os.PathLike[str] | None = None,
+    mutual: bool | None = None,
+    timeout_s: float = 60,
+) -> Cluster:
+    """Start a system on Ray and wait until every partition accepts messages.
+
+    Uses the Ray that this process is connected to. Otherwise it joins the Ray at `ray_address`, or starts a private Ray that
+    stops with the system. If the same system already runs on that Ray, it is returned unchanged.
+
+    Existing data keeps its own partitions and copies. Retention and TLS settings persist across launches that omit them. By
+    default all messages are kept. With both retention limits, a message is deleted as soon as either applies, and reading a
+    deleted message raises `HistoryTrimmed`.
+
+    Args:
+        partitions: The number of partitions for new data. Default: 4, or on a cluster two per machine, up to 64.
+        copies: The number of copies of each message, for new data. Default: 3.
+        stores: The total number of stores, which any later launch may raise. Default: `copies + 1`, or on a cluster enough
+            per node to survive the loss of any node. Alternatively one URL per store (`file://DIR`, `redis://HOST:PORT/DB`,
+            `rediss://…`), as for `trilogue up --store`. Redis credentials come from `TRILOGUE_REDIS_USERNAME`, and
+            `TRILOGUE_REDIS_PASSWORD` or `TRILOGUE_REDIS_PASSWORD_FILE`.
+        spare_sessions: The number of idle SessionActors that wait to take over a partition. Default: 1.
+        min_copies: The fewest copies with which a partition continues while stores are missing and no spare store is left.
+            Below that, the partition waits. Default: `copies`.
+        keep_for: Delete messages older than this: a `timedelta`, seconds, or a string such as "30d", "12h", "90m" or "45s".
+            "forever" removes the limit.
+        keep_bytes: Delete a partition's oldest messages above this size: bytes, or a string such as "50GiB" or "500MB".
+            "all" removes the limit.
+        data: The data directory on each machine. Default: `$XDG_DATA_HOME/trilogue`.
+        listen: The "HOST:PORT" where the actors listen, on consecutive ports from PORT (0 picks free ports). Default:
+            loopback, or each machine's own address on a cluster.
+        ray_address: The Ray to join, or "auto" for the one on this machine. Default: `RAY_ADDRESS`, as set in a Ray job.
+        spread: Deprecated. True refuses to start on fewer Ray nodes than copies; False keeps the stores on one machine.
+        allow_tmpfs: Accept a data directory on a file system in memory, where a reboot loses all messages.
+        name: A name that lets several systems share one Ray. Other programs select the system with `TRILOGUE_NAME`.
+        on: Use only Ray nodes with this label ("KEY=VALUE") or resource ("NAME"), or with all of several. "any" removes
+            the restriction.
+        cpus: The CPUs that Ray reserves for each store and SessionActor. Default: 0.
+        memory: The memory that Ray reserves for each store and SessionActor, in bytes or as a string. Default: 1 MiB.
+        tls: A directory of certificates on each machine (see `trilogue certs`), or "off".
+        mutual: Whether clients must present a certificate too.
+        timeout_s: Seconds to wait for startup.
+
+    Raises:
+        InvalidSettings: An argument is invalid.
+        SettingsDiffer: The existing data or the running system has different settings.
+        DataError: A directory or Redis server is unusable.
+        LaunchError: The platform is unsupported, or Ray or a partition does not start within `timeout_s`.
+    """
+    settings = settings_of(
+        partitions=partitions, copies=copies, stores=stores, spare_sessions=spare_sessions, min_copies=min_copies,
+        keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
+        cpus=cpus, memory=memory, tls=tls, mutual=mutual, spread=spread,
+    )  # fmt: skip
+    if spread is not None:
+        warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
+    check_platform()
+    given = data is not None
+    connected = _is_connected()
+    if connected:
+        _check_same_ray(ray_address)
+    elif (address := ray_address or os.environ.get("RAY_ADDRESS")) is not None:
+        join(address)
+        connected = True
+    if connected and (found := find_running(settings, data_is_given=given)) is not None:
+        return found
+    make_directory(settings.data)
+    with start_lock(settings.data):
+        if connected:
+            if (found := find_running(settings, data_is_given=given)) is not None:
+                return found  # Another process started it while we waited for the lock.
+            adopt(settings.data, living_nodes())
+            settings = sized_for_cluster(settings)
+        return _start(settings, timeout_s, owns_ray=not connected)
+
+
+def start_isolated(settings: Settings, timeout_s: float) -> Cluster:
+    """Start a system from existing data on a private Ray, ignoring `RAY_ADDRESS`. Raises the same errors as `launch`."""
+    with start_lock(settings.data):
+        return _start(settings, timeout_s, owns_ray=True)
+
+
+def _start(settings: Settings, timeout_s: float, *, owns_ray: bool) -> Cluster:
+    check_free(settings)
+    ray_run = start_private() if owns_ray else RayRun("")
+    try:
+        desired, known = start_system(settings, ray_run, "launch", timeout_s=timeout_s)
+    except BaseException:
+        if owns_ray:
+            import ray
+
+            ray.shutdown()
+            keep_logs(ray_run.temp_dir, settings.data)
+        raise
+    cluster = Cluster(desired, known, created=True, owns_ray=owns_ray)
+    if owns_ray:
+        atexit.register(cluster.shutdown)
+    return cluster
+
+
+def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
+    """Return the system that runs on this process's Ray, or None. Raises `SettingsDiffer` if its data or settings differ from
+    `settings`, because a program must not reconfigure a system that others may be using."""
+    import ray
+
+    namespace = namespace_of(system_name(settings))
+
+    def ask() -> list[Any]:
+        """Return a Supervisor's [desired, where], or [None] if no Supervisor exists, or [] if none responds yet."""
+        actors = []
+        for name in SUPERVISORS:
+            with contextlib.suppress(ValueError):
+                actors.append(ray.get_actor(name, namespace=namespace))
+        for actor in actors:
+            with contextlib.suppress(ray.exceptions.RayError):
+                if found := answers_of(actor, "desired", "where"):
+                    return found
+        return [] if actors else [None]
+
+    answers = wait_for(ask, DEFAULT_LIMITS.ray_notice_ms)
+    if not answers:
+        raise LaunchError("this Ray has a trilogue Supervisor that does not answer: try again in a while")
+    if answers == [None]:
+        return None
+    desired, where = answers
+    if data_is_given and Path(desired.data) != settings.data:
+        raise SettingsDiffer(
+            f"this Ray already runs the system of {desired.data}: use that, end it first, "
+            f"or launch {settings.data} on another Ray"
+        )
+    address = join_address(desired.host, desired.places.ports.get(store_name(1), 0))
+    check_running(settings, desired.record, address)
+    if differ := {name: value for name, value in changes(settings).items() if value != getattr(desired.record, name)}:
+        options = " ".join(option_text(name, value) for name, value in differ.items())
+        raise SettingsDiffer(
+            f"the system runs with other settings: `{to_paste('up', '--data', desired.data)} {options}` changes them"
+        )
+    known = _run_file_of(desired)
+    if known is None:
+        ray_run, token_file = RayRun(str(ray.get_runtime_context().gcs_address)), str(Path(desired.data) / "token")
+        record, actors = desired.record, dict(where["actors"])
+        known = RunFile(record.cluster, desired.data, token_file, desired.started_by, ray_run, actors=actors, tls=record.tls)
+    return Cluster(desired, replace(known, actors=known.actors | where["actors"]), created=False, owns_ray=False)
+
+
+def join_system(known: Known | None) -> None:
+    """Join the Ray of the given system, or of the last `up`, unless already connected. Raises `LaunchError`."""
+    if _is_connected():
+        return
+    known = known or locate(None, None)
+    record = read_record(Path(known.run.data)) if known.run is not None else None
+    if known.run is None or record is None:
+        raise LaunchError("workers on Ray are started from a machine of the system: run this there, or give workers=0")
+    ray_run = known.run.ray
+    if ray_run.temp_dir and not ray_run.session_id:
+        raise LaunchError("the Ray of this system belongs to the program that has launched it: give workers=0")
+    if ray_run.session_id and "ray" in sys.modules:  # Ray reads its connection settings on import.
+        raise LaunchError(
+            "this program has imported Ray, and cannot join that of `trilogue up` any more: import it inside the handlers, or "
+            "start them with `trilogue handlers run MODULE:APP --workers N`"
+        )
+    join(ray_run.address, head_environment(Path(ray_run.token_file)) if ray_run.session_id else None)
+    remember(Found(known.addresses, known.token, "the run file", known.tls), record.namespace)
+
+
+def _run_file_of(desired: Desired) -> RunFile | None:
+    """Reread the run file, because actors may have moved since startup. Return None if it is not readable here."""
+    with contextlib.suppress(TrilogueError):
+        known = find_run_file(Path(desired.data))
+        return known if known is not None and known.cluster == desired.record.cluster and known.actors else None
+    return None
+
+
+def _is_connected() -> bool:
+    """Return whether this process is connected to Ray, without importing it. Raises `LaunchError` in a forked child."""
+    if process.ray_is_inherited:
+        raise LaunchError(
+            "this process was forked from one that uses Ray, which does not work after a fork: call launch() in the parent, "
+            'and open clients here; or start this process with multiprocessing.get_context("spawn")'
+        )
+    ray = sys.modules.get("ray")
+    return bool(ray is not None and ray.is_initialized())
+
+
+def _check_same_ray(ray_address: str | None) -> None:
+    import ray
+
+    if ray_address is None:
+        return
+    have = str(ray.get_runtime_context().gcs_address)
+    if have.rpartition(":")[2] != ray_address.rpartition(":")[2]:
+        raise LaunchError(
+            f"this process is connected to the Ray at {have} already, not to {ray_address}: leave ray_address out"
+        )

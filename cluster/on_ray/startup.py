@@ -1,0 +1,453 @@
+"""Starts and stops a system on the Ray that this process is connected to, and cleans up after a system that died.
+
+1. The settings, the data directory, the addresses and the Redis servers are checked before any actor is created.
+2. A system is alive if one of its actors responds. Restarting actors and exiting processes get a grace period.
+3. A failed start stops the actors that it created, unless `up` started them and `trilogue rescue` needs them running. Only
+   processes that were started for the system are stopped, and data is never removed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from trilogue.actors.config import NOBODY
+from trilogue.actors.journal import try_lock
+from trilogue.actors.journal.media.redis_address import WITNESS, parse_place
+from trilogue.actors.protocol.errors import (
+    DirectoryInUse,
+    DirectoryUnusable,
+    LaunchError,
+    NotAuthorized,
+    SettingsDiffer,
+    TrilogueError,
+    counted,
+)
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.locks import DirectoryLock
+from trilogue.actors.runtime.platforms import check_platform
+from trilogue.cluster.config.placement import check_host, check_on, choose_ports, fitting, listening, own_directory, plan
+from trilogue.cluster.config.settings import Settings, open_data, partitions_for, redis_credentials, split_listen
+from trilogue.cluster.files import (
+    PROGRAM,
+    STANDBY,
+    SUPERVISOR,
+    ClusterRecord,
+    Desired,
+    Places,
+    RayRun,
+    RunFile,
+    actor_names,
+    data_run_file,
+    find_run_file,
+    read_record,
+    remove_run_files,
+    session_names,
+    store_names,
+    write_record,
+)
+from trilogue.cluster.locate import Known, first_that_answers, stop_workers, wait_for
+from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others
+from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
+from trilogue.cluster.terminal import Progress, one_line, run, to_paste
+
+
+class NeedsRescue(LaunchError):
+    """The stores are running, but no partition can open because too many voters of the metadata quorum lost their data."""
+
+
+# ---------------------------------------------------------------------- checks before startup
+
+
+@contextlib.contextmanager
+def start_lock(data: Path) -> Iterator[None]:
+    """Serialize starts on one data directory: a second start waits, and then finds the running system. Raises `DirectoryInUse`
+    on timeout, `DirectoryUnusable` if the directory is not writable, and `LaunchError` on an unsupported platform."""
+    check_platform()
+    lock = _lock_when_free(data, True, DEFAULT_LIMITS.start_lock_wait_ms)
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def _lock_when_free(directory: Path, allow_tmpfs: bool, wait_ms: int) -> DirectoryLock:
+    """Lock the directory, waiting up to `wait_ms` for another process to release it. Raises `DirectoryInUse`."""
+
+    def lock() -> DirectoryLock | None:
+        with contextlib.suppress(DirectoryInUse):
+            return try_lock(directory, allow_tmpfs=allow_tmpfs)
+        return None
+
+    return wait_for(lock, wait_ms) or try_lock(directory, allow_tmpfs=allow_tmpfs)
+
+
+def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | None:
+    """Return the run file of the system running on `data`, or None if there is none. Cleans up after a dead system."""
+    known = find_run_file(data)
+    if known is None:
+        return None
+    if (record := read_record(data)) is not None and record.unmigrated:
+        from trilogue.cluster.on_ray.migration import check_stopped
+
+        check_stopped(record, data)  # An earlier release does not respond to this one, so it would look dead.
+    is_alive = _comes_back(known, progress) if known.ray.session_id else _stays(known, progress)
+    if is_alive:
+        return find_run_file(data) or known
+    progress("cleaning up after a system that died")
+    clean(known)
+    return None
+
+
+def _comes_back(known: RunFile, progress: Progress) -> bool:
+    """Return whether a system on a head started by `up` responds within `come_back_ms`. A run file without actors means that
+    `up` was killed during startup."""
+
+    def look() -> str:
+        if not known.actors or not _head_is_alive(known.ray):
+            return "dead"
+        now = find_run_file(Path(known.data)) or known
+        if answers(now):
+            return "alive"
+        progress("waiting for actors that are being restarted")
+        return ""
+
+    return wait_for(look, DEFAULT_LIMITS.come_back_ms) == "alive"
+
+
+def _stays(known: RunFile, progress: Progress) -> bool:
+    """Return whether a system on any other Ray responds and will keep running. A private Ray exits soon after its program, so
+    if that program was killed, wait for the system to stop."""
+    program = known.ray.pids.get(PROGRAM, 0)
+    is_dying = program > 0 and known.ray.boot == boot_mark() and not alive(program)
+
+    def is_over() -> bool:
+        if not answers(known):
+            return True
+        if is_dying:
+            progress("waiting for the Ray of a killed program to exit")
+        return False
+
+    return not wait_for(is_over, DEFAULT_LIMITS.ray_restart_ms if is_dying else 0)
+
+
+def _head_is_alive(ray_run: RayRun) -> bool:
+    """Return whether the head's raylet and GCS are running. Without either, its actors exit within a minute."""
+    return {"raylet", "gcs_server"} <= {name_of(process) for process in members(ray_run)}
+
+
+def answers(known: RunFile) -> bool:
+    """Return whether any of the system's actors responds."""
+    try:
+        return bool(run(first_that_answers(known.addresses, Known.of(known).trust)))
+    except TrilogueError as error:
+        # An expired certificate must not make a live system look dead and get cleaned up.
+        return bool(known.tls) and isinstance(error, NotAuthorized) and known.tls in str(error)
+
+
+def clean(known: RunFile) -> None:
+    """Remove the remains of a dead system: its processes, Ray's temporary directory and the run files."""
+    if known.ray.session_id:
+        end_head(known.ray, Path(known.data))
+    elif known.ray.pids.get(PROGRAM):
+        keep_logs(known.ray.temp_dir, Path(known.data))
+    remove_run_files(known)
+
+
+def sized_for_cluster(settings: Settings) -> Settings:
+    """For new data, return the settings with the default partition count for the joined Ray cluster."""
+    if settings.partitions is not None or settings.spread is False or read_record(settings.data) is not None:
+        return settings
+    nodes = [node for node in living_nodes() if node.has.issuperset(settings.on or ())]
+    machines, cores = len({node.host for node in nodes}), int(sum(node.cpus for node in nodes))
+    return replace(settings, partitions=partitions_for(machines, cores))
+
+
+def check_free(settings: Settings) -> None:
+    """Raise if a running system uses the data, or if an address, a directory or a Redis server is unusable.
+
+    Also cleans up after a dead system, and migrates data of an earlier release. Only this machine is checked: stores on other
+    machines check their own directories when they start.
+    """
+    if (known := find_alive(settings.data)) is not None:
+        raise DirectoryInUse(
+            f"{settings.data} is in use by the running system at {known.addresses[0]}: use it as it is, or end it first "
+            f"(`{to_paste('down', '--data', settings.data)}` if `up` started it)"
+        )
+    record, _ = open_data(settings)
+    if record.unmigrated:
+        from trilogue.cluster.on_ray.migration import migrate_data
+
+        migrate_data(settings.data)
+    if settings.listen is not None:
+        host, first = split_listen(settings.listen)
+        check_host(host)
+        if first:
+            choose_ports(actor_names(record), host, first, {})
+    _check_servers(settings, record)
+    check_tls(record)
+    if record.places is None:
+        _check_disk(settings)
+    for directory in (Path(own_directory(record, name, settings.data)) for name in store_names(record)):
+        if directory.is_dir():
+            _lock_when_free(directory, settings.allow_tmpfs, DEFAULT_LIMITS.directory_lock_wait_ms).release()
+
+
+def _check_servers(settings: Settings, record: ClusterRecord) -> None:
+    """Raise `ServerUnusable` if a new store's Redis server does not respond or is not configured for durability. A store with
+    data is not checked: it waits for its server, and the system starts without it."""
+    places, new = record.places, dict[str, str]()
+    for name, server in ((name, record.server_of(name)) for name in store_names(record)):
+        here = places is None or places.machines == 1
+        is_empty = here and not (Path(own_directory(record, name, settings.data)) / WITNESS).exists()
+        if server and (places is None or name not in places.hosts or is_empty):
+            new[name] = server
+    if new:
+        from trilogue.actors.journal.media.redis import check_server
+
+        credentials = redis_credentials()
+        for name, server in new.items():
+            check_server(parse_place(server), credentials, record.cluster, name)
+
+
+def _check_disk(settings: Settings) -> None:
+    """Raise `DirectoryUnusable` if the data directory cannot hold stores, for example because it is on tmpfs."""
+    probe = settings.data / "probe"
+    try:
+        try_lock(probe, allow_tmpfs=settings.allow_tmpfs).release()
+    except DirectoryUnusable as error:
+        raise DirectoryUnusable(str(error).replace(str(probe), str(settings.data))) from None
+    finally:
+        shutil.rmtree(probe, ignore_errors=True)
+
+
+# ---------------------------------------------------------------------- startup
+
+
+def note_start(settings: Settings, ray_run: RayRun, started_by: str, users: Path | None = None) -> RunFile:
+    """Write a run file without actors before startup, so that `down` can clean up if this process is killed. `users` is the
+    path of the user's own run file, which `down` reads when run without --data."""
+    record, _ = open_data(settings)
+    known = RunFile(record.cluster, str(settings.data), str(settings.data / "token"), started_by, ray_run, tls=record.tls)
+    for path in filter(None, (data_run_file(settings.data), users)):
+        known.write(path)
+    return known
+
+
+def start_system(
+    settings: Settings,
+    ray_run: RayRun,
+    started_by: str,
+    *,
+    timeout_s: float,
+    users: Path | None = None,
+    progress: Progress = lambda _: None,
+) -> tuple[Desired, RunFile]:
+    """Create all actors on the connected Ray, and wait until all partitions are open.
+
+    Raises `SettingsDiffer` if another system was started on this Ray concurrently (that system keeps running), the `DataError`
+    of a store that cannot serve, or `LaunchError` if startup exceeds `timeout_s`. On failure the actors are stopped, except on
+    a head started by `up`: there `up` stops the whole Ray and then removes the run files.
+    """
+    import ray
+
+    from trilogue.cluster.actor_classes import Deployment
+
+    deadline = time.monotonic() + timeout_s
+    paths = [path for path in (data_run_file(settings.data), users) if path is not None]
+    desired = _desired(settings, tuple(map(str, paths)), started_by)
+    context = ray.get_runtime_context()
+    here = context.get_node_id()
+    ray_run = ray_run if ray_run.address not in ("", AUTO) else RayRun(str(context.gcs_address))
+    known = note_start(settings, ray_run, started_by)
+    try:
+        stores, sessions = len(store_names(desired.record)), len(session_names(desired.record))
+        progress(f"creating {counted(stores, 'store')} and {counted(sessions, 'SessionActor')}")
+        deployment = Deployment(desired, here)
+        wait_for(lambda: not deployment.lacking(), DEFAULT_LIMITS.ray_restart_ms)  # Another system may have only just stopped.
+        if lacks := deployment.lacking():
+            raise LaunchError(lacks)
+        # Create the Supervisor first: `down` finds the system through it, and it knows the names of all other actors.
+        create = deployment.create
+        supervisor = create(SUPERVISOR)
+        names = actor_names(desired.record)
+        handles = {name: supervisor if name == SUPERVISOR else create(name) for name in names}
+        if away := [name for name, handle in handles.items() if handle is None]:
+            progress(f"continuing without {', '.join(away)}: their machines are not in this Ray cluster, or drained")
+        places = _wait_for_places({name: handle for name, handle in handles.items() if handle is not None}, deadline, progress)
+        known = replace(
+            known,
+            logs=places[SUPERVISOR].logs,
+            actors={name: place.address for name, place in places.items()},
+            processes={name: place.pid for name, place in places.items()},
+        )
+        running: Desired = ray.get(supervisor.desired.remote())
+        if running.data != desired.data:  # Concurrent starts use the same actor names.
+            raise SettingsDiffer(f"another process has just started the system of {running.data} on this Ray: use another Ray")
+        on_servers = {name: handles[name] for name in store_names(desired.record) if desired.record.server_of(name)}
+        unopened = _report_unopened(on_servers)
+        _wait_for_partitions(desired, supervisor, deadline, progress, unopened)
+    except BaseException as error:
+        if isinstance(error, NeedsRescue) and started_by == "up":
+            for path in paths:
+                known.write(path)
+        elif not ray_run.session_id:
+            if not isinstance(error, SettingsDiffer):
+                end_actors(desired)
+            remove_run_files(known)
+        if isinstance(error, ray.exceptions.RayError):
+            raise LaunchError(f"the actors did not start: {one_line(error)}") from None
+        raise
+    for path in paths:
+        known.write(path)
+    on_each(others(desired.record, living_nodes()), note, known)
+    return desired, known
+
+
+def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) -> Desired:
+    """Place the system's actors on this Ray, and write the ClusterRecord to each machine that has stores."""
+    import ray
+
+    nodes = living_nodes()
+    here_id = ray.get_runtime_context().get_node_id()
+    here = next((node for node in nodes if node.node_id == here_id), nodes[0])
+    record, _ = open_data(settings)
+    record, token = open_data(settings, len(fitting(record, nodes)))
+    hosts = plan(record, nodes, here, find_stores(record, settings.data, nodes))
+    check_on(record, hosts, nodes)
+    host, first = listening(settings.listen, len({here.host, *hosts.values()}))
+    before = record.places.ports if record.places is not None else {}
+    record = record._replace(places=Places(hosts, before), changes=record.changes + 1)
+    record = record._replace(places=Places(hosts, choose_ports(actor_names(record), host, first, before)))
+    if record.tls:
+        on_each(others(record, nodes), check_tls, record)
+    write_record(settings.data, record)
+    on_each(others(record, nodes), keep, str(settings.data), System(record, token))
+    on_servers = any(map(record.server_of, store_names(record)))
+    credentials = redis_credentials() if on_servers else NOBODY
+    return Desired(record, str(settings.data), token, host, run_files, started_by, settings.allow_tmpfs, credentials)
+
+
+def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progress) -> dict[str, Any]:
+    """Wait until every actor is listening, and return {name: `Place`}. Raises the error of the first actor that fails."""
+    import ray
+
+    calls = {handle.place.remote(): name for name, handle in handles.items()}
+    places: dict[str, Any] = {}
+    while calls:
+        done, _ = ray.wait(list(calls), timeout=max(0.0, deadline - time.monotonic()))
+        if not done:
+            raise LaunchError(f"not started in time: {', '.join(sorted(calls.values()))}; try again, or check the logs")
+        for call in done:
+            name = calls.pop(call)
+            try:
+                places[name] = ray.get(call)
+            except ray.exceptions.RayTaskError as error:
+                if isinstance(error.cause, TrilogueError):
+                    raise error.cause from None
+                raise
+            except ray.exceptions.ActorUnavailableError:
+                # Ray is restarting the actor, so retry.
+                time.sleep(DEFAULT_LIMITS.wait_look_ms / 1000)
+                calls[handles[name].place.remote()] = name
+        progress(f"{len(places)} of {len(handles)} actors are up")
+    return {name: places[name] for name in handles}
+
+
+def _report_unopened(stores: dict[str, Any]) -> list[str]:
+    """Print and return one line, with the remedy, for each store that is waiting for its Redis server. Startup continues: a
+    spare may replace the store, and the store opens as soon as its server is fixed."""
+    lines = []
+    for name, handle in stores.items():
+        if handle is not None and (found := answers_of(handle, "status")) and found[0]["journal"] is None:
+            lines.append(f"{name}: {found[0]['state']}")
+            print(f"trilogue: {lines[-1]}", file=sys.stderr, flush=True)
+    return lines
+
+
+def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, progress: Progress, unopened: list[str]) -> None:
+    """Wait until every partition accepts messages. On timeout, raise a `LaunchError` with the state of one waiting partition
+    and the first line of `unopened`."""
+    waiting = {0: "the Supervisor does not respond; see the logs"}
+
+    def look() -> bool:
+        nonlocal waiting
+        answer = answers_of(supervisor, "status")
+        if answer is None:
+            return False
+        partitions, register = answer[0]["partitions"], answer[0]["register"]
+        waiting = {int(number): str(one["state"]) for number, one in partitions.items() if one["state"] != "open"}
+        progress(f"{len(partitions) - len(waiting)} of {len(partitions)} partitions are open")
+        if waiting and register["lost"]:
+            raise _needs_rescue(desired.data, register)
+        return not waiting
+
+    if not wait_for(look, int(1000 * (deadline - time.monotonic()))):
+        number, state = next(iter(waiting.items()))
+        raise LaunchError("; ".join([f"partition {number} does not open: {state}", *unopened[:1]]))
+
+
+def _needs_rescue(data: str, register: dict[str, Any]) -> NeedsRescue:
+    gone = register["gone"]
+    what = ", ".join(f"{name} ({why})" for name, why in gone.items())
+    lost = (word for name in gone for word in ("--lost", name))
+    return NeedsRescue(
+        f"no partition can open: too few stores of the metadata quorum ({', '.join(register['stores'])}) still have their "
+        f"data: {what}; `{to_paste('down', '--data', data)}` and put their directories back, or, if they are permanently lost, "
+        f"`{to_paste('rescue', '--data', data, *lost)}`"
+    )
+
+
+def answers_of(actor: Any, *methods: str) -> list[Any] | None:
+    """Call the actor's `methods` through Ray and return their results, or None while Ray is restarting the actor."""
+    import ray
+
+    try:
+        calls = [getattr(actor, method).remote() for method in methods]
+        found: list[Any] = ray.get(calls, timeout=DEFAULT_LIMITS.ray_answer_ms / 1000)
+        return found
+    except (ray.exceptions.GetTimeoutError, ray.exceptions.ActorUnavailableError):
+        return None
+
+
+# ---------------------------------------------------------------------- shutdown
+
+
+def end_workers(known: RunFile) -> None:
+    """Stop all handler workers after their pending commits, on a best-effort basis."""
+    with contextlib.suppress(TrilogueError):
+        run(stop_workers(Known.of(known)))
+
+
+def end_actors(desired: Desired) -> None:
+    """Kill every actor of the system and wait for them to exit. Killing is safe: every acked message is on disk, and the next
+    start recovers as after a crash."""
+    import ray
+
+    from trilogue.cluster.on_ray.workers import actors_of
+
+    known = find_run_file(Path(desired.data))
+    if known is not None:
+        end_workers(known)
+    with contextlib.suppress(ray.exceptions.RayError):
+        for worker in actors_of(desired.record.namespace):
+            worker.kill()
+    actors: dict[str, Any] = {}
+    for name in dict.fromkeys([*reversed(actor_names(desired.record)), *(known.actors if known is not None else ())]):
+        with contextlib.suppress(ValueError, ray.exceptions.RayError):
+            actors[name] = ray.get_actor(name, namespace=desired.record.namespace)
+    for name in {SUPERVISOR, STANDBY} & actors.keys():
+        with contextlib.suppress(ray.exceptions.RayError):
+            answers_of(actors[name], "rest")  # Otherwise it would recreate the killed actors.
+    for actor in actors.values():
+        with contextlib.suppress(ray.exceptions.RayError):
+            ray.kill(actor, no_restart=True)
+    if known is not None:
+        wait_for_actors(known.processes.values(), DEFAULT_LIMITS.ray_restart_ms)
+        on_each(others(desired.record, living_nodes()), remove_run_files, known, timeout_ms=DEFAULT_LIMITS.ray_answer_ms)

@@ -1,0 +1,258 @@
+"""Collect the status of a running system: the object that `trilogue status --json` prints. Its keys are stable.
+
+An actor that does not respond is listed as missing. `may_lose` is how many more stores can be lost before acks stop, and before
+the register stops. `at_once` counts simultaneous losses. `in_turn` counts successive losses, each after a spare has replaced
+the previous store and the voter set has been updated. None means already stopped, or unknown. Rules:
+
+1. A partition needs the register to replace a store, and a writer that is missing two stores at once replaces neither. So if
+   two stores are lost simultaneously, one of them must return.
+2. A partition acks as long as it has `min_copies` stores.
+3. The register needs a majority of its voters. Voters that are lost one by one are replaced, until only two of three remain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.register.voter_set import FOUNDERS
+from trilogue.actors.replication.store_queries import newest
+from trilogue.client.connection.discovery import SUPERVISORS
+from trilogue.cluster.config.placement import protection
+from trilogue.cluster.files import find_run_file, record_of
+from trilogue.cluster.locate import Known, ask_all, is_answer
+from trilogue.cluster.metrics.gateway_reports import STOPPED
+
+FORMAT: Final = 1
+HOPS: Final = 4
+FACTS: Final = ("data", "started_by", "ray", "logs")
+"""The keys of `RunFile.facts`."""
+
+
+async def gather(known: Known) -> dict[str, Any]:
+    """Request every actor's status. The result does not depend on the caller's machine or on the address that it starts from.
+    Raises `Unavailable` if no actor responds, and `NotAuthorized` for a wrong token."""
+    answers: dict[str, Any] = {}
+    routes: list[dict[str, Any]] = []
+    found = known.addresses
+    # Follow the addresses in the responses: actors may have moved, or the caller may know only one address.
+    for _ in range(HOPS):
+        new, told = await asyncio.gather(*(ask_all(found, known.trust, say) for say in (Say.STATUS, Say.WHERE)))
+        answers |= new
+        routes += filter(is_answer, told.values())
+        there = {address: answer for address, answer in answers.items() if is_answer(answer)}
+        found = [address for address in newest(routes)["addresses"] if address not in answers] if routes else []
+        if there and not found and all(answer["role"] == "store" for answer in there.values()):
+            found = [*there]  # A store that has just restarted will soon learn the other actors' addresses.
+            await asyncio.sleep(DEFAULT_LIMITS.supervisor_look_ms / 1000)
+        if not found:
+            break
+    if not there:
+        raise known.silent(answers)
+    actors = {str(answer["name"]): _with_scrubber_counts(answer) for answer in there.values()}
+    return _shape(known, dict(sorted(actors.items())), newest(routes) if routes else {})
+
+
+def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
+    """Repeat a store's damaged and backfilled frames under `scrubber`, where scripts of the first release read them."""
+    if not actor.get("scrubber"):
+        return actor
+    bad = [{"partition": partition, "frame": index, "problem": "it cannot be read"} for partition, index in actor["frames_bad"]]
+    counts = {"frames_mended": actor["frames_filled"], "frames_bad": len(bad), "bad": bad}
+    return actor | {"scrubber": actor["scrubber"] | counts}
+
+
+class Watcher:
+    """Polls the status, and follows the actors when their addresses change. `name` is the system's label."""
+
+    def __init__(self, known: Known) -> None:
+        self.known, self.name, self._first = known, "", known.addresses
+
+    async def status(self) -> dict[str, Any]:
+        """Return the current status, like `gather`."""
+        try:
+            status = await gather(self.known)
+        except Unavailable:
+            run = find_run_file(Path(self.known.run.data)) if self.known.run is not None else None
+            addresses = [*self.known.addresses, *self._first, *(run.addresses if run is not None else ())]
+            self.known = self.known._replace(addresses=[*dict.fromkeys(addresses)])
+            raise
+        self.known = self.known._replace(addresses=status["addresses"])
+        record = record_of(leading(status["actors"]).get("record", {}))
+        self.name = record.label if record is not None else self.name
+        return status
+
+
+def leading(actors: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
+    """Return the leading Supervisor's status from `actors`, else any Supervisor's, else an empty dict."""
+    said = [actors[name] for name in SUPERVISORS if name in actors]
+    return next((one for one in said if one.get("leads")), said[0] if said else {})
+
+
+def healthy(status: dict[str, Any]) -> bool:
+    """Return true if every partition and store is open, and every actor and Ray's head respond."""
+    is_headless = (status.get("ray") or {}).get("answers") is False
+    are_open = all(one["state"] == "open" for one in (*status["partitions"], *status["stores"]))
+    return are_open and not status["missing"] and not is_headless
+
+
+def has_become(status: dict[str, Any], new_stores: Collection[str], copies: int = 0) -> bool:
+    """Return true if a change is complete: the new stores are open, and every partition is open with `copies` replicas (any
+    number if 0). Old stores may be missing, since that may be the reason for the change."""
+    there = {one["name"] for one in status["stores"] if one["state"] == "open"}
+    is_open = all(one["state"] == "open" and copies in (0, len(one["stores"])) for one in status["partitions"])
+    return set(new_stores) <= there and is_open
+
+
+def _shape(known: Known, actors: dict[str, dict[str, Any]], route: dict[str, Any]) -> dict[str, Any]:
+    stores = {name: one for name, one in actors.items() if one.get("role") == "store"}
+    sessions = [one for one in actors.values() if one.get("role") == "session"]
+    supervisor = leading(actors)
+    heard = supervisor.get("partitions", {})
+    # If two SessionActors claim a partition, the one with the higher epoch owns it; the other exits on its own.
+    serving = sorted((one for one in sessions if one["partition"] is not None), key=lambda one: int(one["epoch"]))
+    owners = {int(one["partition"]): one for one in serving}
+    count = int(route.get("partitions") or len(heard) or max(owners, default=-1) + 1)
+    partitions = [_partition(number, owners.get(number), heard.get(number), route) for number in range(count)]
+    expected = {name for one in owners.values() for name in (*one["members"], *one["spares"])}
+    expected |= set(supervisor.get("watched") or (SUPERVISORS[0], *route.get("actors", ())))
+    retired = {*supervisor.get("drained", ()), *supervisor.get("gone", ())}
+    expected -= {name for name, host in supervisor.get("machines", {}).items() if host in retired}
+    register = register_of(stores) | {"gone": supervisor.get("register", {}).get("gone", {})}
+    there = sum(one["state"] == "open" for one in stores.values())
+
+    def setting(name: str) -> int | None:
+        """Return a setting from the Supervisor or a SessionActor, or None if none of them responded."""
+        return next((int(one[name]) for one in (supervisor, *serving[::-1]) if name in one), None)
+
+    return {
+        "format": FORMAT,
+        "cluster": str(route.get("cluster", "")),
+        "addresses": [str(one["address"]) for one in actors.values()],
+        **(supervisor.get("run") or (known.run.facts if known.run is not None else dict.fromkeys(FACTS))),
+        "partitions": partitions,
+        "spare_sessions": sorted(str(one["name"]) for one in sessions if one["partition"] is None),
+        "failovers": supervisor.get("failovers"),
+        "stores": [_store(one) for one in stores.values()],
+        "gateways": [one for one in supervisor.get("gateways", ()) if one["state"] != STOPPED],
+        "missing": sorted(expected - set(actors)),
+        "retention": {name: setting(name) for name in ("keep_s", "keep_bytes")},
+        "register": register,
+        "may_lose": margins(partitions, register, there, setting("min_copies")),
+        "protects_against": _protection(stores, partitions),
+        "actors": actors,
+    }
+
+
+def _partition(
+    partition: int, one: dict[str, Any] | None, heard: dict[str, Any] | None, route: dict[str, Any]
+) -> dict[str, Any]:
+    """Build a partition's status from its owner's status `one` and the Supervisor's view `heard`, or else from `route`.
+
+    `stores` are the replicas of its last range, and `spares` the stores that could replace one of them now. All messages in the
+    frames up to `floor` were deleted. The log's timestamps are `clock_ahead_s` ahead of the stores' clocks.
+    """
+    about = {key: heard.get(key) if heard is not None else None for key in ("since", "failovers")}
+    if one is None:
+        epoch, address = route.get("writers", {}).get(partition, (0, ""))
+        state = f"its SessionActor does not answer at {address or 'any known address'}"
+        if heard is not None and heard["actor"] is None:
+            state = str(heard["state"])
+        return {"partition": partition, "state": state, "actor": None, "epoch": epoch, "copies": 0, "stores": [], "spares": [],
+                "address": address, "committed": 0, "floor": 0, "hot_sessions": 0, "clock_ahead_s": 0.0, **about}  # fmt: skip
+    if heard is not None and heard["actor"] != one["name"]:
+        about["since"] = None
+    same = (
+        "partition", "state", "epoch", "copies", "spares", "address", "committed", "floor", "hot_sessions", "clock_ahead_s",
+    )  # fmt: skip
+    return {**{key: one.get(key) for key in same}, "actor": one["name"], "stores": one["members"], **about}
+
+
+def _store(one: dict[str, Any]) -> dict[str, Any]:
+    journal, index, partitions = (one.get(key) or {} for key in ("journal", "index", "partitions"))
+    # Compute the indexed share of the committed log. It is below 100 % during an index rebuild and while the store is busy.
+    whole = {number: about["committed_upto"] for number, about in partitions.items() if about["base"] == 1}
+    indexed = sum(min(upto, index.get("indexed_upto", {}).get(number, 0)) for number, upto in whole.items())
+    return {
+        **{key: one[key] for key in ("name", "state", "address", "directory")},
+        "url": one.get("url", ""),
+        "store": one.get("store"),
+        "incarnation": one.get("incarnation"),
+        "bytes": journal.get("bytes", 0),
+        "files": journal.get("files", 0),
+        "full": bool(journal.get("full", False)),
+        "disk_bytes_free": one.get("disk_bytes_free"),
+        "clock_jump_s": one.get("clock_jump_s", 0.0),
+        "partitions": len(partitions),
+        "index": {
+            "percent": 100 * indexed // max(1, sum(whole.values())) if any(whole.values()) else 100,
+            "bytes": index.get("catalogue_bytes", 0),
+            "trouble": index.get("trouble", ""),
+        },
+    }
+
+
+def _protection(stores: dict[str, dict[str, Any]], partitions: Sequence[dict[str, Any]]) -> str:
+    """Describe which failures the copies survive, for the partition whose copies are on the fewest machines."""
+    at = {name: str(one["address"]).rpartition(":")[0] for name, one in stores.items()}
+    served = [[name for name in one["stores"] if name in at] for one in partitions]
+    if not all(served) or not served:
+        return "unknown: not every partition is served"
+    worst = min(served, key=lambda members: (len({at[name] for name in members}), len(members)))
+    servers = {name: str(stores[name]["url"]) for name in worst if stores[name].get("url")}
+    return protection({name: at[name] for name in worst}, len(worst), servers)
+
+
+# ---------------------------------------------------------------------- how many more stores may be lost
+
+
+def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Summarize the register from the responding stores: the newest voter set, and which of its voters can vote.
+
+    `may_lose` is how many voters can be lost at once. It is negative without a majority, and None before the first voter set.
+    """
+    told = {name: one["register"] for name, one in stores.items() if isinstance(one.get("register"), dict)}
+    number = max((int(one["charter"]) for one in told.values()), default=0)
+    keepers = next((sorted(one["acceptors"]) for one in told.values() if one["charter"] == number), [])
+    # A store cannot vote if it has lost its register state or does not know the newest voter set yet.
+    answering = [name for name in keepers if name in told and told[name]["member"] and told[name]["charter"] == number]
+    majority = len(keepers) // 2 + 1
+    return {
+        "charter": number,
+        "stores": keepers,
+        "answering": answering,
+        "may_lose": len(answering) - majority if number else None,
+    }
+
+
+def margins(
+    partitions: Sequence[Mapping[str, Any]], register: Mapping[str, Any], there: int, min_copies: int | None
+) -> dict[str, dict[str, int | None]]:
+    """Return the `may_lose` field of the status. `there` is the number of open stores."""
+    of_register = _of_register(register, there)
+    return {"acks": _of_acks(partitions, of_register, min_copies), "register": of_register}
+
+
+def _of_register(register: Mapping[str, Any], there: int) -> dict[str, int | None]:
+    at_once = register["may_lose"]
+    if at_once is None or at_once < 0:
+        return {"at_once": None, "in_turn": None}
+    size = max(len(register["stores"]), min(FOUNDERS, there))
+    return {"at_once": at_once, "in_turn": max(at_once, there - (size // 2 + 1))}
+
+
+def _of_acks(
+    partitions: Sequence[Mapping[str, Any]], of_register: Mapping[str, int | None], min_copies: int | None
+) -> dict[str, int | None]:
+    if min_copies is None or not partitions or any(one["state"] != "open" for one in partitions):
+        return {"at_once": None, "in_turn": None}
+    at_once, in_turn = of_register["at_once"], of_register["in_turn"]
+    if at_once is None or in_turn is None or any(len(one["stores"]) < 2 for one in partitions):
+        return {"at_once": 0, "in_turn": 0}
+    more = max(0, min(len(one["stores"]) + len(one["spares"]) - min_copies for one in partitions))
+    return {"at_once": min(1, more, at_once), "in_turn": min(more, in_turn)}

@@ -1,0 +1,103 @@
+"""A whole system in the event loop of a unit test: a real store, real SessionActors, and real clients and workers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from local_system.bare import FixedBook
+from trilogue.actors.config import SessionConfig, StoreConfig
+from trilogue.actors.protocol.delivery.feeds import Seat
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.runtime import process
+from trilogue.actors.session import actor as session_actor
+from trilogue.actors.store import actor as store_actor
+from trilogue.client import Client
+from trilogue.client.handlers import operating, worker
+from trilogue.cluster import App
+from trilogue.cluster.locate import Known, ask
+from virtual_time import monotonic_ns
+
+TOKEN = "the token"
+PARTITIONS = 2
+DEADLINE_S = 200.0
+
+
+class System:
+    """A running in-process system. `client` is already open."""
+
+    client: Client
+
+    async def start(self, root: Path) -> None:
+        store = store_actor.StoreActor(StoreConfig("store-1", str(root), "c", 7, PARTITIONS, TOKEN, "127.0.0.1:0", True))
+        self.store_address = await store.ready()
+        book = FixedBook({"store-1": self.store_address})
+        self.known = Known([], TOKEN, None)
+        for number in range(PARTITIONS):
+            config = SessionConfig(f"session-{number}", PARTITIONS, "c", 7, ("store-1",), 1, 1, TOKEN, "127.0.0.1:0")
+            self.known.addresses.append(await session_actor.SessionActor(config, book).ready())
+            await ask(self.known.addresses[-1], TOKEN, Say.TAKE, number, 0)
+
+    def new_client(self, limits: Limits = DEFAULT_LIMITS) -> Client:
+        return Client("alice", address=",".join(self.known.addresses), token=TOKEN, limits=limits)
+
+    @contextlib.asynccontextmanager
+    async def working(
+        self, app: App, place: int = 0, places: int = 1, *, limits: Limits = DEFAULT_LIMITS, is_rival: bool = False
+    ) -> AsyncIterator[asyncio.Task[None]]:
+        """Run a worker inside the block. Cancel its task to simulate a kill."""
+        ready, client = asyncio.Event(), self.new_client(limits)
+        one = worker.Worker(app.group, client, Seat("rival" if is_rival else app.group.name, f"w{place}", place, places))
+
+        async def work() -> None:
+            async with client:
+                await one.run(ready.set)
+
+        task = asyncio.create_task(work())
+        await ready.wait()
+        try:
+            yield task
+        finally:
+            one.stop()
+            await asyncio.wait([task])
+            if not task.cancelled():
+                task.result()
+
+    async def bodies(self, session: str) -> list[bytes]:
+        return [message.body for message in await self.client.history(session, last=10_000)]
+
+
+def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Turn an async function whose first argument is a `System` into a test."""
+    names = ["tmp_path", "monkeypatch", *list(inspect.signature(test).parameters)[1:]]
+
+    @functools.wraps(test)
+    def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, **more: Any) -> None:
+        ends: list[str] = []
+        monkeypatch.setattr(process, "end_process", ends.append)
+        for module in (session_actor, store_actor):
+            monkeypatch.setattr(module, "settle_process", lambda: None)
+        ahead_ns = worker.time_ns() - monotonic_ns()
+        for module in (worker, operating):
+            monkeypatch.setattr(module, "time_ns", lambda: monotonic_ns() + ahead_ns)
+
+        async def bounded() -> None:
+            system = System()
+            async with asyncio.timeout(DEADLINE_S):
+                await system.start(tmp_path)
+                async with system.new_client() as system.client:
+                    await test(system, **more)
+
+        asyncio.run(bounded())
+        assert ends == []
+
+    run.__signature__ = inspect.Signature([inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in names])
+    return run

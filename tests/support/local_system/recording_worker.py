@@ -1,0 +1,46 @@
+"""A worker program for the `Diary` handler: ``python -m local_system.recording_worker ADDRESSES TOKEN_FILE STEPS_FILE PLACE
+PLACES``.
+
+It runs the worker in a child process, restarts the child immediately when it is killed, and prints each child's process id.
+With PLACES 0, the worker competes with the others by claiming all partitions.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import sys
+from pathlib import Path
+from random import Random
+
+import uvloop
+
+from recording_handler import Diary
+from trilogue.actors.protocol.delivery.feeds import Seat
+from trilogue.client import Client, Limits
+from trilogue.client.handlers.calls import Group
+from trilogue.client.handlers.worker import Worker
+
+GROUP = "diary"
+LONGEST_S = 5.0
+
+
+async def work(addresses: str, token_file: str, steps_file: str, place: str, places: str) -> None:
+    diary, group = Diary(Random(), LONGEST_S), Group(GROUP)
+    steps = os.open(steps_file, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    diary.saw = lambda *step: os.write(steps, f"\n{json.dumps(step)}".encode())
+    group.add("s-*", dict, diary.handle)
+    seat = Seat(GROUP if int(places) else "rival", str(os.getpid()), int(place), int(places) or 1)
+    token, limits = Path(token_file).read_text().strip(), Limits(commits_kept_max=4)
+    async with Client(address=addresses, token=token, limits=limits, connect_timeout_s=600) as client:
+        await Worker(group, client, seat).run()
+
+
+if __name__ == "__main__":
+    logging.disable(logging.WARNING)
+    while child := os.fork():
+        print(child, flush=True)
+        if not os.WIFSIGNALED(os.waitpid(child, 0)[1]):
+            sys.exit("the worker exited unexpectedly")
+    uvloop.run(work(*sys.argv[1:]))

@@ -1,0 +1,102 @@
+"""Send numbered messages to several sessions continuously. On the command "judge", read them all back and compare.
+
+Run it as ``python -m local_system.steady_sender DATA``. It responds to each command on standard input with one line of JSON.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import socket
+import sys
+import time
+from functools import partial
+from pathlib import Path
+
+from trilogue.client import Ack, Client
+from trilogue.cluster.files import find_run_file
+
+SESSIONS = [f"{socket.gethostname()}-{k}" for k in range(8)]
+PAUSES_S = {"fast": 0.02, "slow": 2.0}
+
+
+class Steady:
+    """Sends one message per session in each round. Rounds start at a fixed pace, without waiting for earlier acks."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._rounds: list[list[asyncio.Future[Ack]]] = []
+        self._acked = 0  # The number of consecutive rounds, from the first, that are fully acked.
+        self._longest_s = dict.fromkeys(SESSIONS, 0.0)
+        self._late_s = 0.0
+        self._pause_s = PAUSES_S["fast"]
+        self._over = False
+
+    async def send(self) -> None:
+        while not self._over:
+            began_s, number = time.monotonic(), len(self._rounds)
+            self._rounds.append([self._client.post(session, f"{number}".encode()) for session in SESSIONS])
+            for session, future in zip(SESSIONS, self._rounds[-1], strict=True):
+                future.add_done_callback(partial(self._note, session, began_s))
+            due_s = time.monotonic() + self._pause_s
+            await asyncio.sleep(self._pause_s)
+            self._late_s = max(self._late_s, time.monotonic() - due_s)
+
+    def _note(self, session: str, began_s: float, _: object) -> None:
+        self._longest_s[session] = max(self._longest_s[session], time.monotonic() - began_s)
+
+    async def answer(self, word: str) -> dict[str, object]:
+        while self._acked < len(self._rounds) and all(future.done() for future in self._rounds[self._acked]):
+            self._acked += 1
+        match word:
+            case "fast" | "slow":
+                self._pause_s = PAUSES_S[word]
+                return {}
+            case "sent":
+                return {"sent": len(self._rounds)}
+            case "acked":
+                return {"acked": self._acked}
+            case "longest":
+                longest_s, self._longest_s = self._longest_s, dict.fromkeys(SESSIONS, 0.0)
+                late_s, self._late_s = self._late_s, 0.0
+                return {"longest_s": longest_s, "late_s": late_s}
+        self._over = True
+        return await self._judge()
+
+    async def _judge(self) -> dict[str, object]:
+        wrong: list[str] = []
+        for k, session in enumerate(SESSIONS):
+            acks = [await one[k] for one in self._rounds]
+            found = [(message.seq, message.body.decode()) for message in await self._client.history(session, limit=10**6)]
+            expected = [(number, f"{number - 1}") for number in range(1, len(acks) + 1)]
+            if found != expected or [ack.seq for ack in acks] != [seq for seq, _ in expected]:
+                wrong.append(f"{session}: {len(acks)} were acked, but {len(found)} are stored")
+        return {"messages": len(self._rounds) * len(SESSIONS), "wrong": wrong}
+
+
+async def main(data: Path) -> None:
+    """Serve commands until "judge" has been handled."""
+    run = find_run_file(data)
+    assert run is not None
+    loop = asyncio.get_running_loop()
+    where, outbox = ",".join(run.addresses), data.parent / "steady.outbox"
+    async with Client(address=where, token=run.token(), sender="steady", outbox=outbox) as client:
+        steady = Steady(client)
+        sending = asyncio.create_task(steady.send())
+        word = ""
+        while word != "judge":
+            reading = loop.run_in_executor(None, sys.stdin.readline)
+            await asyncio.wait([reading, sending], return_when=asyncio.FIRST_COMPLETED)
+            if sending.done():
+                print(f"sending failed: {sending.exception()}", file=sys.stderr, flush=True)
+                os._exit(1)  # A thread is still blocked reading standard input.
+            word = reading.result().strip()
+            print(json.dumps(await steady.answer(word)), flush=True)
+        await sending
+
+
+if __name__ == "__main__":
+    gc.disable()  # All futures are retained, so after an hour a collection would take a second and look like a stall.
+    asyncio.run(main(Path(sys.argv[1])))

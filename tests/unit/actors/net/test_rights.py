@@ -1,0 +1,196 @@
+"""Authorization and rate limits of restricted tokens, tested on the ports of real actors."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+
+from in_process_system import PARTITIONS, TOKEN, System, in_system
+from trilogue.actors.net.connection import Connection, connect
+from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.limits import KIB, MIB
+from trilogue.client import Client, Forbidden, InvalidRange, NotAuthorized, Rights, Unavailable, UsageError, new_token
+from trilogue.cluster.locate import ask
+
+READS = {"PING", "WHERE", "HISTORY", "NEWEST", "HEADS", "SUBSCRIBE", "CREDIT", "UNSUBSCRIBE", "HOLDERS", "RECORDS", "SESSIONS"}
+
+
+def token_of(**rights: Any) -> str:
+    return new_token(TOKEN, Rights("eve", **rights))
+
+
+def client_of(system: System, outbox: Path | None = None, **rights: Any) -> Client:
+    return Client("eve", outbox=outbox, address=",".join(system.known.addresses), token=token_of(**rights))
+
+
+def writer_of(system: System, session: str) -> str:
+    return system.known.addresses[partition_of(session, PARTITIONS)]
+
+
+async def dial(address: str, token: str, heard: list[Any] | None = None) -> Connection:
+    kept = heard if heard is not None else []
+    return await connect(address, token, on_message=lambda _, message: kept.append(message), on_closed=lambda *_: None)
+
+
+@in_system
+async def test_a_token_can_use_every_call_on_the_sessions_that_its_patterns_allow(system: System) -> None:
+    async with client_of(system, read=["room-*"], write=["room-*"], trim=["room-1"]) as eve:
+        await eve.send("room-1", b"a")
+        await eve.write("room-1", b"b", n=1)
+        assert (await eve.table("room-1"))["body"].to_pylist() == [b"a", b"b"]
+        assert (await anext(eve.subscribe("room-1"))).body == b"a"
+        assert await eve.trim("room-1", before=2) == 2
+        assert [one.body async for one in eve.sync({"room-1": 1})] == [b"b"]
+
+
+@in_system
+async def test_each_call_on_a_session_without_the_right_is_forbidden_and_changes_nothing_g8(system: System) -> None:
+    await system.client.send("vault", b"gold")
+    async with client_of(system, read=["room-*"], write=["room-*"], trim=["room-*"]) as eve:
+        for call in (
+            eve.send("vault", b""), eve.write("vault", b"", n=1), eve.history("vault"), eve.history("vault", last=1),
+            eve.table("vault"), eve.heads(["room-1", "vault"]), eve.trim("vault", before=2), anext(eve.subscribe("vault")),
+            anext(eve.sync({"vault": 0})),
+        ):  # fmt: skip
+            with pytest.raises(Forbidden, match=r"^the token of eve may not \w+ session 'vault': ask for one"):
+                await call
+        with pytest.raises(Forbidden, match="may not send as 'alice'"):
+            await eve.send("room-1", b"", sender="alice")
+        assert eve.waiting == 0
+    assert await system.bodies("vault") == [b"gold"]
+
+
+@pytest.mark.parametrize(("session", "sender"), [("vault", "eve"), ("room", "alice"), ("$trilogue/commits/room", "eve")])
+@in_system
+async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition_g8(
+    system: System, session: str, sender: str
+) -> None:
+    await system.client.heads([session])
+    heard, run = list[Any](), [session, f"{sender}/{'0' * 32}", 1, [5], [b"forged"]]
+    connection = await dial(writer_of(system, session), token_of(write=["*room", "$trilogue/*"]), heard)
+    connection.send([Say.SUBMIT, [run]])
+    connection.send([Say.GIVE_UP, [run[:3]]])
+    with pytest.raises(Forbidden):
+        await connection.request(Say.WRITE, [run])
+    assert [message[2][0][4] for message in heard if message[0] == Say.REFUSED] == [Code.FORBIDDEN] * 2
+    assert await system.bodies(session) == []
+
+
+@in_system
+async def test_a_read_token_can_do_nothing_else_on_any_port(system: System) -> None:
+    others = [say for say in Say if say.name not in {*READS, "REPLY", "GOODBYE", "SUBMIT", "GIVE_UP"}]
+    for address in (system.store_address, *system.known.addresses):
+        connection = await dial(address, token_of(read=["*"]))
+        for request in (
+            *([say] for say in others), [Say.WHERE, {"store-1": "evil:1"}], [Say.TRIM, "room", 1],
+            [Say.HISTORY, "$trilogue/commits/a", 0, 1], [Say.RECORDS, 0, 1, [["$trilogue/commits/a", 0, 1, True]]],
+        ):  # fmt: skip
+            with pytest.raises(Forbidden):
+                await connection.request(*request)
+
+
+@in_system
+async def test_a_reader_cannot_make_a_store_treat_frames_as_committed_g7(system: System) -> None:
+    await system.client.send("room", b"a")
+    partition = partition_of("room", PARTITIONS)
+    held = (await ask(system.store_address, TOKEN, Say.STATUS))["partitions"][partition]
+    assert held["committed_upto"] < held["last_index"], "the store has not heard of the commit yet"
+    asked = partition, held["last_index"], [["room", 0, 1, True]]
+    with pytest.raises(Unavailable, match="has not heard yet"):
+        await ask(system.store_address, token_of(read=["*"]), Say.RECORDS, *asked)
+    await asyncio.sleep(5)
+    async with client_of(system, read=["*"]) as eve:
+        assert len(await eve.table("room")) == 1
+
+
+@pytest.mark.parametrize(
+    "message", [[Say.GIVE_UP, [["room", f"eve/{'0' * 32}", True]]], [Say.PING, 1, {msgpack.Timestamp(1): 1}]]
+)
+@in_system
+async def test_message_that_would_poison_the_log_or_hang_the_parser_closes_the_connection(
+    system: System, message: list[Any]
+) -> None:
+    await system.client.heads(["room"])
+    connection = await dial(writer_of(system, "room"), token_of(write=["*"]))
+    connection.send(message)
+    await asyncio.sleep(5)
+    assert connection.closed
+
+
+@in_system
+async def test_a_small_retry_of_large_messages_is_answered_in_parts_that_fit_the_wire_g5(system: System) -> None:
+    for n in range(1, 11):
+        ack = await system.client.write("room", bytes(MIB), n=n, sender="eve")
+    retry = ["room", ack.sender_id, 1, [5] * 10, [b""] * 10]
+    *_, [[code, _, _]] = await ask(writer_of(system, "room"), token_of(write=["*"]), Say.WRITE, [retry])
+    assert code == Code.CONFLICTING_RETRY
+
+
+@in_system
+async def test_a_token_cannot_be_altered_to_gain_rights(system: System) -> None:
+    small, large = token_of(read=["room"]), token_of(read=["*"])
+    secret = small.rpartition(".")[2]
+    for forged in (f"{large.rpartition('.')[0]}.{secret}", secret, f"trl1..{secret}", new_token(secret, Rights("eve"))):
+        with pytest.raises(NotAuthorized, match="the token is wrong"):
+            await dial(system.store_address, forged)
+    with pytest.raises(Forbidden, match="may not make tokens"):
+        new_token(small, Rights("eve", read=["*"]))
+
+
+@pytest.mark.parametrize("rights", [{"read": "room-*"}, {"write": [""]}, {"requests_per_s": 0}, {"read": ["x" * 200] * 20}])
+def test_no_token_is_issued_for_invalid_rights(rights: dict[str, Any]) -> None:
+    with pytest.raises(UsageError):
+        token_of(**rights)
+
+
+@pytest.mark.parametrize("bound", [{"requests_per_s": 10}, {"bytes_per_s": 100 * KIB}])
+@in_system
+async def test_rate_limits_delay_only_their_principal_and_persist_across_connections(
+    system: System, bound: dict[str, int]
+) -> None:
+    await system.client.send("room", bytes(10 * KIB))
+    clock = asyncio.get_running_loop().time
+
+    async def seconds_for_fifty_reads(token: str) -> float:
+        began_s = clock()
+        for _ in range(50):
+            await ask(writer_of(system, "room"), token, Say.HISTORY, "room", 0, 1)
+        return clock() - began_s
+
+    slow_s, other_s = await asyncio.gather(*map(seconds_for_fifty_reads, (token_of(read=["*"], **bound), TOKEN)))
+    assert 3.5 < slow_s < 5
+    assert other_s < 0.5
+
+
+@in_system
+async def test_connection_and_subscription_limits_are_shared_by_all_clients_of_a_principal(system: System) -> None:
+    token = token_of(connections_max=1)
+    first = await dial(system.store_address, token)
+    with pytest.raises(Unavailable, match="eve has its 1 connections here"):
+        await dial(system.store_address, token)
+    first.close()
+    await system.client.send("room", b"a")
+    rights = {"read": ["*"], "subscriptions_max": 1}
+    async with client_of(system, **rights) as one, client_of(system, **rights) as other:
+        async with one.subscribe("room"):
+            with pytest.raises(InvalidRange, match="eve may follow 1 sessions"):
+                await anext(other.subscribe("room"))
+        assert (await anext(one.subscribe("room"))).body == b"a"
+
+
+@in_system
+async def test_a_client_that_stops_reading_gets_backpressure_and_later_receives_all_responses(system: System) -> None:
+    await system.client.send("room", bytes(256 * KIB))
+    address = writer_of(system, "room")
+    deaf = await dial(address, token_of(read=["*"], bytes_per_s=1 << 40))
+    deaf.pause_reading()
+    answers = asyncio.gather(*(deaf.request(Say.HISTORY, "room", 0, 1, timeout_ms=60_000) for _ in range(100)))
+    await asyncio.sleep(5)
+    assert (await ask(address, TOKEN, Say.STATUS))["counts"]["bytes_out"] < 8 * MIB
+    deaf.resume_reading()
+    assert len(await answers) == 100

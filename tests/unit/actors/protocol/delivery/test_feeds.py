@@ -1,0 +1,70 @@
+"""Which worker owns a partition's feed, and which runs it receives."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+
+from trilogue.actors.protocol.delivery.feeds import Fed, Feeds, Seat, Turn
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
+
+SEATS = {name: Seat("g", name, place, 3) for place, name in enumerate("abc")}
+
+
+def run(session: str, body: bytes = b"") -> list[Any]:
+    return [1, session, "alice", 1, 1, 0, [0], [body]]
+
+
+def turns(answers: list[Fed]) -> dict[str, Turn]:
+    return {fed.source: fed.turn for fed in answers}
+
+
+def ask(feeds: Feeds, name: str, above: int | None = None, committed: int = 0, now_ms: int = 0) -> list[Fed]:
+    return feeds.ask(name, 1, SEATS[name], above, committed, now_ms)
+
+
+def test_ownership_moves_to_the_next_worker_on_disconnect_and_back_on_reconnect() -> None:
+    feeds = Feeds(1, DEFAULT_LIMITS)
+    assert [turns(ask(feeds, name)) for name in "bac"] == [{"b": Turn.ON}, {}, {}]
+    assert turns(feeds.lost("b", 0)) == {"c": Turn.ON}
+    assert ask(feeds, "c", 0) == []
+    assert turns(ask(feeds, "b")) == {"b": Turn.ON, "c": Turn.OFF}
+
+
+def test_workers_in_the_same_slot_share_the_partitions() -> None:
+    def first_of(partition: int) -> str:
+        feeds = Feeds(partition, DEFAULT_LIMITS)
+        for name in "xy":
+            feeds.ask(name, 1, Seat("g", name, 0, 1), None, 0, 0)
+        return "".join(name for name, is_on in feeds.workers["g"].items() if is_on)
+
+    assert [*map(first_of, range(4))] == [*"xyxy"]
+
+
+def test_unresponsive_worker_loses_ownership_and_is_notified_before_regaining_it() -> None:
+    feeds, silent_ms = Feeds(0, DEFAULT_LIMITS), DEFAULT_LIMITS.feed_silent_ms
+    ask(feeds, "a")
+    ask(feeds, "b")
+    assert feeds.tick(silent_ms - 1) == []
+    assert turns(feeds.tick(silent_ms)) == {"b": Turn.ON}
+    assert [turns(ask(feeds, "a", now_ms=silent_ms)) for _ in range(2)] == [{"a": Turn.OFF}, {"a": Turn.ON}]
+
+
+def test_feed_includes_alarms_but_not_commits() -> None:
+    feeds = Feeds(0, DEFAULT_LIMITS)
+    ask(feeds, "a")
+    ask(feeds, "a", 0)
+    assert feeds.committed(1, [run("$trilogue/commits/g/s~0")], 0) == []
+    news = [run("s"), run("$trilogue/alarms/g/1~0")]
+    [fed] = feeds.committed(2, news, 0)
+    assert (fed.upto, [*map(msgpack.unpackb, fed.pages)]) == (2, [news])
+
+
+def test_old_or_oversized_runs_must_be_read_from_the_stores() -> None:
+    feeds = Feeds(0, Limits(feed_bytes_max=12 * MIB))
+    ask(feeds, "a")
+    for upto, size in enumerate((3, 3, 3, 5), 1):
+        feeds.committed(upto, [run("s", bytes(size * MIB))], 0)
+    answers = [ask(feeds, "a", above, 4)[0] for above in range(4)]
+    assert [(fed.upto, fed.pages and len(fed.pages)) for fed in answers] == [(1, None), (2, 1), (3, 1), (4, None)]

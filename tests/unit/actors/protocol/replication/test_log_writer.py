@@ -1,0 +1,928 @@
+"""The log writer, rule by rule: writes to all replicas, a bounded window, ordered commits, and ensemble changes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from trilogue.actors.protocol.format.frames import encode_frame
+from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, TailEntry
+from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.actors.protocol.messages import pack_records
+from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.log_writer import LogWriter
+from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
+from trilogue.actors.protocol.replication.takeover import RecordRead
+from trilogue.actors.protocol.replication.writer_events import (
+    AskFence,
+    AskJoin,
+    Backfill,
+    Committed,
+    CompareAndSet,
+    Ended,
+    Fenced,
+    Filled,
+    Frame,
+    Idle,
+    Joined,
+    NotStored,
+    Proposed,
+    SendFrames,
+    Settled,
+    Stored,
+    StoreLost,
+    StoreUp,
+    Tick,
+)
+from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, E, answer, chain, damaged, emptied, head
+
+EPOCH, VERSION = 4, 5
+ABC = (A, B, C)
+HISTORY = chain(*[1] * 10)
+"""The previously committed frames 1 to 10."""
+LAST_CRC = head(HISTORY[-1]).header_crc
+STRICT = Wish(3, 3, tuple(member.name for member in (A, B, C, D, E)))
+REDUCED = STRICT._replace(min_copies=2)
+LATE_MS = LIMITS.member_grace_ms
+
+
+class Driver:
+    """Drives a log writer that starts after frame 10. `log_frames` holds all frames that the writer knows, from frame 1."""
+
+    def __init__(
+        self,
+        *members: Member,
+        ranges: tuple[Range, ...] = (),
+        tail: Sequence[bytes] = (),
+        wish: Wish = STRICT,
+        fenced: bool = True,
+    ) -> None:
+        """Connect all replicas. With `fenced`, they have also accepted the fence and hold all committed frames."""
+        members = members or ABC
+        self.record = PartitionRecord(EPOCH, "writer", "h:1", ranges or (Range(1, members),))
+        self.frames = [*HISTORY, *tail]
+        self.log = LogWriter(
+            log_id=LOG_ID, partition=PARTITION, version=VERSION, record=self.record, committed=10, committed_crc=LAST_CRC,
+            tail=[Frame(head(frame).index, head(frame).header_crc, frame) for frame in tail],
+            wish=wish, limits=LIMITS,
+        )  # fmt: skip
+        for member in self.record.ranges[-1].members if fenced else ():
+            self.up(member)
+            self.fenced(member, base=self.record.ranges[-1].first)
+
+    def told(self, event: object) -> list[Any]:
+        return [*self.log.handle(event)]
+
+    def up(self, member: Member) -> list[Any]:
+        return self.told(StoreUp(member))
+
+    def lost(self, member: Member) -> list[Any]:
+        return self.told(StoreLost(member.key))
+
+    def tick(self, now_ms: int) -> list[Any]:
+        return self.told(Tick(now_ms))
+
+    def fenced(self, member: Member, frames: Sequence[bytes] = HISTORY, committed_upto: int = 9, base: int = 1) -> list[Any]:
+        return self.told(Fenced(member.key, answer(frames, committed_upto, base=base)))
+
+    def joined(self, member: Member, number: int, frames: Sequence[bytes] = HISTORY, base: int = 11) -> list[Any]:
+        return self.told(Joined(member.key, number, answer(frames, base=base)))
+
+    def propose(self, count: int = 1) -> bytes:
+        (sent,) = self.told(Proposed(pack_records([]), count))
+        assert isinstance(sent, SendFrames)
+        self.frames += sent.frames
+        return sent.frames[0]
+
+    def stored(self, member: Member, frame: bytes, epoch: int = EPOCH) -> list[Any]:
+        return self.told(Stored(member.key, epoch, head(frame).index, head(frame).header_crc))
+
+    def everybody_stored(self, frame: bytes, *members: Member) -> list[Any]:
+        return [effect for member in members or self.log.members for effect in self.stored(member, frame)]
+
+    def settled(self, version: int = VERSION + 1) -> list[Any]:
+        return self.told(Settled(version))
+
+
+def keys(*members: Member) -> tuple[str, ...]:
+    return tuple(member.key for member in members)
+
+
+def asks_join(effects: list[Any]) -> list[tuple[str, int]]:
+    return [(effect.store, effect.number) for effect in effects if isinstance(effect, AskJoin)]
+
+
+def kinds(effects: list[Any]) -> list[str]:
+    return [type(effect).__name__ for effect in effects]
+
+
+def range_of(effects: list[Any]) -> Range:
+    """Return the range that the single compare-and-set in `effects` would declare."""
+    (asked,) = [effect for effect in effects if isinstance(effect, CompareAndSet)]
+    last: Range = asked.record.ranges[-1]
+    return last
+
+
+@pytest.fixture
+def driver() -> Driver:
+    return Driver()
+
+
+# ---------------------------------------------------------------------- rule 1: commits
+
+
+def test_frame_chains_to_the_previous_frame_and_carries_committed_upto(driver: Driver) -> None:
+    first, second = (head(driver.propose()) for _ in range(2))
+    assert (first.index, first.epoch, first.prev_crc, first.committed_upto) == (11, EPOCH, LAST_CRC, 10)
+    assert (second.index, second.prev_crc, second.committed_upto) == (12, first.header_crc, 10)
+
+
+def test_frame_is_committed_only_when_every_replica_has_confirmed_G1(driver: Driver) -> None:
+    frame = driver.propose()
+    assert driver.stored(A, frame) == []
+    assert driver.stored(B, frame) == []
+    assert driver.log.committed == 10
+    assert driver.stored(C, frame) == [Committed(11)]
+    assert driver.log.committed == 11
+    assert driver.log.copies == 3
+
+
+def test_repeated_confirmation_from_one_replica_counts_once_G1(driver: Driver) -> None:
+    frame = driver.propose()
+    for _ in range(3):
+        assert driver.stored(A, frame) == []
+    assert driver.stored(B, frame) == []
+    assert driver.log.committed == 10
+
+
+def test_commits_are_in_order_regardless_of_the_order_of_confirmations(driver: Driver) -> None:
+    frames = [driver.propose() for _ in range(3)]
+    assert driver.stored(A, frames[2]) == []
+    assert driver.stored(B, frames[1]) == []
+    assert driver.stored(C, frames[0]) == [Committed(11)]
+    assert driver.stored(C, frames[2]) == [Committed(12)]
+    assert driver.stored(B, frames[2]) == [Committed(13)]
+
+
+def test_confirmation_for_another_epoch_is_ignored_G9(driver: Driver) -> None:
+    frame = driver.propose()
+    driver.stored(A, frame)
+    driver.stored(B, frame)
+    assert driver.stored(C, frame, epoch=EPOCH - 1) == []
+    assert driver.stored(C, frame, epoch=EPOCH + 1) == []
+    assert driver.log.committed == 10
+
+
+def test_confirmation_from_a_store_that_is_not_a_replica_is_ignored_G1(driver: Driver) -> None:
+    frame = driver.propose()
+    driver.up(D)
+    for store in (A, B, D, damaged(C), emptied(C)):
+        assert driver.stored(store, frame) == []
+
+
+def test_confirmation_of_a_different_frame_at_the_same_index_breaks_an_invariant(driver: Driver) -> None:
+    driver.propose()
+    with pytest.raises(InvariantBroken, match="confirms another frame at 11"):
+        driver.told(Stored(A.key, EPOCH, 11, 12345))
+
+
+def test_confirmation_of_a_frame_that_was_never_sent_breaks_an_invariant(driver: Driver) -> None:
+    with pytest.raises(InvariantBroken, match="never sent"):
+        driver.told(Stored(A.key, EPOCH, 11, 12345))
+
+
+def shrinking() -> tuple[Driver, bytes]:
+    """Lose A without a spare, so that a compare-and-set for {B, C} and frame 11 are both in flight."""
+    driver = Driver(wish=REDUCED)
+    frame = driver.propose()
+    assert range_of(driver.lost(A)) == Range(11, (B, C))
+    return driver, frame
+
+
+def test_old_ensemble_must_confirm_until_the_compare_and_set_finishes_G1() -> None:
+    driver, frame = shrinking()
+    assert driver.everybody_stored(frame, B, C) == []
+    assert driver.settled()[0] == Committed(11)
+    assert (driver.log.copies, driver.log.version) == (2, VERSION + 1)
+
+
+def test_new_ensemble_must_confirm_while_the_compare_and_set_is_in_flight_G1() -> None:
+    driver = Driver()
+    driver.up(D)
+    driver.lost(C)
+    assert range_of(driver.joined(D, 1)) == Range(11, (A, B, D))
+    driver.up(C)
+    driver.fenced(C)
+    frame = driver.propose()
+    assert driver.everybody_stored(frame, A, B, C) == []
+    assert driver.stored(D, frame) == [Committed(11)], "both ensembles have confirmed"
+
+
+def test_unanswered_compare_and_set_is_never_treated_as_failed_G1() -> None:
+    """BookKeeper #1591: however long the register takes to respond, neither ensemble alone may commit a frame."""
+    driver, frame = shrinking()
+    driver.everybody_stored(frame, B, C)
+    for now_ms in range(0, 60_000, 500):
+        assert driver.tick(now_ms) == [], "no further compare-and-set is sent"
+    assert driver.log.committed == 10
+
+
+def test_outcome_without_a_compare_and_set_breaks_an_invariant(driver: Driver) -> None:
+    with pytest.raises(InvariantBroken, match="never asked for"):
+        driver.settled()
+
+
+# ---------------------------------------------------------------------- rule 2: a frame is never changed or withdrawn
+
+
+def test_lost_replica_is_sent_nothing_and_blocks_commits(driver: Driver) -> None:
+    driver.lost(B)
+    assert driver.log.missing == [B.name]
+    (sent,) = driver.told(Proposed(pack_records([]), 1))
+    assert sent.stores == keys(A, C)
+    assert driver.everybody_stored(sent.frames[0], A, C) == []
+
+
+def test_reconnected_replica_is_sent_its_missing_frames_unchanged(driver: Driver) -> None:
+    frames = [driver.propose() for _ in range(3)]
+    driver.lost(B)
+    assert driver.up(B) == [AskFence(B.key, EPOCH)]
+    assert driver.fenced(B, [*HISTORY, frames[0]]) == [SendFrames((B.key,), frames[1:])]
+    assert driver.log.missing == []
+
+
+def test_fence_response_of_a_reconnected_replica_counts_as_confirmation(driver: Driver) -> None:
+    frames = [driver.propose() for _ in range(2)]
+    driver.everybody_stored(frames[1], A, C)
+    driver.lost(B)
+    driver.up(B)
+    assert driver.fenced(B, [*HISTORY, *frames]) == [Committed(12)]
+
+
+def test_different_frames_on_a_replica_do_not_count_as_confirmation(driver: Driver) -> None:
+    frame = driver.propose()
+    driver.lost(B)
+    driver.up(B)
+    assert driver.fenced(B, chain(3, 3, before=HISTORY)) == [SendFrames((B.key,), [frame])]
+    assert driver.everybody_stored(frame, A, C) == []
+
+
+def test_frames_wait_for_replicas_that_are_not_fenced_yet() -> None:
+    driver = Driver(fenced=False)
+    frame = driver.propose()
+    assert driver.up(A) == [AskFence(A.key, EPOCH)]
+    assert driver.fenced(A) == [SendFrames((A.key,), [frame])]
+
+
+def test_replica_that_knows_of_more_commits_than_the_writer_is_accepted(driver: Driver) -> None:
+    """A takeover does not wait for all replicas, and a late replica may know of a commit that the others do not."""
+    tail = chain(3, 3, 3, before=HISTORY, committed=10)[10:]
+    driver = Driver(tail=tail, fenced=False)
+    driver.up(A)
+    (sent,) = driver.fenced(A, [*HISTORY, *tail], committed_upto=12)
+    assert sent.frames[:3] == tail
+    assert driver.stored(A, tail[2]) == []
+
+
+@pytest.mark.parametrize("tail", [[], [TailEntry(9, 1, 5)], [TailEntry(10, 1, 5)]])
+def test_replica_that_lacks_a_committed_frame_is_replaced_G2(driver: Driver, tail: list[TailEntry]) -> None:
+    driver.up(D)
+    driver.lost(B)
+    driver.lost(D)
+    driver.up(B)
+    assert driver.told(Fenced(B.key, FenceAnswer(0, True, 1, tail))) == []
+    assert driver.log.missing == [B.name]
+    assert asks_join(driver.up(D)) == [(D.key, 2)]
+
+
+def test_fence_response_from_a_disconnected_store_is_ignored(driver: Driver) -> None:
+    driver.propose()
+    driver.lost(B)
+    assert driver.fenced(B) == []
+    assert driver.log.missing == [B.name]
+
+
+# ---------------------------------------------------------------------- rule 3: a bounded window
+
+
+def test_window_is_bounded_and_commits_free_it(driver: Driver) -> None:
+    frames = [driver.propose() for _ in range(LIMITS.frames_in_flight_max)]
+    assert not driver.log.has_room
+    with pytest.raises(InvariantBroken, match="beyond the window"):
+        driver.told(Proposed(pack_records([]), 1))
+    driver.everybody_stored(frames[0])
+    assert driver.log.has_room
+
+
+# ---------------------------------------------------------------------- rule 4: join, copy, compare-and-set
+
+
+def test_lost_replica_is_replaced_by_a_spare_that_joins_at_the_first_uncommitted_frame_G11(driver: Driver) -> None:
+    driver.up(D)
+    driver.propose()
+    assert driver.lost(C) == [AskJoin(D.key, 1, 11, LAST_CRC, [])]
+
+
+@pytest.mark.parametrize(("spare", "intervals"), [(D, [(1, 3), (6, 7)]), (damaged(D), []), (E, [])])
+def test_join_lists_exactly_the_intervals_that_the_record_credits_to_the_store(
+    spare: Member, intervals: list[tuple[int, int]]
+) -> None:
+    driver = Driver(ranges=(Range(1, (A, D)), Range(4, (B, C)), Range(6, (C, D)), Range(8, ABC)))
+    driver.up(spare)
+    assert driver.lost(C) == [AskJoin(spare.key, 1, 11, LAST_CRC, intervals)]
+
+
+def test_compare_and_set_follows_the_join(driver: Driver) -> None:
+    driver.up(D)
+    assert kinds(driver.lost(C)) == ["AskJoin"]
+    asked = CompareAndSet(VERSION, driver.record._replace(ranges=(Range(1, ABC), Range(11, (A, B, D)))))
+    assert driver.joined(D, 1) == [asked]
+    driver.settled()
+    assert (driver.log.members, driver.log.version) == ((A, B, D), VERSION + 1)
+
+
+def test_joined_store_is_sent_the_uncommitted_frames_and_every_new_frame(driver: Driver) -> None:
+    driver.up(D)
+    frames = [driver.propose(), driver.propose()]
+    driver.lost(C)
+    sent, _ = driver.joined(D, 1)
+    assert sent == SendFrames((D.key,), frames)
+    (sent,) = driver.told(Proposed(pack_records([]), 1))
+    assert sent.stores == keys(A, B, D)
+
+
+def test_frames_committed_while_a_store_joins_are_kept_for_it() -> None:
+    driver = Driver(A, B, wish=REDUCED)
+    assert asks_join(driver.up(C)) == [(C.key, 1)]
+    frames = [driver.propose() for _ in range(3)]
+    for frame in frames:
+        assert driver.everybody_stored(frame)[-1:] == [Committed(head(frame).index)]
+    assert driver.joined(C, 1)[0] == SendFrames((C.key,), frames)
+
+
+TAIL = chain(2, 3, 3, before=HISTORY, committed=8)[10:]
+"""Frames 11 to 13, which an earlier epoch left behind and which are not known to be committed."""
+OWN, _ = encode_frame(
+    log_id=LOG_ID, partition=PARTITION, epoch=EPOCH, index=14, prev_crc=head(TAIL[2]).header_crc, count=0, committed_upto=10,
+    payload=pack_records([]),
+)  # fmt: skip
+"""The first frame of the epoch that takes over `TAIL`."""
+TAKEN = [*TAIL, OWN]
+
+
+def test_store_becomes_a_replica_only_when_it_holds_all_that_an_earlier_epoch_may_have_committed_G2() -> None:
+    driver = Driver(tail=TAIL)
+    driver.up(D)
+    assert driver.lost(C) == [AskJoin(D.key, 1, 11, LAST_CRC, [])]
+    assert driver.joined(D, 1) == [SendFrames((D.key,), TAKEN)]
+    assert driver.stored(D, TAIL[0]) == []
+    assert driver.stored(D, TAIL[2]) == []
+    assert range_of(driver.stored(D, OWN)) == Range(11, (A, B, D))
+
+
+def test_frames_that_a_joining_store_already_holds_count_as_confirmed() -> None:
+    driver = Driver(tail=TAIL)
+    driver.up(D)
+    driver.lost(C)
+    assert kinds(driver.joined(D, 1, [*HISTORY, *TAKEN], base=1)) == ["CompareAndSet"]
+
+
+def test_new_range_replaces_a_last_range_without_committed_frames() -> None:
+    driver = Driver(ranges=(Range(1, ABC), Range(11, (A, B, D))))
+    driver.up(E)
+    driver.lost(D)
+    (asked,) = [effect for effect in driver.joined(E, 1) if isinstance(effect, CompareAndSet)]
+    assert asked.record.ranges == (Range(1, ABC), Range(11, (A, B, E)))
+
+
+def test_response_to_an_earlier_join_is_ignored(driver: Driver) -> None:
+    driver.up(D)
+    assert asks_join(driver.lost(C)) == [(D.key, 1)]
+    driver.lost(D)
+    assert asks_join(driver.up(D)) == [(D.key, 2)]
+    assert driver.joined(D, 1) == []
+    assert kinds(driver.joined(D, 2)) == ["CompareAndSet"]
+
+
+def test_join_response_from_a_disconnected_store_is_ignored(driver: Driver) -> None:
+    driver.up(D)
+    driver.lost(C)
+    driver.lost(D)
+    assert driver.joined(D, 1) == []
+
+
+def test_abandoned_ensemble_change_leaves_no_confirmation_behind() -> None:
+    driver = Driver(wish=REDUCED, tail=TAIL)
+    driver.up(D)
+    driver.lost(C)
+    driver.joined(D, 1)
+    driver.stored(D, TAIL[0])
+    assert range_of(driver.lost(D)) == Range(11, (A, B)), "there is no spare any more"
+    driver.settled()
+    assert driver.stored(D, TAIL[2]) == []
+    driver.stored(A, OWN)
+    assert driver.stored(B, OWN) == [Committed(14)]
+
+
+def test_commits_wait_for_a_caught_up_new_store_and_continue_if_it_is_lost_G11() -> None:
+    driver = Driver(A, B, wish=REDUCED)
+    driver.up(C)
+    frames = [driver.propose(), driver.propose()]
+    driver.everybody_stored(frames[0])
+    driver.joined(C, 1)
+    assert driver.everybody_stored(frames[1]) == [], "C is needed from now on, or it would never catch up"
+    assert driver.lost(C) == [Committed(12)]
+    assert driver.stored(C, frames[1]) == []
+
+
+def test_loss_of_a_remaining_replica_abandons_the_ensemble_change() -> None:
+    driver = Driver(tail=TAIL)
+    driver.up(D)
+    driver.lost(C)
+    assert driver.lost(B) == [], "with two replicas unreachable, the writer may be isolated"
+    assert driver.joined(D, 1) == []
+    driver.up(B)
+    assert asks_join(driver.fenced(B)) == [(D.key, 2)]
+
+
+def test_loss_of_the_departing_replica_does_not_affect_the_ensemble_change() -> None:
+    driver = Driver()
+    driver.up(D)
+    assert kinds(driver.told(NotStored(C.key, EPOCH, Code.FULL, "no room"))) == ["AskJoin"]
+    assert driver.lost(C) == []
+    assert range_of(driver.joined(D, 1)) == Range(11, (A, B, D))
+
+
+def test_sent_compare_and_set_takes_effect_even_if_its_new_replica_is_lost_G1(driver: Driver) -> None:
+    driver.up(D)
+    driver.lost(C)
+    driver.joined(D, 1)
+    assert driver.lost(D) == []
+    driver.up(E)
+    assert asks_join(driver.settled()) == [(E.key, 2)]
+    assert driver.log.members == (A, B, D)
+
+
+def test_store_that_joins_too_slowly_is_dropped() -> None:
+    """Otherwise the writer would have to keep all frames since the join indefinitely."""
+    driver = Driver(A, B, wish=REDUCED)
+    driver.up(C)
+    for _ in range(LIMITS.join_frames_max + 1):
+        driver.everybody_stored(driver.propose())
+    assert driver.joined(C, 1) == []
+    (asked,) = driver.tick(0)
+    assert (asked.store, asked.number, asked.first) == (C.key, 2, driver.log.committed + 1)
+
+
+def test_store_that_does_not_join_in_time_is_replaced_by_another_spare_G11(driver: Driver) -> None:
+    driver.tick(0)
+    driver.up(D)
+    driver.up(E)
+    assert asks_join(driver.lost(C)) == [(D.key, 1)]
+    assert driver.tick(LIMITS.member_lag_ms - 1) == []
+    assert asks_join(driver.tick(LIMITS.member_lag_ms)) == [(E.key, 2)]
+
+
+def test_only_one_ensemble_change_runs_at_a_time() -> None:
+    driver = Driver(A, B, wish=REDUCED)
+    assert asks_join(driver.up(C)) == [(C.key, 1)]
+    assert driver.up(D) == []
+    assert driver.log.spares == [C.name, D.name]
+    driver.joined(C, 1)
+    driver.settled()
+    assert driver.log.spares == [D.name]
+
+
+def test_removed_replica_gets_no_more_frames(driver: Driver) -> None:
+    driver.up(D)
+    driver.told(NotStored(C.key, EPOCH, Code.FULL, "no room"))
+    driver.joined(D, 1)
+    driver.settled()
+    (sent,) = driver.told(Proposed(pack_records([]), 1))
+    assert sent.stores == keys(A, B, D)
+    assert driver.stored(C, sent.frames[0]) == []
+
+
+# ---------------------------------------------------------------------- rule 4: when a replica is replaced
+
+
+def test_replica_that_never_connected_is_replaced_after_a_grace_period() -> None:
+    driver = Driver(fenced=False)
+    for member in (A, B, D):
+        driver.up(member)
+    for member in (A, B):
+        assert driver.fenced(member) == []
+    assert driver.tick(LATE_MS - 1) == []
+    assert asks_join(driver.tick(LATE_MS)) == [(D.key, 1)]
+
+
+@pytest.mark.parametrize("anew", [damaged(C), emptied(C)], ids=["damaged", "emptied"])
+def test_store_with_a_new_identity_is_not_the_replica_but_may_replace_it_immediately(driver: Driver, anew: Member) -> None:
+    driver.lost(C)
+    assert driver.up(anew) == [AskJoin(anew.key, 1, 11, LAST_CRC, [])]
+
+
+def test_full_replica_is_replaced_and_a_refusal_for_an_earlier_epoch_is_ignored(driver: Driver) -> None:
+    driver.up(D)
+    assert driver.told(NotStored(A.key, EPOCH - 1, Code.DEPOSED, "old")) == []
+    assert asks_join(driver.told(NotStored(A.key, EPOCH, Code.FULL, "no room"))) == [(D.key, 1)]
+
+
+def test_writer_waits_for_a_full_replica_if_there_is_no_spare(driver: Driver) -> None:
+    assert driver.told(NotStored(A.key, EPOCH, Code.FULL, "no room")) == []
+    assert driver.log.members == ABC
+
+
+def test_full_store_is_tried_again_after_it_reconnects(driver: Driver) -> None:
+    driver.told(NotStored(A.key, EPOCH, Code.FULL, "no room"))
+    driver.lost(A)
+    assert driver.up(A) == [AskFence(A.key, EPOCH)]
+    assert driver.fenced(A) == []
+    assert driver.log.missing == []
+
+
+def test_lagging_replica_is_replaced_after_the_lag_limit(driver: Driver) -> None:
+    driver.up(D)
+    frame = driver.propose()
+    driver.everybody_stored(frame, A, B)
+    assert driver.tick(100) == []
+    assert driver.tick(100 + LIMITS.member_lag_ms - 1) == []
+    assert asks_join(driver.tick(100 + LIMITS.member_lag_ms)) == [(D.key, 1)]
+    assert range_of(driver.joined(D, 1)) == Range(11, (A, B, D))
+
+
+def test_lagging_replica_that_catches_up_in_time_is_kept(driver: Driver) -> None:
+    driver.up(D)
+    frame = driver.propose()
+    driver.everybody_stored(frame, A, B)
+    driver.tick(100)
+    driver.stored(C, frame)
+    driver.tick(500)
+    driver.everybody_stored(driver.propose(), A, B)
+    assert driver.tick(100 + LIMITS.member_lag_ms) == []
+
+
+def test_lagging_replica_is_replaced_only_if_a_spare_is_available_G1() -> None:
+    driver = Driver(wish=REDUCED)
+    driver.everybody_stored(driver.propose(), A, B)
+    driver.tick(100)
+    assert driver.tick(100 + LIMITS.member_lag_ms) == [], "a slow replica must not reduce the copies"
+    assert asks_join(driver.up(D)) == [(D.key, 1)]
+
+
+def test_replica_that_does_not_respond_to_the_fence_counts_as_lagging(driver: Driver) -> None:
+    driver.up(D)
+    driver.lost(C)
+    driver.lost(D)
+    driver.up(C)
+    assert driver.tick(100) == []
+    driver.up(D)
+    assert asks_join(driver.tick(100 + LIMITS.member_lag_ms)) == [(D.key, 2)]
+
+
+@pytest.mark.parametrize(("later_ms", "joins"), [(LIMITS.member_grace_ms - 1, [(D.key, 1)]), (LIMITS.member_grace_ms, [])])
+def test_slow_mark_of_a_store_expires(driver: Driver, later_ms: int, joins: list[tuple[str, int]]) -> None:
+    driver.lost(C)
+    driver.up(C)
+    driver.tick(0)
+    driver.tick(LIMITS.member_lag_ms)
+    driver.fenced(C)
+    driver.tick(LIMITS.member_lag_ms + later_ms)
+    assert asks_join(driver.up(D)) == joins
+
+
+def test_log_is_idle_only_while_no_timeout_is_pending(driver: Driver) -> None:
+    log = driver.log
+    assert log.is_at_rest
+    frame = driver.propose()
+    assert not log.is_at_rest, "detecting an unresponsive replica needs ticks"
+    driver.everybody_stored(frame)
+    assert log.is_at_rest
+    driver.lost(C)
+    assert not log.is_at_rest, "a replica is missing"
+    driver.up(D)
+    assert not log.is_at_rest, "a store that joins may take too long"
+
+
+def test_two_replicas_that_lag_together_are_not_marked_slow(driver: Driver) -> None:
+    driver.up(D)
+    driver.stored(A, driver.propose())
+    for now_ms in range(0, 20_000, 50):
+        assert driver.tick(now_ms) == []
+
+
+def test_partition_waits_for_a_lost_replica_if_there_is_no_spare(driver: Driver) -> None:
+    assert driver.lost(C) == []
+    assert driver.tick(10 * LATE_MS) == []
+    assert driver.log.missing == [C.name]
+
+
+def test_isolated_writer_does_not_churn_spares(driver: Driver) -> None:
+    driver.up(D)
+    driver.up(E)
+    assert asks_join(driver.lost(C)) == [(D.key, 1)]
+    assert driver.lost(B) == []
+    for now_ms in range(0, 20_000, 100):
+        assert driver.tick(now_ms) == []
+    assert driver.lost(A) == []
+    driver.up(A)
+    assert driver.fenced(A) == [], "two replicas are still unreachable"
+    driver.up(B)
+    assert asks_join(driver.fenced(B)) == [(D.key, 2)]
+
+
+def test_smaller_ensemble_is_declared_without_a_join_and_acks_report_fewer_copies() -> None:
+    driver = Driver(wish=REDUCED)
+    assert range_of(driver.lost(C)) == Range(11, (A, B))
+    assert driver.log.copies == 3, "not declared yet"
+    driver.settled()
+    assert driver.log.copies == 2
+    frame = driver.propose()
+    assert driver.everybody_stored(frame, A, B) == [Committed(11)]
+
+
+def test_smaller_ensemble_grows_back_when_a_store_becomes_available_G1() -> None:
+    driver = Driver(wish=REDUCED)
+    driver.lost(C)
+    driver.settled()
+    driver.everybody_stored(driver.propose())
+    assert driver.settled(VERSION + 2) == [], "this settles the merge of the ranges on A and B"
+    (asked,) = driver.up(C)
+    assert (asked.store, asked.first, asked.intervals) == (C.key, 12, [])
+    assert range_of(driver.joined(C, asked.number, driver.frames, base=12)) == Range(12, (A, B, C))
+    (copy,) = driver.settled(VERSION + 3)
+    assert driver.log.copies == 2, "C lacks what only A and B were sent"
+    driver.log.handle(Filled(copy.number, C.key, 1))
+    driver.settled(VERSION + 4)
+    assert driver.log.copies == 3
+
+
+def test_ensemble_that_lost_all_its_data_is_declared_again_from_the_writers_tail_G2_G11() -> None:
+    anew = [damaged(member) for member in ABC]
+    driver = Driver(fenced=False, tail=TAIL)
+    effects = [effect for member in anew for effect in driver.up(member)]
+    assert asks_join(effects) == [(member.key, 1) for member in anew]
+    for member in anew:
+        driver.joined(member, 1, HISTORY, base=1)
+    assert driver.everybody_stored(OWN, *anew[:2]) == []
+    assert range_of(driver.everybody_stored(OWN, anew[2])) == Range(11, tuple(anew))
+    assert driver.settled()[0] == Committed(14)
+
+
+# ---------------------------------------------------------------------- rule 4: backfills and range merges
+
+LAST = (A, B, D)
+
+
+def merging(*others: Member, tail: Sequence[bytes] = (), bases: tuple[int, int, int] = (1, 1, 11)) -> tuple[Driver, list[Any]]:
+    """Put frames 1 to 10 on A, B and C and the rest on A, B and D, and connect `others`. Also return the fences' effects."""
+    driver = Driver(ranges=(Range(1, ABC), Range(11, LAST)), fenced=False, tail=tail)
+    for member in others:
+        driver.up(member)
+    for member in LAST:
+        driver.up(member)
+    effects = [e for member, base in zip(LAST, bases, strict=True) for e in driver.fenced(member, base=base)]
+    return driver, effects
+
+
+def test_older_frames_are_backfilled_from_the_replicas_that_hold_them() -> None:
+    _, effects = merging(C, E)
+    (copy,) = effects
+    assert isinstance(copy, Backfill)
+    assert copy._replace(sources=()) == Backfill(1, D.key, 1, 10, ())
+    assert set(copy.sources) == set(keys(A, B, C))
+
+
+def test_backfill_prefers_sources_whose_tail_was_not_truncated_G2() -> None:
+    driver = Driver(ranges=(Range(1, ABC), Range(11, (D, E, B))), fenced=False)
+    for member in (damaged(A), D, E, B):
+        driver.up(member)
+    effects = [e for member, base in zip((D, E, B), (11, 11, 1), strict=True) for e in driver.fenced(member, base=base)]
+    (copy,) = effects
+    assert copy.sources == (B.key, damaged(A).key)
+
+
+def test_ranges_merge_when_every_replica_holds_the_older_range() -> None:
+    driver, _ = merging()
+    assert driver.log.whole == list(keys(A, B))
+    (asked,) = driver.told(Filled(1, D.key, 1))
+    assert asked == CompareAndSet(VERSION, driver.record._replace(ranges=(Range(1, LAST),)))
+    assert driver.settled() == []
+    assert driver.log.record.ranges == (Range(1, LAST),)
+    assert driver.log.whole == list(keys(A, B, D))
+
+
+def test_incomplete_backfill_is_retried_and_nothing_merges() -> None:
+    driver, _ = merging()
+    (copy,) = driver.told(Filled(1, D.key, 6))
+    assert (copy.store, copy.first, copy.last) == (D.key, 1, 5)
+
+
+def test_one_replica_is_backfilled_at_a_time() -> None:
+    driver, effects = merging(bases=(1, 11, 11))
+    (copy,) = effects
+    assert copy.store == B.key
+    (copy,) = driver.told(Filled(1, B.key, 1))
+    assert copy.store == D.key
+
+
+def test_completion_of_an_abandoned_backfill_is_ignored_G2() -> None:
+    """The store was lost in between and may hold less after a new join, so a merge would credit it with frames it lacks."""
+    driver, _ = merging()
+    driver.lost(D)
+    assert driver.told(Filled(1, D.key, 1)) == []
+    driver.up(D)
+    assert kinds(driver.fenced(D, base=11)) == ["Backfill"]
+    assert driver.told(Filled(2, B.key, 1)) == [], "another store's backfill is running"
+    assert driver.told(Filled(1, D.key, 1)) == [], "this completes the first backfill, not the second"
+
+
+def test_no_backfill_starts_before_the_tail_is_committed() -> None:
+    driver, effects = merging(tail=TAIL)
+    assert kinds(effects) == ["SendFrames"] * 3
+    assert kinds(driver.everybody_stored(OWN) + driver.tick(0)) == ["Committed", "Backfill"]
+
+
+def test_no_backfill_starts_while_an_earlier_replica_in_the_ensemble_is_disconnected() -> None:
+    driver, _ = merging()
+    driver.lost(D)
+    driver.up(D)
+    driver.lost(A)
+    assert kinds(driver.fenced(D, base=11)) == []
+
+
+def test_no_backfill_starts_while_no_store_has_the_older_frames() -> None:
+    driver = Driver(ranges=(Range(1, ABC), Range(11, (D, E))), wish=Wish(2, 2, STRICT.order), fenced=False)
+    for member in (D, E):
+        driver.up(member)
+        assert driver.fenced(member, base=11) == []
+    (copy,) = driver.up(damaged(C))
+    assert copy == Backfill(1, D.key, 1, 10, (damaged(C).key,)), "a damaged store is still a valid source"
+
+
+def test_ranges_merge_pairwise_newest_first() -> None:
+    driver = Driver(ranges=(Range(1, ABC), Range(5, ABC), Range(11, ABC)), fenced=False)
+    for member in ABC:
+        driver.up(member)
+    effects = [effect for member in ABC for effect in driver.fenced(member)]
+    (asked,) = effects
+    assert asked.record.ranges == (Range(1, ABC), Range(5, ABC))
+    (asked,) = driver.settled()
+    assert (asked.version, asked.record.ranges) == (VERSION + 1, (Range(1, ABC),))
+
+
+def test_ensemble_change_waits_for_the_outcome_of_a_merge() -> None:
+    driver, _ = merging()
+    driver.told(Filled(1, D.key, 1))
+    driver.up(E)
+    assert driver.lost(B) == []
+    assert asks_join(driver.settled()) == [(E.key, 1)]
+
+
+# ---------------------------------------------------------------------- rule 4: what a new replica holds when it is declared
+
+
+def test_store_holds_all_committed_frames_since_its_join_before_its_range_is_declared_G2() -> None:
+    """Otherwise ranges would merge over frames that the store lacks, and a takeover from that store alone would lose them."""
+    driver = Driver(A, B, wish=REDUCED)
+    driver.up(C)
+    frames = [driver.propose(), driver.propose()]
+    driver.everybody_stored(frames[1])
+    assert driver.log.committed == 12
+    assert kinds(driver.joined(C, 1)) == ["SendFrames"]
+    assert kinds(driver.stored(C, frames[0])) == []
+    assert range_of(driver.stored(C, frames[1])) == Range(13, (A, B, C))
+
+
+def test_ranges_never_merge_over_frames_that_a_replica_lacks_G2() -> None:
+    driver = Driver(A, B, wish=REDUCED)
+    driver.up(C)
+    frames = [driver.propose(), driver.propose()]
+    driver.everybody_stored(frames[1])
+    effects = driver.joined(C, 1, base=1)
+    if "CompareAndSet" in kinds(effects):
+        assert kinds(driver.settled()) == [], "frames 11 and 12 are not on C's disk"
+
+
+# ---------------------------------------------------------------------- rule 5: one process, one epoch
+
+
+@pytest.mark.parametrize("code", [Code.DEPOSED, Code.NOT_CHAINED])
+def test_refused_append_stops_the_writer_G9(driver: Driver, code: Code) -> None:
+    (ended,) = driver.told(NotStored(A.key, EPOCH, code, "epoch 5 does"))
+    assert ended == Ended(f"{A.key} refuses epoch 4: epoch 5 does")
+
+
+def test_failed_compare_and_set_stops_the_writer_G9() -> None:
+    driver, frame = shrinking()
+    driver.everybody_stored(frame, B, C)
+    assert driver.told(Settled(9, "the record is another writer's")) == [Ended("the record is another writer's")]
+    assert driver.log.committed == 10
+
+
+def test_failed_compare_and_set_of_a_merge_stops_the_writer_G9() -> None:
+    driver, _ = merging()
+    driver.told(Filled(1, D.key, 1))
+    assert kinds(driver.told(Settled(9, "another writer's"))) == ["Ended"]
+
+
+def test_event_for_an_earlier_stage_is_ignored(driver: Driver) -> None:
+    assert driver.told(RecordRead(1, None)) == []
+
+
+# ---------------------------------------------------------------------- rule 6: the tail first
+
+
+def test_tail_is_sent_unchanged_and_committed_before_the_writer_opens() -> None:
+    driver = Driver(tail=TAIL, fenced=False)
+    assert (driver.log.open_at, driver.log.committed, driver.log.last_index, driver.log.has_room) == (14, 10, 14, False)
+    driver.up(A)
+    assert driver.fenced(A, [*HISTORY, TAIL[0]]) == [SendFrames((A.key,), TAKEN[1:])], "including the epochs"
+    for member in (B, C):
+        driver.up(member)
+        driver.fenced(member)
+    assert driver.everybody_stored(TAIL[2]) == [], "another store may hold a newer frame at this index"
+    assert driver.everybody_stored(OWN) == [Committed(14)]
+    assert driver.log.committed >= driver.log.open_at
+    assert head(driver.propose()).prev_crc == head(OWN).header_crc
+
+
+def test_replica_that_holds_the_whole_tail_is_not_sent_it_again() -> None:
+    driver = Driver(tail=TAIL, fenced=False)
+    for member in ABC:
+        driver.up(member)
+    effects = [effect for member in ABC for effect in driver.fenced(member, [*HISTORY, *TAKEN])]
+    assert effects == [Committed(14)]
+
+
+# ---------------------------------------------------------------------- rule 7: announcing commits
+
+
+def test_idle_writer_announces_the_last_commit_to_the_stores_once(driver: Driver) -> None:
+    driver.everybody_stored(driver.propose())
+    (sent,) = driver.told(Idle())
+    header = head(sent.frames[0])
+    assert (header.count, header.committed_upto) == (0, 11)
+    assert driver.told(Idle()) == [], "the announcement is in flight"
+    driver.everybody_stored(sent.frames[0])
+    assert driver.told(Idle()) == [], "an empty frame needs no announcement"
+
+
+def test_epoch_starts_with_a_frame_even_without_writes(driver: Driver) -> None:
+    (sent,) = driver.told(Idle())
+    assert head(sent.frames[0]).epoch == EPOCH
+
+
+def test_idle_writer_announces_nothing_while_a_frame_is_in_flight() -> None:
+    assert Driver(tail=TAIL).log.handle(Idle()) == []
+
+
+def test_only_replicas_with_the_whole_log_may_be_queried_for_sessions() -> None:
+    driver = Driver(A, B, wish=REDUCED)
+    driver.up(C)
+    driver.joined(C, 1, base=1)
+    assert driver.log.whole == list(keys(A, B)), "C is not a replica yet"
+    driver.settled()
+    assert driver.log.whole == list(keys(A, B, C))
+    driver.lost(A)
+    assert driver.log.whole == list(keys(B, C))
+
+
+def test_connected_but_unresponsive_replica_is_reported_G8() -> None:
+    driver = Driver()
+    driver.told(Tick(0))
+    frame = driver.propose()
+    driver.everybody_stored(frame, A, B)
+    assert driver.log.holding_up == []
+    driver.told(Tick(LIMITS.member_lag_ms + 1))
+    assert driver.log.holding_up == [C.name]
+    driver.everybody_stored(frame, C)
+    driver.told(Tick(LIMITS.member_lag_ms + 2))
+    assert driver.log.holding_up == []
+
+
+def test_backfill_of_a_store_that_left_the_ensemble_and_rejoined_is_ignored_G2() -> None:
+    """The new join may have truncated the backfilled frames, and a merge would still credit the store with them."""
+    driver, (copy,) = merging()
+    frame = driver.propose()
+    driver.everybody_stored(frame, A, B)
+    driver.up(E)
+    driver.tick(0)
+    assert asks_join(driver.tick(LIMITS.member_lag_ms)) == [(E.key, 1)], "D is slow"
+    driver.joined(E, 1)
+    driver.settled()
+    driver.everybody_stored(frame, E)
+    assert asks_join(driver.lost(A)) == [(D.key, 2)]
+    driver.joined(D, 2, driver.frames, base=12)
+    driver.settled(VERSION + 2)
+    assert D in driver.log.members
+    assert driver.told(Filled(copy.number, D.key, 1)) == []
+
+
+def test_writer_reports_the_number_of_machines_that_hold_each_message_g1() -> None:
+    driver = Driver(fenced=False)
+    for member, machine in ((A, "one"), (B, "one"), (C, "two"), (D, "three")):
+        driver.told(StoreUp(member, machine))
+    assert (driver.log.copies, driver.log.machines) == (3, 2)

@@ -1,0 +1,70 @@
+"""An unsupported platform is refused with a one-line error, and Ray's token mode is read from Ray itself."""
+
+import importlib.metadata
+import os
+import sqlite3
+import subprocess
+import sys
+
+import pytest
+
+from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.store.acceptor import Acceptor
+from trilogue.cluster import launch
+from trilogue.cluster.commands.cli import run
+from trilogue.cluster.on_ray import head as ray_head
+
+
+@pytest.fixture(params=["macOS", "SQLite 3.37"])
+def cause(request, monkeypatch):
+    if request.param == "macOS":
+        monkeypatch.setattr(sys, "platform", "darwin")
+    else:
+        monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 36, 0))
+    monkeypatch.setattr(ray_head, "ensure_ray_token", None)  # No Ray starts if the check is missing.
+    monkeypatch.setattr(ray_head, "short_temp_dir", None)
+    return request.param
+
+
+def test_up_and_launch_name_the_unsupported_platform_and_create_nothing(cause, tmp_path, capsys):
+    assert run(["up", "--data", str(tmp_path / "data")]) == 1
+    [line] = capsys.readouterr().err.splitlines()
+    assert cause in line
+    with pytest.raises(LaunchError, match=cause):
+        launch(data=tmp_path / "data")
+    assert not (tmp_path / "data").exists()
+
+
+def test_doctor_names_the_unsupported_platform(cause, tmp_path, capsys):
+    assert run(["doctor", "--json", "--data", str(tmp_path)]) == 1
+    assert cause in capsys.readouterr().out
+
+
+def test_a_store_on_another_machine_names_the_unsupported_platform(cause, tmp_path):
+    with pytest.raises(DirectoryUnusable, match=cause):
+        Acceptor.open(tmp_path, cluster="c", fresh_acceptor="0" * 32, limits=DEFAULT_LIMITS)
+
+
+def test_ray_version_without_token_support_is_not_started(tmp_path, monkeypatch):
+    monkeypatch.setattr(importlib.metadata, "version", lambda _: "2.51.1")
+    monkeypatch.setattr(ray_head, "_temp_dir_name", None)  # No Ray starts if the check is missing.
+    for start in (ray_head.start_private, lambda: ray_head.start_head(tmp_path, print, 1)):
+        with pytest.raises(LaunchError, match=r"Ray 2\.51\.1 has no token.*2\.52"):
+            start()
+
+
+def test_token_mode_is_read_from_ray_and_not_from_the_environment():
+    program = """
+import os, ray
+from trilogue.cluster.on_ray.ray_auth import enable_token, ray_has_token
+os.environ["RAY_AUTH_MODE"] = "token"
+print(ray_has_token(), enable_token(), ray_has_token())
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"RAY_AUTH_MODE": "disabled"}, text=True)
+    assert output.split() == ["False", "True", "True"]
+
+
+def test_our_ray_does_not_kill_actors_under_memory_pressure(tmp_path):
+    environment = ray_head.head_environment(tmp_path / "token")
+    assert (environment["RAY_memory_monitor_refresh_ms"], environment["RAY_worker_oom_score_adjustment"]) == ("0", "0")

@@ -1,0 +1,26 @@
+"""How an actor's process is tuned."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import time
+
+import pytest
+
+from trilogue.actors.runtime import process
+
+
+def test_garbage_collection_is_deferred_only_while_the_process_is_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks, thresholds = iter([0.0, 4.0, 4.0, 8.0, 8.0, 8.1, 8.1]), list[int]()
+    monkeypatch.setattr(time, "process_time", lambda: next(looks))
+    monkeypatch.setattr(gc, "set_threshold", thresholds.append)
+
+    async def check() -> None:
+        putting_off = asyncio.create_task(process.put_off_collections())
+        while len(thresholds) < 3:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        putting_off.cancel()
+
+    asyncio.run(check())
+    assert thresholds == [process.BUSY_NEW_OBJECTS_MAX, process.BUSY_NEW_OBJECTS_MAX, process.NEW_OBJECTS_MAX]

@@ -1,0 +1,113 @@
+"""A SessionActor's session lookups: partial responses, ordering, retries and timeouts."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, cast
+
+import pytest
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.sequencing.sequencer_events import LookedUp, LookUp, Question, Told
+from trilogue.actors.protocol.timing.log_clock import Times
+from trilogue.actors.replication.replicated_log import ReplicatedLog
+from trilogue.actors.session import lookups
+from trilogue.actors.session.lookups import Lookups
+
+ALICE = "alice/" + "0" * 32
+LIMITS = Limits(turn_states_max=2)
+ORDER = LookUp(5, [Question("s", [ALICE], []), Question("t", [], []), Question("u", [], [])])
+
+
+class Stores:
+    """A fake `ReplicatedLog` that returns the given responses in order, and raises those that are exceptions."""
+
+    def __init__(self, *answers: Any) -> None:
+        self.partition, self.committed = 3, 9
+        self.answers = list(answers)
+        self.asked: list[list[Any]] = []
+
+    async def ask(self, *items: Any) -> Any:
+        self.asked.append(list(items[1:]))
+        answer = self.answers.pop(0)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+
+@pytest.fixture(autouse=True)
+def hurry(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Record the reasons passed to `end_process`, and cancel the task instead of exiting."""
+    ended: list[str] = []
+
+    def end(reason: str) -> None:
+        ended.append(reason)
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(lookups, "end_process", end)
+    return ended
+
+
+def look_up(stores: Stores, *orders: LookUp) -> list[LookedUp]:
+    told: list[LookedUp] = []
+
+    async def until_over() -> None:
+        one = Lookups(cast(ReplicatedLog, stores), LIMITS, told.append, lambda: 7)
+        for order in orders or [ORDER]:
+            one.look_up(order)
+        await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()})
+
+    asyncio.run(until_over())
+    return told
+
+
+def test_partial_response_triggers_a_request_for_the_remaining_sessions() -> None:
+    stores = Stores(
+        [1, 5, [[7, {ALICE: 3}, False, {}, False], [0, {}, True, {}, True]], []], [1, 9, [[2, {}, True, {}, True]], []]
+    )
+    assert look_up(stores) == [
+        LookedUp(ORDER.asked[:2], [Told(7, {ALICE: 3}, False), Told(0, {}, True, {}, True)], 7),
+        LookedUp(ORDER.asked[2:], [Told(2, {}, True, {}, True)], 7),
+    ]
+    assert stores.asked == [[3, 5, [("s", [ALICE], []), ("t", [], []), ("u", [], [])]], [3, 5, [("u", [], [])]]]
+
+
+def test_sessions_are_queried_in_name_order_and_reported_in_request_order() -> None:
+    s, t, u = ORDER.asked
+    states = [[seq, {}, True, {}, True] for seq in range(3)]
+    told = look_up(
+        Stores(Unavailable("later"), [1, 5, states[:1], []], [1, 5, states[1:], []]), LookUp(5, [u, t]), LookUp(5, [s])
+    )
+    assert [(event.asked, [one.last_seq for one in event.told]) for event in told] == [([u, t], [2, 1]), ([s], [0])]
+
+
+def test_large_result_is_reported_over_several_loop_iterations() -> None:
+    states = [[seq, {}, True, {}, True] for seq in range(3)]
+    assert [event.asked for event in look_up(Stores([1, 5, states, []]))] == [ORDER.asked[:2], ORDER.asked[2:]]
+
+
+def test_lookup_is_retried_and_eventually_reported_as_failed_G8() -> None:
+    states = [[0, {}, True, {}, True]] * 3
+    assert look_up(Stores(*[Unavailable("no store")] * 5, [1, 5, states, []]))[0].told is not None
+    assert look_up(Stores(*[Unavailable("no store")] * 100)) == [LookedUp(ORDER.asked, None, 7)]
+
+
+def test_writer_exits_when_a_store_has_commits_of_another_writer_G9(hurry: list[str]) -> None:
+    assert look_up(Stores([1, 10, [[0, {}, True, {}, True]], []])) == []
+    assert "up to 10: another writer took this partition over" in hurry[0]
+
+
+def test_takeover_waits_for_a_store_whose_index_ends_exactly_at_the_end_of_the_log_G9(hurry: list[str]) -> None:
+    waits: list[str] = []
+
+    def clock(stores: Stores) -> tuple[int, Times]:
+        with asyncio.Runner() as runner:
+            lookups = Lookups(cast(ReplicatedLog, stores), LIMITS, lambda _: None, lambda: 7)
+            return runner.run(lookups.time_at_end(5, waits.append))
+
+    assert clock(Stores(Unavailable("no store yet"), [123, 5, [], [[1, 2]]])) == (123, [[1, 2]])
+    assert waits == ["no store yet"]
+    with pytest.raises(asyncio.CancelledError):
+        clock(Stores([123, 6, [], []]))
+    assert "up to 6" in hurry[0]

@@ -1,0 +1,96 @@
+"""A store's background work yields to appends, and keeps up with them. All times are virtual."""
+
+from __future__ import annotations
+
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from trilogue.actors.journal import Position
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.store import reader as reader_module
+from trilogue.actors.store.frame_positions import FramePlaces
+from trilogue.actors.store.pacing import Pacing, Slice
+from trilogue.actors.store.reader import StoreReader
+from trimmed_store import SMALL, Store, filled, run
+
+SLICE_S = 0.002
+FRAMES_PER_S = 10_000
+"""The number of frames that the store indexes per second of work."""
+
+
+def under_load(load: float, backlog: float, seconds: float) -> tuple[float, float]:
+    """Simulate indexing while new frames need the fraction `load` of the time. Return the fraction used and the final
+    backlog."""
+    pacing, now_s, worked_s = Pacing(), 0.0, 0.0
+    while now_s < seconds:
+        took_s = min(SLICE_S, backlog / FRAMES_PER_S)
+        backlog = max(0.0, backlog - SLICE_S * FRAMES_PER_S)
+        rest_s = pacing.rest_s(Slice(took_s, backlog > 0, round(backlog)), now_s + took_s, busy=True, asked=False)
+        passed_s = took_s + (rest_s if backlog else 0.1)
+        now_s, worked_s, backlog = now_s + passed_s, worked_s + took_s, backlog + passed_s * load * FRAMES_PER_S
+    return worked_s / now_s, backlog
+
+
+@pytest.mark.parametrize("load", [0.1, 0.3, 0.6, 0.9])
+@pytest.mark.parametrize("seconds", [10, 100])
+def test_backlog_of_a_warm_index_does_not_grow_with_the_log(load: float, seconds: float) -> None:
+    share, backlog = under_load(load, 0, seconds)
+    assert backlog < 0.6 * FRAMES_PER_S
+    assert share <= load
+
+
+def test_index_that_has_just_become_warm_catches_up_and_leaves_half_of_the_time_to_appends() -> None:
+    assert under_load(0.1, 10 * FRAMES_PER_S, 0.4)[0] == pytest.approx(0.25)
+    assert 0.45 < under_load(0.1, 10 * FRAMES_PER_S, 10)[0] <= 0.5
+    assert under_load(0.1, 10 * FRAMES_PER_S, 30)[1] < 0.1 * FRAMES_PER_S
+
+
+def test_spare_store_pauses_while_indexing_unless_a_request_is_waiting() -> None:
+    behind = Slice(SLICE_S, True, other_frames=1000)
+    assert Pacing().rest_s(behind, 0, busy=False, asked=False) == SLICE_S
+    assert [Pacing().rest_s(behind, 0, busy=busy, asked=True) for busy in (False, True)] == [0, 0]
+
+
+def test_closed_files_are_summarised_while_the_index_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = Store(tmp_path)
+    for k in range(200):
+        store.append(run("s", 4 * k + 1))
+    ticks = count()
+    monkeypatch.setattr(reader_module, "monotonic", lambda: next(ticks) * SLICE_S / 8)
+    monkeypatch.setattr(store.indexes, "_clock", reader_module.monotonic)
+    reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
+    reader.keep_warm(0, True)
+    slices = [reader.work_a_little(busy=True, rest=False) for _ in range(10)]
+    assert 0 < slices[-1].warm_frames < slices[0].warm_frames
+    assert len([*tmp_path.glob("*.sum")]) == len(store.journal.closed_segments()) > 2
+    store.close()
+
+
+def test_frames_for_another_store_are_read_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = filled(tmp_path, 10)
+    frames, reads, read = [store.frame(index) for index in range(1, 11)], [], store.medium.read
+    monkeypatch.setattr(store.medium, "read", lambda *place: reads.append(place) or read(*place))
+    reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
+    assert reader.reading(Say.FRAMES, [0, 1, 10])() == frames
+    assert len(reads) == 1
+    store.close()
+
+
+@pytest.mark.parametrize(
+    ("offsets", "together"),
+    [
+        ([0, 80, 160], 3),
+        ([0, 800, 1600], 3),  # Frames of other partitions lie between them.
+        ([1600, 800, 0], 3),  # Backfilled frames are stored in reverse order.
+        ([0, 80, 1 << 20], 2),
+        ([0, 800, 400], 2),
+    ],
+)
+def test_one_read_covers_frames_that_lie_close_together(offsets: list[int], together: int) -> None:
+    places = FramePlaces()
+    for index, offset in enumerate(offsets, 1):
+        places.take(index, Position(1, offset, 80))
+    places.take(4, Position(2, 240, 80))
+    assert places.row(1, 4, 1 << 30) == [Position(1, offset, 80) for offset in offsets[:together]]

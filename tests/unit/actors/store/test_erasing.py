@@ -1,0 +1,128 @@
+"""Edits and properties in a store: indexing, compaction, restarts, and the removal of erased bodies from its files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from trilogue.actors.index.disk_index import FILE, remove
+from trilogue.actors.protocol.format.idempotency_keys import digest_of
+from trilogue.actors.protocol.format.wire_messages import Piece
+from trilogue.actors.protocol.ids import producer_id_of
+from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.protocol.messages import EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
+from trilogue.actors.protocol.sequencing.duplicates import answers_of
+from trilogue.actors.protocol.sequencing.mutations import APPEND, Outcome, Relay
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.actors.protocol.sequencing.sequencer_events import Acked, Decided, LookedUp, Question, Retry, Told
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionJudge
+from trimmed_store import ANN, Store, run
+
+BODIES = [b"one", b"secret", b"three"]
+
+
+def edit(store: Store, revision: int, seq: int, body: bytes | None) -> None:
+    properties = Properties("text/plain", revision=revision)
+    store.append((SKIP, "s", ANN, 3 + revision, 5), (EDIT, "s", seq, revision, 5, body), (REVISED, "s", properties, 5))
+    store.append()  # The next frame marks the previous one as committed.
+    store.catch_up()
+
+
+def compact(store: Store) -> bytes:
+    """Run compaction and return the contents of all of the store's files."""
+    store.thin()
+    store.journal.close_segment(store.compactor.erases_upto)
+    store.thin()
+    return b"".join(file.read_bytes() for file in store.directory.iterdir())
+
+
+def problems(store: Store) -> list[str]:
+    judge = PartitionJudge(0, 1, {"a": 1}, None, MIB, findings := Findings())
+    judge.take("a", [*map(store.frame, range(1, store.places.last_index + 1))])
+    return [one.kind for one in findings.problems]
+
+
+@pytest.mark.parametrize("index", ["in memory", "written", "lost"])
+def test_erasure_removes_all_bodies_from_the_files_and_keeps_deduplication_by_retry_and_key_g5(
+    tmp_path: Path, index: str
+) -> None:
+    def restarted(store: Store) -> Store:
+        if index == "written":
+            store.write_index()
+        store.close()
+        if index == "lost":
+            remove(tmp_path / FILE)
+        return Store(tmp_path)
+
+    store = Store(tmp_path)
+    store.append((KEYED, "s", ANN, 1, 1, 5, [1] * 3, BODIES, [None, "key", None]))
+    for k in range(60):
+        store.append(run("other", 4 * k + 1))
+    for revision, (seq, body) in enumerate([(2, b"secret, again"), (3, b"new"), (2, None)], 1):
+        edit(store, revision, seq, body)
+        store = restarted(store)
+    assert b"secret" not in compact(store)
+    assert (store.compactor.segments_compacted, store.compactor.to_erase()) == (2, set())
+    for _ in range(2):
+        read = [(one.body, one.edit) for found in store.runs("s", 0) for one in messages_of(found)]
+        assert read == [(b"one", ""), (b"", "erased"), (b"new", "replaced")]
+        originals = store.indexes.of(0).recall("s", ANN, 1, 3, store.read)
+        assert answers_of(Retry(0, "s", ANN, 1, BODIES), originals) == [Acked(0, [("s", ANN, 1, 3, 1, True)])]
+        [state] = store.indexes.of(0).states([Question("s", [], ["key"])], 9, MIB)[2]
+        assert (state[3]["key"][2], state[5]) == (digest_of(b"secret"), Properties("text/plain", revision=3))
+        assert (store.journal.damage, problems(store)) == ([], [])
+        store = restarted(store)
+
+
+def test_a_second_erasure_waits_for_the_next_batch_and_survives_a_restart(tmp_path: Path) -> None:
+    store = Store(tmp_path)
+    store.append((RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES))
+    edit(store, 1, 3, None)
+    assert b"three" not in compact(store)
+    edit(store, 2, 2, None)
+    store.write_index()
+    assert b"secret" in compact(store)
+    assert store.compactor.to_erase() == {1}
+    assert b"secret" not in compact(store.reopen())
+
+
+def test_a_body_restored_by_a_backfill_is_erased_again_exactly_once(tmp_path: Path) -> None:
+    store = Store(tmp_path)
+    whole = store.frame(store.append((RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES)))
+    edit(store, 1, 2, None)
+    assert b"secret" not in store.indexes.of(0).records([Piece("s", 2, 3, True)], bool, store.read)[0]
+    compact(store)
+    store.found_bad(0, 1, "")
+    store.fill(whole)
+    for compactions in (1, 0):
+        store = store.reopen()
+        assert b"secret" not in compact(store)
+        assert store.compactor.segments_compacted == compactions
+
+
+def test_a_trim_frees_the_space_of_replacement_bodies(tmp_path: Path) -> None:
+    store = Store(tmp_path)
+    store.append(run("s", 1, 3))
+    for revision in range(1, 200):
+        edit(store, revision, 1, b"replaced".ljust(4000))
+    store.append((TRIM, "s", 4, 5))
+    assert compact(store).count(b"replaced") < 40
+
+
+def test_verify_finds_a_message_after_the_end_a_missing_revision_and_a_jump_of_an_outbox(tmp_path: Path) -> None:
+    store = Store(tmp_path)
+    store.append((REVISED, "s", Properties(closed=True, revision=2), 5), run("s", 1))
+    store.append((SKIP, "s", producer_id_of("ann", "p", 0), 2**32 + 1, 5), (SKIP, "s", ANN, 2**32 + 1, 5))
+    assert problems(store) == ["revision", "closed", "n-gap"]
+
+
+def test_the_records_of_a_mutation_share_one_frame_and_no_response_depends_on_uncommitted_data_g1_g8() -> None:
+    sequencer = Sequencer(0, 1, Limits(frame_bytes_target=1))
+    last = Relay("s", APPEND, producer_id_of("ann", "p", 0), 1, body=b"bye", closes=True)
+    [look_up] = sequencer.relay("first", last, 5)
+    assert sequencer.handle(LookedUp(look_up.asked, [Told(7, {}, True)], 5)) == []
+    assert sequencer.relay("second", last._replace(n=2), 5) == sequencer.relay("reader", Relay("s"), 5) == []
+    assert [record[0] for record in sequencer.cut_frame(1)] == [RUN, REVISED]
+    answers = [(one.source, one.answer.outcome, one.answer.head) for one in sequencer.committed(1) if isinstance(one, Decided)]
+    assert answers == [("first", Outcome.DONE, 8), ("second", Outcome.CLOSED, 8), ("reader", Outcome.DONE, 8)]

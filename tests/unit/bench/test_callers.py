@@ -1,0 +1,190 @@
+"""The checker, the closed loops and the open-loop generator of `bench chat` and `bench peers`, without processes."""
+
+import asyncio
+import heapq
+import itertools
+import time
+
+import numpy as np
+import pytest
+
+from trilogue.bench import limits
+from trilogue.bench.load import open_loop
+from trilogue.bench.load.callers import Job, Shape, Share
+from trilogue.bench.load.receipts import Receipts
+from trilogue.bench.load.workload import Noise
+
+MS = 1_000_000
+
+
+def new_receipts(counts_from_one=True):
+    return Receipts(Noise(256, 1), counts_from_one=counts_from_one)
+
+
+def findings(receipts, stored):
+    for row in stored:
+        receipts.check_stored(*row)
+    verdict = receipts.verdict()
+    return verdict.lost, verdict.duplicated, verdict.reordered
+
+
+def acked(receipts, sessions, positions):
+    rows = []
+    for session, position in zip(sessions, positions, strict=True):
+        number, body = receipts.issue(session)
+        receipts.positions[number] = position
+        rows.append((session, position, body))
+    return rows
+
+
+@pytest.mark.parametrize(
+    ("damage", "expected"),
+    [
+        pytest.param(lambda a1, a2, a3, b1: [a1, b1, a2, a3], (0, 0, 0), id="intact"),
+        pytest.param(lambda a1, a2, a3, b1: [], (4, 0, 0), id="nothing stored"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, a2, b1], (1, 0, 0), id="last one lost"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, a3, b1], (1, 0, 1), id="hole"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, a2, a3, ("a", 4, a3[2]), b1], (0, 1, 0), id="stored twice"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, a2, a3, ("b", 1, b1[2][:-1])], (1, 1, 0), id="body cut"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, a2, b1, ("b", 2, a3[2])], (1, 1, 0), id="wrong session"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, ("a", 2, a3[2]), ("a", 3, a2[2]), b1], (2, 0, 1), id="swapped"),
+        pytest.param(lambda a1, a2, a3, b1: [a1, a2, a3, b1, ("b", 2, b"\xff" * 256)], (0, 1, 0), id="never sent"),
+    ],
+)
+def test_checker_counts_lost_duplicated_and_reordered_messages(damage, expected):
+    receipts = new_receipts()
+    assert findings(receipts, damage(*acked(receipts, "aaab", [1, 2, 3, 1]))) == expected
+
+
+@pytest.mark.parametrize(("counts_from_one", "expected"), [(True, (0, 0, 2)), (False, (0, 0, 0))])
+def test_gaps_between_positions_count_only_where_the_log_promises_none(counts_from_one, expected):
+    receipts = new_receipts(counts_from_one)
+    assert findings(receipts, acked(receipts, "aa", [5, 9])) == expected
+
+
+def test_ack_with_too_few_copies_counts_as_lost():
+    receipts = new_receipts()
+    _, body = receipts.issue("a")
+    assert findings(receipts, [("a", 1, body)]) == (1, 0, 0)
+
+
+class MemoryLog:
+    burst_messages, bursts_in_flight = 10, 2
+
+    def __init__(self, lag=0):
+        self.sessions, self.lag = {}, lag
+
+    def append(self, session, body):
+        self.sessions.setdefault(session, []).append(body)
+        return len(self.sessions[session])
+
+    async def send(self, session, number, body):
+        await asyncio.sleep(0)
+        return self.append(session, body)
+
+    async def submit(self, burst):
+        return asyncio.sleep(0, [self.append(session, body) for session, _, body in burst])
+
+    async def recent(self, session, count):
+        bodies = self.sessions[session]
+        return bodies[: len(bodies) - self.lag][-count:]
+
+    def rows(self):
+        return [(session, seq, body) for session, bodies in self.sessions.items() for seq, body in enumerate(bodies, 1)]
+
+
+def run_share(log, shape, process=0, processes=1):
+    receipts = new_receipts()
+    job = Job(shape, "s", time.monotonic_ns(), seconds=3600)
+    return asyncio.run(Share(log, receipts, job, process, processes, 1).run()), receipts
+
+
+@pytest.fixture
+def few_messages(monkeypatch):
+    monkeypatch.setattr(limits, "MESSAGES_MAX", 200)
+
+
+@pytest.mark.parametrize("kind", ["send", "history", "pipelined"])
+def test_workload_counts_exactly_what_the_log_stored(kind, few_messages):
+    log = MemoryLog()
+    sample, receipts = run_share(log, Shape(kind, kind, kind, callers=2, sessions=4))
+    assert sample.operations == len(log.rows()) >= 200
+    assert sorted(log.sessions) == ["s0", "s1", "s2", "s3"]
+    assert findings(receipts, log.rows()) == (0, 0, 0)
+
+
+def test_read_that_misses_an_acked_message_is_detected(few_messages):
+    log = MemoryLog(lag=1)
+    sample, receipts = run_share(log, Shape("history", "", "history", callers=2, sessions=2))
+    assert findings(receipts, log.rows()) == (sample.operations, 0, 0)
+
+
+def test_processes_divide_the_sessions_between_them(few_messages):
+    logs = [MemoryLog() for _ in range(4)]
+    for process, log in enumerate(logs):
+        run_share(log, Shape("send", "", "send", callers=3, sessions=7), process, 4)
+    assert [sorted(log.sessions) for log in logs] == [["s0", "s3", "s6"], ["s1", "s4"], ["s2", "s5"], []]
+
+
+def test_schedule_has_the_requested_rate_and_exponential_gaps():
+    offsets = open_loop.schedule(2_000, 5, seed=1)
+    gaps = np.diff(offsets)
+    assert len(offsets) == 10_000
+    assert 0 <= offsets[0] <= offsets[-1] < 5_000 * MS
+    assert gaps.min() >= 0
+    assert (gaps.mean(), gaps.std()) == pytest.approx((MS / 2, MS / 2), rel=0.05)
+    assert offsets == open_loop.schedule(2_000, 5, seed=1) != open_loop.schedule(2_000, 5, seed=2)
+
+
+class SteppedClock:
+    """A fake clock that jumps to the next deadline whenever all tasks are waiting."""
+
+    def __init__(self):
+        self.now, self.sleepers, self.order = 0, [], itertools.count()
+
+    def now_ns(self):
+        return self.now
+
+    async def sleep_until(self, moment_ns):
+        woken = asyncio.Event()
+        heapq.heappush(self.sleepers, (moment_ns, next(self.order), woken))
+        await woken.wait()
+
+    async def drive(self, coroutine):
+        task = asyncio.create_task(coroutine)
+        while not task.done():
+            for _ in range(30):
+                await asyncio.sleep(0)
+            if self.sleepers:
+                moment_ns, _, woken = heapq.heappop(self.sleepers)
+                self.now = max(self.now, moment_ns)
+                woken.set()
+        return task.result()
+
+
+def generate_ms(clock, request):
+    """Run one request every 10 ms, and return the latencies and delays in milliseconds."""
+    series = asyncio.run(clock.drive(open_loop.generate([k * 10 * MS for k in range(1, 7)], request, clock)))
+    return [[ns / MS for ns in one] for one in series]
+
+
+@pytest.mark.parametrize(("in_flight_max", "delays"), [(100, [0] * 6), (1, [0, 0, 25, 15, 5, 0])])
+def test_stall_of_the_system_shows_in_every_request_that_was_due_during_it(in_flight_max, delays, monkeypatch):
+    monkeypatch.setattr(limits, "OPEN_LOOP_REQUESTS_MAX", in_flight_max)
+    clock = SteppedClock()
+
+    async def request(k):
+        if 20 * MS <= clock.now < 55 * MS:
+            await clock.sleep_until(55 * MS)
+
+    assert generate_ms(clock, request) == [[0, 35, 25, 15, 5, 0], delays]
+
+
+def test_stall_of_the_generator_counts_as_latency():
+    clock = SteppedClock()
+
+    async def request(k):
+        if k == 1:
+            clock.now += 35 * MS
+
+    assert generate_ms(clock, request) == [[0, 35, 25, 15, 5, 0], [0, 0, 25, 15, 5, 0]]

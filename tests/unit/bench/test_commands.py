@@ -1,0 +1,253 @@
+"""`trilogue bench` reports usage errors in one line before it starts anything, and its output has a stable format."""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from rich.console import Console
+
+from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
+from trilogue.actors.runtime.locks import lock_directory
+from trilogue.bench.harness import baseline as floor
+from trilogue.bench.harness import system
+from trilogue.bench.harness.system import SCRATCH_MARK, System, Where, pids_by_role, scratch_directory
+from trilogue.bench.output import plots
+from trilogue.bench.output.report import CpuUs, FloorFigures, Latency, Outcome, Result, show, spread, write_json
+from trilogue.bench.scenarios import all as scenarios
+from trilogue.bench.scenarios.all import Bench
+from trilogue.cluster.commands.cli import run
+from trilogue.cluster.files import PROGRAM, RayRun, RunFile
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ("throughput --messages 0", "--messages"),
+        ("throughput --sessions 0", "--sessions"),
+        ("throughput --body-bytes 3", "--body-bytes"),
+        ("throughput --partitions 0", "--partitions"),
+        ("throughput --plot picture.gif", ".png or .svg"),
+        ("throughput --json /nowhere/at/all.json", "not a writable directory"),
+        ("throughput --json /", "is not a writable file"),
+        ("throughput --address 127.0.0.1:1 --data here", "leave out --address"),
+        ("throughput --address 127.0.0.1:1 --partitions 2", "leave out --address"),
+        ("throughput --store h:1", "--store: give at most 3, each as redis"),
+        ("throughput --outbox /dev/null", "name a new file"),
+        ("scale --partitions 1,x", "like 1,2,4,8"),
+        ("scale --partitions 1,0", "like 1,2,4,8"),
+        ("scale --nodes 0", "--nodes"),
+        ("fanout --readers 3 --processes 4", "--processes 4"),
+        ("catchup --rate 0", "--rate"),
+        ("idle --seconds 0", "--seconds"),
+        ("sessions --sessions 99", "--sessions"),
+        ("failover --kills 0", "--kills"),
+        ("failover --kill raylet", "'raylet' is not one of"),
+        ("replay nowhere.jsonl", "nowhere.jsonl does not exist"),
+        ("redis-recipe --wait 5", "--wait"),
+        ("chat --workloads lone,pipelined", "'pipelined' is not one of lone, callers"),
+        ("chat --processes 0", "--processes"),
+        ("chat --seconds 0", "--seconds"),
+        ("chat --address 127.0.0.1:1 --partitions 2", "leave out --address"),
+        ("peers --peers pulsar", "'pulsar' is not one of trilogue, nats"),
+        ("peers --configurations fast", "--configurations"),
+        ("peers --workloads ,", "--workloads"),
+    ],
+)
+def test_usage_error_prints_one_line_and_exits_with_2(
+    arguments: str, named: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def started(*_: object) -> None:
+        raise AssertionError("usage errors must be detected before anything is started")
+
+    monkeypatch.setattr(system, "scratch_directory", started)
+    assert run(["bench", *arguments.split()]) == 2
+    said = capsys.readouterr().err
+    assert named in said
+    assert len(said.splitlines()) == 1
+
+
+@pytest.mark.parametrize(
+    ("peer", "variable", "command"),
+    [("kafka", "KAFKA_HOME", "curl"), ("nats", "NATS_SERVER", "go install"), ("redis", "REDIS_SERVER", "apt install")],
+)
+def test_missing_peer_is_named_with_an_install_command(peer, variable, command, monkeypatch, capsys, tmp_path):
+    monkeypatch.setenv(variable, str(tmp_path / "absent"))
+    assert run(["bench", "peers", "--peers", peer]) == 1
+    message = capsys.readouterr().err
+    assert variable in message
+    assert command in message
+
+
+def test_missing_redis_server_prints_install_advice(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(scenarios, "find_server", lambda: None)
+    assert run(["bench", "redis-recipe"]) == 1
+    assert "make servers" in capsys.readouterr().err
+
+
+# ------------------------------------------------------------------ directories and systems
+
+
+def test_scratch_directory_on_tmpfs_is_refused_and_removed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(system, "filesystem_of", lambda _: "tmpfs")
+    with pytest.raises(DirectoryUnusable, match="fdatasync means nothing"), scratch_directory(Where(data=tmp_path / "deep")):
+        raise AssertionError("not reached")
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_scratch_directory_is_removed_with_the_parents_created_for_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(system, "filesystem_of", lambda _: "ext4")
+    with scratch_directory(Where(data=tmp_path / "deep" / "down")) as directory:
+        (directory / "data").mkdir()
+        assert directory.parent == tmp_path / "deep" / "down"
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_directory_of_a_killed_benchmark_is_removed_and_that_of_a_running_one_is_kept(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(system, "filesystem_of", lambda _: "ext4")
+    dead, living, foreign = (tmp_path / f"bench-{name}" for name in ("dead", "living", "foreign"))
+    temp_dir = tmp_path / "trilogue-12345678"
+    for directory in (dead / "data", living, foreign, temp_dir):
+        directory.mkdir(parents=True)
+    for directory in (dead, living):
+        (directory / SCRATCH_MARK).touch()
+    ray = RayRun("127.0.0.1:1", str(temp_dir), pids={PROGRAM: 1})
+    RunFile("c", str(dead / "data"), "", "launch", ray, "").write(dead / "data" / "run.json")
+    lock = lock_directory(living)
+    with scratch_directory(Where(data=tmp_path)) as directory:
+        assert sorted(tmp_path.iterdir()) == sorted([living, foreign, directory])
+    lock.release()
+
+
+def test_only_processes_on_this_machine_are_counted() -> None:
+    session = {"role": "session", "pid": 1, "address": "127.0.0.1:1"}
+    status = {"actors": {"session-0": session, "store-1": {"role": "store", "pid": 1, "address": "10.0.0.7:1"}, "x": {}}}
+    assert pids_by_role(status) == {"session": [1], "store": []}
+
+
+def test_replacement_of_a_redis_store_invalidates_the_run(tmp_path: Path) -> None:
+    def checked(*members: str) -> None:
+        status: dict[str, Any] = {"partitions": [{"stores": list(members)}]}
+        System(None, 1, 1, tmp_path, lambda: status, on_redis=("store-3",)).check_members()  # type: ignore[arg-type]
+
+    checked("store-1", "store-2", "store-3")
+    with pytest.raises(Unavailable, match="store-3 was replaced by a spare store during the run"):
+        checked("store-1", "store-2", "store-4")
+
+
+def test_baseline_measurement_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scenarios, "scratch_directory", lambda _: nullcontext(tmp_path))
+    monkeypatch.setattr(scenarios, "measure_floor", lambda directory, _: floor.measure_floor(directory, 0.01))
+
+    class Progress:
+        def phase(self, name: str) -> None:
+            assert name == "measuring the floor"
+
+    outcome = scenarios.floor(Bench(Where(), 1, Progress()))  # type: ignore[arg-type]
+    assert outcome.result.floor.latency_ms_p50 > 0
+    assert outcome.result.messages_per_s > 0
+    assert list(tmp_path.iterdir()) == []
+
+
+# ------------------------------------------------------------------ output
+
+KEYS = [
+    "command", "commit", "machine", "settings", "messages", "seconds", "messages_per_s", "latency_ms", "lost", "duplicated",
+    "reordered", "cpu_us_per_message", "floor", "rows",
+]  # fmt: skip
+
+
+def result(**changed: Any) -> Result:
+    machine = {"cpu": "x", "cores": 2, "memory_gib": 8, "kernel": "Linux", "python": "3.11", "filesystem": "ext4"}
+    values: dict[str, Any] = {
+        "command": "throughput", "commit": "v0", "machine": machine, "settings": {"sessions": 64, "offered_messages_per_s": 5},
+        "messages": 1000, "seconds": 0.01, "messages_per_s": 100_000.0, "latency_ms": Latency(1, 2, 3, 4), "lost": 0,
+        "duplicated": 0, "reordered": 0, "cpu_us_per_message": CpuUs(4, None, 2), "floor": FloorFigures(0.3, 400_000),
+    }  # fmt: skip
+    return Result(**values | changed)
+
+
+def shown(outcome: Outcome) -> str:
+    console = Console(width=120, file=io.StringIO())
+    show(outcome, console)
+    return console.file.getvalue()  # type: ignore[attr-defined]
+
+
+def test_json_has_the_common_keys_followed_by_command_specific_keys(tmp_path: Path) -> None:
+    row = result(own={"partitions": 1, "nodes": 1})
+    write_json(result(rows=[row], own={"stalls": [{"epoch": 1}], "lag_ms": Latency()}), tmp_path / "result.json")
+    written = json.loads((tmp_path / "result.json").read_text())
+    assert list(written) == [*KEYS, "stalls", "lag_ms"]
+    assert list(written["latency_ms"]) == list(written["lag_ms"]) == ["p50", "p99", "p999", "max"]
+    assert written["cpu_us_per_message"] == {"client": 4, "session": None, "store": 2}
+    assert list(written["floor"]) == ["latency_ms_p50", "messages_per_s"]
+    assert set(written["rows"][0]) == {*KEYS, "partitions", "nodes"} - {"rows"}
+
+
+def test_headline_includes_the_verdict_and_unknown_cpu_time_is_not_shown_as_zero() -> None:
+    text = shown(Outcome(result=result(), answer="100,000 messages/s", read="1,000 messages read back", also={"stale acks": 0}))
+    first = "100,000 messages/s · 1,000 messages read back: lost 0, duplicated 0, reordered 0, stale acks 0"
+    assert text.splitlines()[0] == first
+    assert "client 4.00 µs, session not known, store 2.00 µs" in text
+    assert "offered messages/s 5" in text
+
+
+@pytest.mark.parametrize("found", [{"lost": 2}, {"duplicated": 2}, {"reordered": 2}, {"stale acks": 2}])
+def test_run_with_anomalies_fails_and_reports_them_first(found: dict[str, int]) -> None:
+    changed = {} if "stale acks" in found else found
+    outcome = Outcome(result=result(**changed), answer="fast", also={} if changed else found, examples=["room seq 7"])
+    text = shown(outcome)
+    assert outcome.failed
+    assert text.startswith("FAILED: ")
+    assert f"{next(iter(found))} 2" in text
+    assert "room seq 7" in text
+
+
+def test_percentiles_round_up_to_an_observed_latency() -> None:
+    assert Latency.of(np.arange(1, 5) * 1_000_000) == Latency(3, 4, 4, 4)
+    assert Latency.of(np.zeros(0, np.int64)) == Latency()
+    assert spread([4.0, 1.0, 2.0, 3.0]) == {"p50": 3.0, "max": 4.0}
+
+
+WAITS = np.random.default_rng(1).integers(1_000_000, 9_000_000, 5000)
+ROWS = [result(own={"partitions": count}) for count in (1, 2)]
+
+
+@pytest.mark.parametrize(
+    ("panels", "drawn"),
+    [
+        ([plots.percentiles({"full load": WAITS, "floor": WAITS // 9})], "full load"),
+        ([plots.percentiles({"one": WAITS[:1], "none": WAITS[:0]})], "percentile"),
+        (
+            [plots.over_time(result(), WAITS / 1e9, 16), [plots.bars("Sessions", "messages", {"tea ☕": 3})] * 2],
+            "Acks over time",
+        ),
+        ([plots.cpu_by_partitions(ROWS), plots.rate_by_partitions(ROWS)], "CPU time per message"),
+        (
+            [
+                plots.strips("kill", [[40.0, 0.0, float("nan")]] * 60, 10, 10, 4000, [9.0] * 60),
+                plots.stalls("kill", [9.0] * 60),
+            ],
+            "Stalls",
+        ),
+    ],
+)
+def test_each_panel_is_drawn_with_the_headline_and_the_verdict(
+    panels: list[Callable[..., None]], drawn: str, tmp_path: Path
+) -> None:
+    outcome = Outcome(result=result(), answer="100 messages/s", read="all read back", panels=panels)
+    plots.save(outcome, tmp_path / "picture.svg")
+    text = (tmp_path / "picture.svg").read_text()
+    assert drawn in text
+    assert "100 messages/s" in text
+    assert "lost 0" in text

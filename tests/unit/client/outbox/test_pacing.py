@@ -1,0 +1,81 @@
+"""A client's submissions grow with its load, and an idle client submits at once."""
+
+import asyncio
+from functools import partial
+
+import fake_session_actor
+from fake_session_actor import in_loop, until
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.actors.protocol.sequencing.sequencer_events import LookedUp, Told
+from trilogue.client.outbox.submit_pacing import Pacer
+
+system = partial(fake_session_actor.system, sender="ann")
+
+
+def sizes(actor):
+    """Return the number of messages in each submission."""
+    return [sum(len(run[4]) for run in runs) for _, runs in actor.said(Say.SUBMIT)]
+
+
+@in_loop
+async def test_callers_that_start_at_different_times_end_up_in_one_submission():
+    async with system() as (client, actor):
+        await client.send("warm-up", b"")
+
+        async def caller(number):
+            for _ in range(number):
+                await asyncio.sleep(0)
+            return [(await client.send(f"room-{number}", b"")).seq for _ in range(20)]
+
+        assert await asyncio.gather(*map(caller, range(8))) == [list(range(1, 21))] * 8
+        assert sizes(actor).count(8) >= 15
+
+
+@in_loop
+async def test_a_program_that_posts_in_every_iteration_of_the_loop_gets_large_batches():
+    async with system() as (client, actor):
+        await client.send("room", b"")
+        for _ in range(200):
+            client.post("room", b"")
+            await asyncio.sleep(0)
+        await client.flush()
+        assert sum(sizes(actor)) == 201
+        assert len(sizes(actor)) <= 4
+
+
+@in_loop
+async def test_a_submission_without_a_response_delays_a_send_by_the_linger_at_most():
+    async with system() as (client, actor):
+        await client.send("room", b"")
+        actor.holding = True
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        first = client.post("room", b"")
+        await until(lambda: len(sizes(actor)) == 2, "the first message is submitted")
+        second = asyncio.ensure_future(client.send("other", b""))
+        await until(lambda: len(sizes(actor)) == 3, "the second message is submitted")
+        assert DEFAULT_LIMITS.send_linger_ms <= round(1000 * (clock() - began)) < DEFAULT_LIMITS.post_linger_ms
+        actor.release()
+        assert [(await first).seq, (await second).seq] == [2, 1]
+
+
+def test_the_delay_has_a_bound_even_while_messages_keep_coming():
+    timers = []
+    pacer = Pacer(1.0, 10.0, timers.append)
+    pacer.submitted(100.0)
+    pacer.responded(1, has_waiting=True)
+    pacer.has_grown = True
+    assert (pacer.is_ready(), pacer.delays(109.0), pacer.delays(110.0)) == (False, True, False)
+    assert timers == [110.0]
+
+
+def test_only_a_full_frame_is_due_while_another_is_in_flight():
+    sequencer, sender = Sequencer(0, 1, DEFAULT_LIMITS), f"ann/{0:032x}"
+    assert not sequencer.is_frame_due(0)
+    [look_up] = sequencer.submit("client", [["room", sender, 1, [0], [b"small"]]], 1)
+    sequencer.handle(LookedUp(look_up.asked, [Told(0, {}, True)], 1))
+    assert (sequencer.is_frame_due(0), sequencer.is_frame_due(1)) == (True, False)
+    sequencer.submit("client", [["room", sender, 2, [0], [bytes(DEFAULT_LIMITS.frame_bytes_target)]]], 1)
+    assert sequencer.is_frame_due(1)

@@ -1,0 +1,387 @@
+"""`Client.table` returns a session's complete history in order, read from the stores (G3, G7)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fake_session_actor import TOKEN, FakeSessionActor, NotYet, in_loop, system, until
+from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError
+from trilogue.actors.protocol.format.wire_messages import Code, Piece, Say
+from trilogue.actors.protocol.messages import RUN, SKIP, Message, Run, Skip, messages_of, pack_records
+from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
+from trilogue.client.reading.bulk import Page, Span, Window, Windows, page_in, problem_of
+from trilogue.client.reading.tables import INT64_MAX, SCHEMA, Columns, tables_of
+
+
+def numbers(table: Any) -> list[int]:
+    assert table["body"].to_pylist() == [b"%d" % seq for seq in table["seq"].to_pylist()]
+    return list(table["seq"].to_pylist())
+
+
+@in_loop
+async def test_table_returns_the_requested_range_of_messages() -> None:
+    async with system(250) as (client, actor):
+        actor.page_messages = 7
+        assert numbers(await client.table("room")) == list(range(1, 251))
+        assert numbers(await client.table("room", after=10, limit=9)) == list(range(11, 20))
+        assert numbers(await client.table("room", after=240, limit=900)) == list(range(241, 251))
+        assert numbers(await client.table("room", after=250)) == []
+        empty = await client.table("an empty room")
+        assert (empty.num_rows, empty.schema.names) == (0, (await client.table("room", limit=1)).schema.names)
+        assert {*(await client.table("room"))["sender"].to_pylist()} == {"ann"}
+
+
+@in_loop
+async def test_table_includes_every_message_acked_to_this_client() -> None:
+    async with system(3) as (client, _):
+        await client.send("room", b"4")
+        assert (await client.table("room"))["seq"].to_pylist() == [1, 2, 3, 4]
+
+
+@in_loop
+async def test_pages_with_a_gap_or_the_wrong_session_are_requested_again_G7() -> None:
+    async with system(5) as (client, actor):
+        whole = actor.runs
+        pages: list[Any] = [
+            lambda *asked: [run for run in whole(*asked) if run[4] != 3],
+            lambda *asked: [],
+            lambda *asked: [[run[0], "other", *run[2:]] for run in whole(*asked)],
+            whole,
+        ]
+        actor.runs = lambda *asked: pages.pop(0)(*asked)  # type: ignore[method-assign]
+        assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
+        assert pages == []
+
+
+@in_loop
+async def test_a_read_is_retried_after_a_store_disconnects() -> None:
+    async with system(5) as (client, actor):
+        whole, troubles = actor.answer, [Code.UNAVAILABLE, Code.CORRUPT]
+
+        def with_troubles(connection: Any, say: int, items: list[Any]) -> Any:
+            if say == Say.RECORDS and troubles:
+                troubles.pop()
+                connection.close("this store ends")
+            return whole(connection, say, items)
+
+        actor.answer = with_troubles  # type: ignore[method-assign]
+        assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
+        assert troubles == []
+        assert len(actor.said(Say.HOLDERS)) == 3
+
+
+@in_loop
+async def test_table_raises_unavailable_if_no_store_holds_the_whole_partition() -> None:
+    async with system(5, limits=Limits(request_timeout_ms=100)) as (client, actor):
+        whole = actor.answer
+        actor.answer = lambda connection, say, items: (  # type: ignore[method-assign]
+            [1, []] if say == Say.HOLDERS else whole(connection, say, items)
+        )
+        with pytest.raises(Unavailable, match="no store holds all of partition 0"):
+            await client.table("room")
+
+
+SOON = Limits(hedge_ms=50)
+
+
+@asynccontextmanager
+async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSessionActor, FakeSessionActor]]:
+    """Yield a client, a SessionActor that also acts as a store, and a second store that HOLDERS lists first."""
+    async with system(5, **settings) as (client, actor):
+        other = FakeSessionActor(actor.cluster)
+        await other.start(writes=False)
+        whole = actor.answer
+        actor.answer = lambda connection, say, items: (  # type: ignore[method-assign]
+            [1, [other.server.address, actor.server.address]] if say == Say.HOLDERS else whole(connection, say, items)
+        )
+        try:
+            yield client, actor, other
+        finally:
+            await other.server.close()
+
+
+@in_loop
+async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads_G11() -> None:
+    async with two_stores(limits=SOON) as (client, actor, other):
+        await client.table("room")
+        assert len(other.said(Say.RECORDS)) == 1
+        other.silent = True
+        clock = asyncio.get_running_loop().time
+        begun = clock()
+        assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
+        assert SOON.hedge_ms / 1000 <= clock() - begun < SOON.request_timeout_ms / 2000
+        for _ in range(3):
+            await client.table("room")
+        assert (len(other.said(Say.RECORDS)), len(actor.said(Say.RECORDS))) == (2, 4)
+
+
+@in_loop
+async def test_a_store_with_a_hanging_handshake_is_bypassed() -> None:
+    async with two_stores(limits=SOON) as (client, _, other):
+        stopped = asyncio.Event()
+
+        async def silent(*_: Any) -> None:
+            await stopped.wait()
+
+        host, port = other.server.address.rsplit(":", 1)
+        await other.server.close()
+        server = await asyncio.start_server(silent, host, int(port))
+        clock = asyncio.get_running_loop().time
+        begun = clock()
+        for _ in range(3):
+            assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
+        assert clock() - begun < SOON.handshake_timeout_ms / 2000
+        stopped.set()
+        server.close()
+
+
+@in_loop
+async def test_concurrent_reads_share_a_connection_that_closes_with_the_client() -> None:
+    async with system(5) as (client, actor):
+        await asyncio.gather(*(client.table("room") for _ in range(50)))
+        assert len(actor.server.connections) == 2, "one link, and one request connection to the store"
+        await client.close()
+        await until(lambda: not actor.server.connections, "all connections have ended")
+
+
+@in_loop
+async def test_a_store_that_is_sending_a_slow_response_counts_as_responsive() -> None:
+    async with two_stores(limits=SOON) as (client, actor, other):
+        answer = other.answer
+
+        def speak_for_a_while(connection: Any, say: int, items: list[Any]) -> Any:
+            if say == Say.RECORDS:
+                asyncio.get_running_loop().call_later(0.5, connection.reply, other.heard[-1][1], answer(connection, say, items))
+                for k in range(50):
+                    asyncio.get_running_loop().call_later(k / 100, connection.send, [Say.WAITING, -1, "a part of it", False])
+                raise NotYet
+            return answer(connection, say, items)
+
+        other.answer = speak_for_a_while  # type: ignore[method-assign]
+        assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
+        assert (len(other.said(Say.RECORDS)), actor.said(Say.RECORDS)) == (1, [])
+
+
+@in_loop
+async def test_invalid_table_arguments_are_refused() -> None:
+    async with system() as (client, _):
+        with pytest.raises(InvalidSession):
+            await client.table("")
+        for wrong in ({"after": -1}, {"limit": 0}, {"limit": True}):
+            with pytest.raises(InvalidRange):
+                await client.table("room", **wrong)  # type: ignore[arg-type]
+
+
+@in_loop
+async def test_a_partitions_sessions_are_listed_in_name_order_across_pages() -> None:
+    async with system(2) as (client, actor):
+        names = sorted(f"room-{k}" for k in range(20))
+        actor.cluster.sessions.update({name: [("ann", 1, b"")] for name in names})
+        actor.page_messages = 3
+        found = [one async for one in tables_of(client).sessions(tables_of(client).stores_of(0))]
+        assert found == [("room", 1, 2), *((name, 1, 1) for name in names)]
+
+
+@in_loop
+async def test_the_sync_client_returns_the_same_table() -> None:
+    async with system(5) as (client, actor):
+
+        def plain() -> Any:
+            with SyncClient(address=actor.server.address, token=TOKEN) as sync:
+                return sync.table("room", after=2)
+
+        assert (await asyncio.to_thread(plain)).equals(await client.table("room", after=2))
+
+
+# ---------------------------------------------------------------------- planning requests and matching responses
+
+SENDER = f"ann/{'0' * 32}"
+Sizes = dict[str, list[int]]
+"""The number of messages in each run, by session."""
+
+
+def runs_from(session: str, sizes: list[int]) -> list[Run]:
+    runs, seq = [], 1
+    for size in sizes:
+        runs.append(Run(RUN, session, SENDER, seq, seq, 7, [5] * size, [b"%d" % (seq + k) for k in range(size)]))
+        seq += size
+    return runs
+
+
+def page_of(store: dict[str, list[Run]], asked: list[Window], runs_max: int, gone: dict[str, int]) -> Page:
+    """Return a store's response with at most `runs_max` runs. Messages below `gone` count as trimmed."""
+    found: list[Run] = []
+    for (session, after, last, inside), _ in asked:
+        for run in store[session]:
+            ends = run.first_seq + len(run.bodies) - 1
+            if after < run.first_seq <= last or (inside and run.first_seq <= after < ends):
+                if len(found) == runs_max:
+                    return Page(found, 100 * len(found), None)
+                if max(run.first_seq, after + 1) < gone.get(session, 0):
+                    return Page(found, 100 * len(found), (session, gone[session]))
+                found.append(run)
+    return Page(found, 100 * len(found), None)
+
+
+def read_all(
+    plan: Windows, store: dict[str, list[Run]], ahead: int, page_runs: list[int], gone: dict[str, int]
+) -> list[tuple[str, int, bytes]]:
+    """Execute the plan with `ahead` requests in flight. Page sizes, in runs, cycle through `page_runs`."""
+    taken: list[tuple[str, int, bytes]] = []
+    asked: deque[list[Window]] = deque()
+    steps = 0
+    while True:
+        while len(asked) < ahead and (windows := plan.next()):
+            asked.append(windows)
+        if not asked:
+            return taken
+        windows = asked.popleft()
+        page = page_of(store, windows, page_runs[steps % len(page_runs)], gone)
+        steps += 1
+        assert steps < 10_000, "it never ends"
+        assert problem_of(windows, page) is None
+        part, rest = plan.match(windows, page)
+        taken += [(r.session, r.first_seq + k, body) for r in part for k, body in enumerate(r.bodies)]
+        if rest:
+            asked.appendleft(rest)
+
+
+@given(
+    st.lists(st.lists(st.integers(1, 9), max_size=12), min_size=1, max_size=4),
+    st.lists(st.tuples(st.integers(0, 60), st.integers(0, 60)), min_size=4, max_size=4),
+    st.integers(1, 2000),
+    st.integers(1, 4),
+    st.lists(st.integers(1, 5), min_size=1, max_size=5),
+    st.dictionaries(st.sampled_from(("s0", "s1")), st.integers(0, 60)),
+)
+def test_every_requested_message_is_returned_once_in_order_for_any_page_size_G7(
+    sizes: list[list[int]], cuts: list[tuple[int, int]], page_bytes: int, ahead: int, page_runs: list[int],
+    trimmed: dict[str, int],
+) -> None:  # fmt: skip
+    store = {f"s{k}": runs_from(f"s{k}", of_session) for k, of_session in enumerate(sizes)}
+    gone = {}
+    plan, wanted = Windows(page_bytes, sessions_max=3, passes_over_gone=True), []
+    for (session, runs), (after, count) in zip(store.items(), cuts, strict=False):
+        head = sum(len(run.bodies) for run in runs)
+        plan.add(Span(session, after, min(head, after + count)))
+        gone[session] = min(trimmed.get(session, 0), head + 1)
+        first = max(after + 1, gone[session])
+        wanted += [(session, seq, b"%d" % seq) for seq in range(first, min(head, after + count) + 1)]
+    assert read_all(plan, store, ahead, page_runs, gone) == wanted
+
+
+def test_trimmed_messages_raise_unless_the_plan_skips_them() -> None:
+    runs = runs_from("s", [3, 3, 3])
+    strict, lenient = Windows(10_000, sessions_max=10), Windows(10_000, sessions_max=10, passes_over_gone=True)
+    for plan in (strict, lenient):
+        plan.add(Span("s", 0, 9))
+    asked, page = strict.next(), Page(runs[:1], 100, ("s", 8))
+    assert lenient.next() == asked
+    with pytest.raises(HistoryTrimmed) as trimmed:
+        strict.match(asked, page)
+    assert (trimmed.value.session, trimmed.value.first_available) == ("s", 8)
+    assert lenient.match(asked, page) == (runs[:1], [Window(Piece("s", 7, 9, True), 9)])
+    assert problem_of(asked, Page([], 0, ("s", 8))) is None
+
+
+def test_runs_after_a_gap_are_discarded_and_requested_again_G7() -> None:
+    plan = Windows(10_000, sessions_max=10)
+    plan.add(Span("s", 0, 9))
+    asked, again = plan.next(), [Window(Piece("s", 3, 9, True), 9)]
+    first, second, third = runs_from("s", [3, 3, 3])
+    assert asked == [Window(Piece("s", 0, 9, True), 9)]
+    assert plan.match(asked, Page([first, third], 100, None)) == ([first], again)
+    assert plan.match(again, Page([second, third], 100, None)) == ([second, third], [])
+
+
+def test_a_page_without_its_first_run_is_distinguished_from_an_empty_window() -> None:
+    whole, part = [Window(Piece("s", 4, 9, True), 9)], [Window(Piece("s", 4, 9, False), 9)]
+    first, second = runs_from("s", [3, 6])
+    assert problem_of(whole, Page([second], 1, None)) is None
+    assert "no record of session 's' after 4 was returned" in str(problem_of(whole, Page([first], 1, None)))
+    assert "no record" in str(problem_of(whole, Page([], 0, None)))
+    assert "no record" in str(problem_of(whole, Page([], 0, ("s", 5))))
+    assert "no record" in str(problem_of(whole, Page([second._replace(session="t")], 1, None)))
+    assert problem_of(part, Page([], 0, None)) is None
+
+
+def test_the_window_size_adapts_to_the_observed_message_size() -> None:
+    plan = Windows(1_000, sessions_max=10)
+    plan.add(Span("s", 0, 10_000))
+    [(piece, _)] = asked = plan.next()
+    assert piece.last == 1_000 // 128
+    plan.match(asked, Page(runs_from("s", [piece.last]), 4 * piece.last, None))
+    [(next_piece, _)] = plan.next()
+    assert (next_piece.after, next_piece.inside) == (piece.last, False)
+    assert next_piece.last - next_piece.after > piece.last
+
+
+def test_a_malformed_records_response_raises_protocol_error() -> None:
+    run = runs_from("s", [2])[0]
+    packed = pack_records([run])[1:]
+    assert page_in([packed, None]) == Page([run], len(packed), None)
+    assert page_in([packed, ["s", 5]]) == Page([run], len(packed), ("s", 5))
+    skip = pack_records([Skip(SKIP, "s", SENDER, 1, 7)])[1:]
+    for answered in (None, packed, [packed], [[run], None], [packed, ["s"]], [b"\xc1", None], [skip, None], [b"\x01", None]):
+        with pytest.raises(ProtocolError):
+            page_in(answered)
+
+
+# ---------------------------------------------------------------------- columns
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+RUNS = st.lists(
+    st.builds(
+        lambda session, sender, first, stored, rows: Run(
+            RUN, session, f"{sender}/{'0' * 32}", *first, stored, [sent for sent, _ in rows], [body for _, body in rows]
+        ),
+        st.sampled_from(("s", "ü", "t" * 255)),
+        st.sampled_from(("ann", "bob/x", "")),
+        st.tuples(st.integers(1, 2**61), st.integers(1, 2**61)),
+        st.integers(0, 2**50),
+        st.lists(st.tuples(st.integers(-(2**50), 2**50), st.binary(max_size=5)), min_size=1, max_size=4),
+    ),
+    max_size=8,
+)
+
+
+def row_of(message: Message) -> dict[str, Any]:
+    row = message._asdict()
+    for name in ("sent_at", "stored_at"):
+        row[name] = EPOCH + timedelta(microseconds=row.pop(f"{name}_us"))
+    return {name: row[name] for name in SCHEMA.names}
+
+
+@given(RUNS, st.integers(1, 4))
+def test_table_rows_match_the_messages_for_any_batching(runs: list[Run], runs_each: int) -> None:
+    columns, parts = Columns(), []
+    for at in range(0, len(runs), runs_each):
+        for run in runs[at : at + runs_each]:
+            columns.take(run)
+        parts.append(columns.cut())
+    table = pa.Table.from_batches([columns.batch(part) for part in parts], SCHEMA)
+    assert table.schema == SCHEMA
+    assert table.to_pylist() == [row_of(message) for run in runs for message in messages_of(run)]
+
+
+def test_an_empty_table_has_the_full_schema() -> None:
+    batch = Columns().batch(Columns().cut())
+    assert batch.schema == SCHEMA
+    assert batch.num_rows == 0
+
+
+def test_an_out_of_range_timestamp_is_clamped() -> None:
+    columns = Columns()
+    columns.take(Run(RUN, "s", f"ann/{'0' * 32}", 1, 1, 7, [2**64 - 1, 5], [b"", b""]))
+    batch = columns.batch(columns.cut())
+    assert batch["sent_at"].cast(pa.int64()).to_pylist() == [INT64_MAX, 5]

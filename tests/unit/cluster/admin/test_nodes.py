@@ -1,0 +1,54 @@
+"""How `trilogue nodes` describes a system's machines."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from trilogue.cluster.admin.nodes import machines_of
+from trilogue.cluster.config.placement import drained, undrained
+from trilogue.cluster.files import ClusterRecord
+
+ONE, TWO, GONE = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+
+
+def status(drained: list[str], stores: list[str]) -> dict[str, Any]:
+    """Build a status with one partition whose log starts on store-1 and continues on `stores`. store-3's machine is down."""
+    places = {"store-1": ONE, "store-2": TWO, "store-3": GONE}
+    session = {"role": "session", "partition": 0, "ranges": [(1, ["store-1"]), (9, stores)], "address": f"{TWO}:3"}
+    actors = {
+        "store-1": {"role": "store", "address": f"{ONE}:1"},
+        "store-2": {"role": "store", "address": f"{TWO}:1"},
+        "session-0": session,
+        "supervisor": {"role": "supervisor", "address": f"{ONE}:2", "machines": places, "drained": drained},
+    }
+    return {"actors": actors, "register": {"stores": ["store-1", "store-2", "store-3"]}}
+
+
+def test_each_machine_is_listed_with_its_actors_copies_and_votes() -> None:
+    one, two, gone = machines_of(status([], ["store-2", "store-3"]))
+    assert (one["machine"], one["state"], one["actors"], one["copies"]) == (ONE, "in use", ["store-1", "supervisor"], 1)
+    assert (two["partitions"], two["votes"]) == ([0], 1)
+    assert (gone["state"], gone["missing"], gone["copies"]) == ("away", ["store-3"], 1)
+
+
+def test_a_drained_machine_is_empty_only_without_actors_and_copies() -> None:
+    one, _, gone = machines_of(status([ONE, GONE], ["store-2"]))
+    assert one["state"] == "being emptied"
+    assert (gone["state"], gone["missing"], gone["copies"]) == ("empty", [], 0)
+
+
+def test_a_drained_ipv6_machine_is_not_empty_while_it_has_actors():
+    text = json.dumps(status([ONE], ["store-2"])).replace(f"{ONE}:", "[fd00::1]:").replace(ONE, "fd00::1")
+    states = {one["machine"]: one["state"] for one in machines_of(json.loads(text))}
+    assert states == {"fd00::1": "being emptied", TWO: "in use", GONE: "away"}
+
+
+@pytest.mark.parametrize("typed", ["fd00::1", "[fd00::1]", "FD00:0:0:0:0:0:0:0001"])
+def test_an_ipv6_machine_is_drained_in_any_spelling(typed):
+    record = ClusterRecord(**dict.fromkeys(ClusterRecord._fields))._replace(drained=(), min_copies=1)
+    record = drained(record, typed, {"store-1": "[fd00::1]", "store-2": "[fd00::2]"})
+    assert record.drained == ("fd00::1",)
+    assert undrained(record, typed).drained == ()

@@ -1,0 +1,143 @@
+"""When a voter of the register is replaced (at once, after a timeout, or never), and by which store (G11)."""
+
+from __future__ import annotations
+
+import pytest
+
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.register.voter_set import Charter
+from trilogue.cluster.control.register_keeper import CharterWatch
+
+STORES = ("store-1", "store-2", "store-3", "store-4")
+IDS = {name: f"id of {name}" for name in STORES}
+CHARTER = Charter(1, {name: IDS[name] for name in STORES[:3]})
+STEP_MS = 1_000
+GONE_MS = DEFAULT_LIMITS.register_gone_ms
+
+
+def without(*names: str) -> dict[str, str]:
+    """Return the acceptor ids of all stores except `names`."""
+    return {name: one for name, one in IDS.items() if name not in names}
+
+
+def watch(stores: tuple[str, ...] = STORES) -> CharterWatch:
+    return CharterWatch(stores, DEFAULT_LIMITS, 0)
+
+
+def after(one: CharterWatch, acceptors: dict[str, str], until_ms: int, charter: Charter = CHARTER) -> tuple[str, ...] | None:
+    """Poll with the same responses from the first second until `until_ms`, and return the decision."""
+    decided = None
+    for now_ms in range(STEP_MS, until_ms + 1, STEP_MS):
+        decided = one.look(charter, acceptors, now_ms)
+    return decided
+
+
+def test_g11_voter_set_is_unchanged_while_all_voters_respond() -> None:
+    one = watch()
+    assert after(one, IDS, 60_000) is None
+    assert one.health is not None
+    assert (one.health.may_lose, one.health.gone, one.health.lost) == (1, {}, False)
+
+
+def test_g11_emptied_store_is_readmitted_at_once_with_its_new_acceptor_id() -> None:
+    one = watch()
+    assert one.look(CHARTER, IDS | {"store-2": "another"}, STEP_MS) == ("store-1", "store-2", "store-3")
+
+
+def test_g11_unresponsive_voter_is_replaced_by_a_spare_only_after_the_timeout() -> None:
+    one = watch()
+    assert after(one, without("store-2"), GONE_MS - STEP_MS) is None
+    assert one.look(CHARTER, without("store-2"), GONE_MS) == ("store-1", "store-4", "store-3")
+
+
+def test_evacuated_store_is_replaced_as_a_voter_and_never_chosen_as_one() -> None:
+    one = watch()
+    one.change(STORES, frozenset({"store-2"}))
+    assert one.look(CHARTER, IDS, STEP_MS) == ("store-1", "store-4", "store-3")
+    one.change(STORES, frozenset({"store-4"}))
+    assert after(one, without("store-2"), GONE_MS) is None
+
+
+def test_repeatedly_restarting_voter_is_not_replaced() -> None:
+    one = watch()
+    for now_ms in range(STEP_MS, 100_000, STEP_MS):
+        assert one.look(CHARTER, IDS if now_ms % 5_000 == 0 else without("store-2"), now_ms) is None
+
+
+def test_without_a_spare_the_voter_set_is_unchanged_and_the_lost_voter_is_reported() -> None:
+    one = watch(STORES[:3])
+    answers = {name: IDS[name] for name in STORES[:2]}
+    assert after(one, answers, 60_000) is None
+    assert one.health is not None
+    assert one.health.gone == {"store-3": "it does not answer"}
+    assert (one.health.may_lose, one.health.lost) == (0, False)
+
+
+@pytest.mark.parametrize("emptied", [True, False])
+def test_without_a_majority_nothing_changes_and_the_quorum_is_reported_lost(emptied: bool) -> None:
+    one = watch()
+    answers = without("store-2", "store-3") | ({"store-2": "new 2", "store-3": "new 3"} if emptied else {})
+    assert after(one, answers, GONE_MS) is None
+    assert one.health is not None
+    assert one.health.lost
+    assert one.health.may_lose == -1
+
+
+def test_two_unresponsive_voters_do_not_count_as_lost_before_the_timeout() -> None:
+    one = watch()
+    assert after(one, without("store-2", "store-3"), GONE_MS - STEP_MS) is None
+    assert one.health is not None
+    assert not one.health.lost
+
+
+def test_single_voter_set_grows_to_three_as_stores_are_added() -> None:
+    one = watch()
+    alone = Charter(1 << 20, {"store-3": IDS["store-3"]})
+    assert one.look(alone, {"store-3": IDS["store-3"]}, STEP_MS) is None
+    assert one.look(alone, IDS, 2 * STEP_MS) == ("store-3", "store-1", "store-2")
+
+
+def test_supervisor_pause_does_not_count_towards_voter_timeouts() -> None:
+    one = watch()
+    assert one.look(CHARTER, IDS, STEP_MS) is None
+    assert one.look(CHARTER, without("store-2"), STEP_MS + 3 * GONE_MS) is None
+    assert after(one, IDS, STEP_MS) is None
+
+
+def test_two_lost_voters_of_five_are_replaced_as_far_as_spares_allow() -> None:
+    five = Charter(3, {f"store-{k}": f"id {k}" for k in range(1, 6)})
+    one = CharterWatch([f"store-{k}" for k in range(1, 7)], DEFAULT_LIMITS, 0)
+    answers = {"store-1": "id 1", "store-3": "id 3", "store-4": "id 4", "store-6": "id 6"}
+    decided = after(one, answers, GONE_MS, five)
+    assert decided == ("store-1", "store-6", "store-3", "store-4", "store-5")
+
+
+MACHINES = {"store-1": "1", "store-2": "2", "store-3": "3", "store-4": "1", "store-5": "2", "store-6": "3"}
+
+
+def test_g11_voters_are_on_different_machines_if_possible() -> None:
+    stores = tuple(MACHINES)
+    ids = {name: f"id of {name}" for name in stores}
+    one = CharterWatch(stores, DEFAULT_LIMITS, 0)
+    left = {name: acceptor for name, acceptor in ids.items() if MACHINES[name] != "3"}
+    decided = None
+    for now_ms in range(0, GONE_MS + STEP_MS, STEP_MS):
+        decided = one.look(CHARTER, left, now_ms, MACHINES)
+    assert decided == ("store-1", "store-2", "store-4"), "machine 3 is lost"
+
+    charter = Charter(2, {name: ids[name] for name in decided})
+    looks = [one.look(charter, ids, now_ms, MACHINES) for now_ms in range(2 * GONE_MS, 4 * GONE_MS, STEP_MS)]
+    assert looks[0] is None, "it may be gone again in a moment"
+    spread = next(found for found in looks if found is not None)
+    assert {MACHINES[name] for name in spread} == {"1", "2", "3"}
+
+
+def test_lost_voter_is_replaced_on_a_machine_without_a_voter() -> None:
+    stores = tuple(MACHINES)
+    ids = {name: f"id of {name}" for name in stores}
+    at = {**MACHINES, "store-4": "1", "store-5": "4"}
+    one = CharterWatch(stores, DEFAULT_LIMITS, 0)
+    left = {name: acceptor for name, acceptor in ids.items() if name != "store-3"}
+    for now_ms in range(0, GONE_MS, STEP_MS):
+        assert one.look(CHARTER, left, now_ms, at) is None
+    assert one.look(CHARTER, left, GONE_MS, at) == ("store-1", "store-2", "store-5")

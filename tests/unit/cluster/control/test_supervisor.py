@@ -1,0 +1,478 @@
+"""The Supervisor maintains the desired state, and only forwards routing information that comes from a store."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.server import Server
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster import actor_classes
+from trilogue.cluster.control.supervisor import Supervisor
+from trilogue.cluster.files import ClusterRecord, Desired, Places, RayRun, RunFile, read_run_file
+from trilogue.cluster.locate import connection_to
+
+TOKEN, CLUSTER, HOST = "secret", "c" * 32, "127.0.0.1"
+ROUTE = {"cluster": CLUSTER, "partitions": 1, "writers": {}, "addresses": []}
+DEADLINE_S = 600.0
+
+
+class Actor:
+    """A fake actor that responds to requests under `name`."""
+
+    def __init__(self, name: str, pid: int = 4711) -> None:
+        info = {"name": name, "role": "store", "cluster": CLUSTER, "pid": pid}
+        self.serves: tuple[int, int, str] = (-1, 0, "spare")
+        self.plan: list[Any] = []
+        self.told: dict[str, str] = {}
+        self.ranges = [(1, ["store-1", "store-2"])]
+        self.name, self.orders, self.refusals = name, list[list[int]](), 0
+        self.deaf = False
+        self.server = Server(TOKEN, info, self._on_message, lambda _: None, lambda *_: None, DEFAULT_LIMITS)
+
+    def _on_message(self, connection: Connection, message: list[Any]) -> None:
+        if message[0] == Say.WHERE:
+            self.told = message[2] if len(message) > 2 else self.told
+            connection.reply(message[1], ROUTE)
+        elif message[0] == Say.PING and not self.deaf:
+            connection.reply(message[1], ["session", self.name, *self.serves])
+        elif message[0] == Say.PLAN:
+            self.plan = message[5:]
+        elif message[0] == Say.STATUS:
+            partition, _, state = self.serves
+            connection.reply(message[1], {"partition": partition, "state": state, "ranges": self.ranges})
+        elif message[0] == Say.TAKE:
+            _, request, partition, epoch = message
+            self.orders.append([partition, epoch])
+            if self.refusals:
+                self.refusals -= 1
+                connection.refuse(request, Code.UNAVAILABLE, "not now")
+                return
+            self.serves = (partition, epoch + 1, "open")
+            connection.reply(request, None)
+
+    async def listen(self, machine: str) -> str:
+        await self.server.listen(f"{machine}:0")
+        return self.server.address
+
+
+class World:
+    """A fake Ray for the Supervisor: it resolves, creates and kills actors.
+
+    A store runs on its own machine, and a SessionActor on the first machine of `free` that is not drained.
+    """
+
+    def __init__(self, desired: Desired) -> None:
+        self.addresses: dict[str, str] = {}
+        self.actors: dict[str, Actor] = {}
+        self.created: list[str] = []
+        self.fails = False
+        self.written = desired
+        self.free = [HOST]
+        self.ending: set[str] = set()
+        self._loop = asyncio.get_running_loop()
+
+    async def address_of(self, name: str) -> str:
+        if name not in self.addresses:
+            raise Unavailable(f"{name} is not there yet")
+        return self.addresses[name]
+
+    async def start(self, name: str, pid: int = 4711, machine: str = HOST) -> None:
+        self.actors[name] = Actor(name, pid)
+        self.addresses[name] = await self.actors[name].listen(machine)
+
+    async def lose(self, name: str) -> None:
+        del self.addresses[name]
+        await self.actors.pop(name).server.close()
+
+    # The Supervisor calls the following methods in a thread, as it does with Ray.
+
+    def create(self, name: str, others: Sequence[str], *, is_needed: bool) -> str | None:
+        self.created.append(name)
+        if self.fails:
+            raise RuntimeError("Ray says no,\nat length")
+        drained = {*self.written.record.drained, *self.ending}
+        machine = self.written.places.hosts.get(name) or next(one for one in self.free if one not in drained)
+        if machine in drained and not is_needed:
+            return None
+        asyncio.run_coroutine_threadsafe(self.start(name, machine=machine), self._loop).result(DEADLINE_S)
+        return name
+
+    def end(self, name: str) -> None:
+        if name in self.actors:  # The test creates the Supervisors itself.
+            asyncio.run_coroutine_threadsafe(self.lose(name), self._loop).result(DEADLINE_S)
+
+    def change(self, record: ClusterRecord, token: str = "") -> Desired:
+        self.written = replace(
+            self.written, token=token or self.written.token, record=record._replace(changes=record.changes + 1)
+        )
+        return self.written
+
+    def newest(self) -> Desired:
+        return self.written
+
+    def adopt(self, record: ClusterRecord) -> Desired:
+        return replace(self.written, record=record)
+
+    def moved(self, record: ClusterRecord) -> ClusterRecord:
+        return record
+
+    def machines(self) -> dict[str, bool]:
+        return {machine: machine in self.ending for machine in {*self.free, *self.written.places.hosts.values()}}
+
+
+@pytest.fixture(autouse=True)
+def _unsettled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable an actor's process-wide startup tuning, which would otherwise persist for the whole test run."""
+    monkeypatch.setattr("trilogue.cluster.control.supervisor.settle_process", lambda: None)
+
+
+def desired(run_files: tuple[str, ...] = ()) -> Desired:
+    record = ClusterRecord(CLUSTER, 7, 1, 2, 2, "now", 2, 2, 1, places=Places({}, {}))
+    return Desired(record, "/data", TOKEN, HOST, run_files)
+
+
+def in_world(
+    test: Callable[[World, Supervisor], Awaitable[None]], run_files: tuple[str, ...] = (), told: Desired | None = None
+) -> None:
+    """Run `test` with a Supervisor in an empty world."""
+
+    async def bounded() -> None:
+        async with asyncio.timeout(DEADLINE_S):
+            world = World(told or desired(run_files))
+            await test(world, Supervisor(told or desired(run_files), world, world))
+
+    asyncio.run(bounded())
+
+
+async def until(condition: Callable[[dict[str, Any]], bool], supervisor: Supervisor) -> dict[str, Any]:
+    """Wait until the Supervisor's status satisfies `condition`, and return it."""
+    while not condition(status := await supervisor.status()):  # noqa: ASYNC110  (there is no event to wait for)
+        await asyncio.sleep(0.001)
+    return status
+
+
+def all_connected(status: dict[str, Any]) -> bool:
+    return set(status["watched"].values()) == {"connected"}
+
+
+def test_missing_actors_are_created_by_name() -> None:
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(all_connected, supervisor)
+        assert sorted(set(world.created)) == ["session-0", "session-1", "store-1", "store-2"]
+        where = await supervisor.where()
+        assert set(where["addresses"]) == {*world.addresses.values(), await supervisor.ready()}
+        assert where["token"] == TOKEN
+
+    in_world(test)
+
+
+def served_by(name: str | None) -> Callable[[dict[str, Any]], bool]:
+    return lambda status: status["partitions"][0]["actor"] == name
+
+
+def test_partition_is_assigned_once_all_actors_are_up_and_goes_to_the_spare_when_its_owner_is_lost() -> None:
+    """G11."""
+
+    async def test(world: World, supervisor: Supervisor) -> None:
+        status = await until(served_by("session-0"), supervisor)
+        assert status["partitions"][0]["state"] == "open"
+        assert status["spare_sessions"] == ["session-1"]
+        spare = world.actors["session-1"]
+        started = asyncio.get_running_loop().time()
+        await world.lose("session-0")
+        while not spare.orders:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        assert asyncio.get_running_loop().time() - started < DEFAULT_LIMITS.supervisor_ping_ms / 1000
+        assert spare.orders == [[0, 1]]
+        status = await until(served_by("session-1"), supervisor)
+        assert (status["partitions"][0]["epoch"], status["failovers"]) == (2, 1)
+        await until(lambda status: status["spare_sessions"] == ["session-0"], supervisor)
+
+    in_world(test)
+
+
+def test_unresponsive_owner_is_replaced_and_a_spare_that_refuses_is_ordered_again() -> None:
+    """G11: the owner's connections stay open, like those of a paused process."""
+
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(served_by("session-0"), supervisor)
+        spare = world.actors["session-1"]
+        spare.refusals = 2
+        world.actors["session-0"].deaf = True
+        await until(served_by("session-1"), supervisor)
+        assert spare.orders == [[0, 1]] * 3
+
+    in_world(test)
+
+
+def test_lost_actor_is_looked_up_again_before_it_is_recreated() -> None:
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(all_connected, supervisor)
+        world.created.clear()
+        former = world.actors["store-1"]
+        await world.start("store-1")
+        await former.server.close()
+        await until(lambda status: status["losses"] == {"store-1": 1} and all_connected(status), supervisor)
+        assert world.created == []
+        await world.lose("store-1")
+        await until(lambda status: status["losses"] == {"store-1": 2} and all_connected(status), supervisor)
+        assert "store-1" in world.created
+
+    in_world(test)
+
+
+def test_peer_that_responds_under_another_name_is_not_accepted_as_the_actor() -> None:
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(all_connected, supervisor)
+        await world.lose("store-1")
+        world.create = lambda name, others, **_: name  # type: ignore[method-assign]  # Ray's address is stale
+        world.addresses["store-1"] = world.addresses["store-2"]
+        status = await until(lambda status: "is not store-1" in status["watched"]["store-1"], supervisor)
+        assert status["watched"]["store-2"] == "connected"
+
+    in_world(test)
+
+
+def test_actor_creation_failure_is_reported_in_one_line_and_retried() -> None:
+    async def test(world: World, supervisor: Supervisor) -> None:
+        world.fails = True
+        shown = "cannot be created: Ray says no, at length"
+        await until(lambda status: status["watched"]["store-1"] == shown, supervisor)
+        world.fails = False
+        await until(all_connected, supervisor)
+
+    in_world(test)
+
+
+def test_where_request_is_forwarded_to_a_store_and_the_supervisor_keeps_no_messages() -> None:
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(all_connected, supervisor)
+        async with connection_to(await supervisor.ready(), TOKEN) as connection:
+            route = await connection.request(Say.WHERE)
+            assert set(route["addresses"]) >= {*world.addresses.values()}, "it leads to all"
+            assert await connection.request(Say.PING) == ["supervisor", "supervisor", True, 0]
+            with pytest.raises(Refused, match="ask WHERE"):
+                await connection.request(Say.HISTORY, "room", 0, 10)
+            await world.lose("store-1")
+            await until(lambda status: "store-1" in status["losses"], supervisor)
+            assert (await connection.request(Say.WHERE))["writers"] == ROUTE["writers"]
+
+    in_world(test)
+
+
+def test_without_a_store_the_where_response_lists_other_addresses_and_no_writer() -> None:
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(served_by("session-0"), supervisor)
+        world.fails = True
+        await world.lose("store-1")
+        await world.lose("store-2")
+        await until(lambda status: {*status["losses"]} == {"store-1", "store-2"}, supervisor)
+        route = await ask(supervisor, Say.WHERE)
+        assert "writers" not in route
+        assert {*route["addresses"]} > {*world.addresses.values()}
+
+    in_world(test)
+
+
+def test_stores_are_sent_all_actor_addresses_again_after_an_actor_moves() -> None:
+    async def test(world: World, supervisor: Supervisor) -> None:
+        own = {"supervisor": await supervisor.ready()}
+        await until(all_connected, supervisor)
+        for _ in range(2):
+            await until(lambda _: {**world.addresses, **own} == world.actors["store-1"].told, supervisor)
+            await world.lose("session-1")
+            await until(all_connected, supervisor)
+
+    in_world(test)
+
+
+def test_run_file_tracks_moved_actors_and_another_systems_file_is_untouched(tmp_path: Path) -> None:
+    own, foreign = tmp_path / "own.json", tmp_path / "foreign.json"
+    ray = RayRun("127.0.0.1:6400")
+    RunFile(CLUSTER, "/data", "/data/token", "up", ray, "", {"store-1": "127.0.0.1:1"}, {"store-1": 1}).write(own)
+    RunFile("other", "/data", "/data/token", "up", ray, "", {}, {}).write(foreign)
+    before = foreign.read_bytes()
+
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(all_connected, supervisor)
+        noted = read_run_file(own)
+        assert noted is not None
+        assert noted.actors == {**world.addresses, "supervisor": await supervisor.ready()}
+        assert noted.processes["store-1"] == 4711
+
+    in_world(test, (str(own), str(foreign), str(tmp_path / "absent.json")))
+    assert foreign.read_bytes() == before
+    assert not (tmp_path / "absent.json").exists()
+
+
+async def ask(supervisor: Supervisor, say: Say, *items: Any) -> Any:
+    async with connection_to(await supervisor.ready(), TOKEN) as connection:
+        return await connection.request(say, *items)
+
+
+def test_changing_a_running_system_notifies_its_session_actors() -> None:
+    async def test(world: World, supervisor: Supervisor) -> None:
+        await until(all_connected, supervisor)
+        changed = await ask(supervisor, Say.CHANGE, {"stores": 3, "spare_sessions": 2, "keep_s": 60})
+        assert changed == {"stores": [2, 3], "spare_sessions": [1, 2], "keep_s": [0, 60], "stores_asked": [False, True]}
+        status = await until(lambda status: len(status["watched"]) == 6 and all_connected(status), supervisor)
+        assert {"store-3", "session-2"} <= status["watched"].keys()
+        plan = [["store-1", "store-2", "store-3"], [], 2, 2, 60, 0]
+        assert [world.actors[name].plan for name in ("session-0", "session-1", "session-2")] == [plan] * 3
+        assert await ask(supervisor, Say.CHANGE, {"stores": 3}) == {}, "nothing is written down twice"
+        with pytest.raises(Refused, match="taking stores away"):
+            await ask(supervisor, Say.CHANGE, {"stores": 2})
+        with pytest.raises(Refused, match="only copies, stores"):
+            await ask(supervisor, Say.CHANGE, {"partitions": 2})
+
+        await ask(supervisor, Say.CHANGE, {"spare_sessions": 1})
+        await until(lambda status: "session-2" not in status["watched"], supervisor)
+        await until(lambda status: status["spare_sessions"] == ["session-1"], supervisor)
+
+    in_world(test)
+
+
+def test_restarted_supervisor_loads_the_changed_record_before_creating_actors() -> None:
+    async def test(world: World, _: Supervisor) -> None:
+        world.written = replace(world.written, record=world.written.record._replace(stores=3, changes=7))
+        again = Supervisor(desired(), world, world)
+        status = await until(lambda status: len(status["watched"]) == 5 and all_connected(status), again)
+        assert "store-3" in status["watched"]
+
+    in_world(test)
+
+
+def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
+    """The partition moves to the spare, and the store is stopped once no partition needs it."""
+    one, other, third = "127.0.0.2", "127.0.0.3", "127.0.0.4"
+    places = Places({"store-1": one, "store-2": other, "store-3": third}, {})
+    told = replace(desired(), record=desired().record._replace(stores=3, places=places))
+
+    async def test(world: World, supervisor: Supervisor) -> None:
+        world.free = [one, other]
+        await until(served_by("session-0"), supervisor)
+        await until(all_connected, supervisor)
+        with pytest.raises(Refused, match=f"nothing of this system is on 127.0.0.9: name one of {one}, {other}, {third}"):
+            await ask(supervisor, Say.DRAIN, "127.0.0.9", True)
+        await ask(supervisor, Say.DRAIN, one, True)
+        await until(served_by("session-1"), supervisor)
+        await until(lambda status: status["spare_sessions"] == ["session-0"], supervisor)
+        await until(lambda _: world.actors["session-1"].plan[1] == ["store-1"], supervisor)
+        assert [address.rpartition(":")[0] for name, address in world.addresses.items() if "session" in name] == [other] * 2
+        assert world.actors["session-1"].plan[:2] == [["store-1", "store-2", "store-3"], ["store-1"]]
+        assert "store-1" in world.addresses, "the partition's log needs it"
+        with pytest.raises(Refused, match=f"without {other} only 1 disk would be left, and each message needs 2"):
+            await ask(supervisor, Say.DRAIN, other, True)
+        world.actors["session-1"].ranges = [(1, ["store-2", "store-3"])]
+        await until(lambda status: status["watched"]["store-1"] == f"{one} is drained", supervisor)
+        assert "store-1" not in world.addresses
+
+        await ask(supervisor, Say.DRAIN, one, False)
+        await until(all_connected, supervisor)
+        assert world.actors["session-1"].plan[1] == []
+        with pytest.raises(Refused, match="is not drained; these are: none"):
+            await ask(supervisor, Say.DRAIN, one, False)
+
+    in_world(test, told=told)
+
+
+def test_machine_that_ray_is_draining_is_evacuated_automatically() -> None:
+    one, other = "127.0.0.2", "127.0.0.3"
+    record = desired().record._replace(places=Places({"store-1": one, "store-2": other}, {}), stores_asked=True)
+    told = replace(desired(), record=record, host="127.0.0.4")
+
+    async def test(world: World, supervisor: Supervisor) -> None:
+        world.free = [one, other]
+        await until(served_by("session-0"), supervisor)
+        await until(all_connected, supervisor)
+        world.ending = {one}
+        await until(served_by("session-1"), supervisor)
+        await until(lambda _: world.actors["session-1"].plan[1] == ["store-1"], supervisor)
+        assert (await supervisor.status())["drained"] == [one]
+        assert world.written.record.drained == (), "it is forgotten with the machine"
+
+    in_world(test, told=told)
+
+
+def test_session_actors_crowded_on_one_machine_are_rebalanced_by_moving_the_spare_g11() -> None:
+    one, other = "127.0.0.2", "127.0.0.3"
+    record = desired().record._replace(places=Places({"store-1": one, "store-2": other}, {}), stores_asked=True)
+
+    async def test(world: World, supervisor: Supervisor) -> None:
+        world.free = [one]
+        await until(served_by("session-0"), supervisor)
+        world.free = [other]
+        await until(lambda _: world.addresses.get("session-1", "").startswith(other), supervisor)
+        spread = {name: world.addresses[name] for name in ("session-0", "session-1")}
+        await asyncio.sleep(5 * DEFAULT_LIMITS.machines_look_ms / 1000)
+        assert spread.items() <= world.addresses.items()
+        assert (await supervisor.status())["failovers"] == 0
+
+    in_world(test, told=replace(desired(), record=record, host="127.0.0.4"))
+
+
+def test_store_on_a_drained_machine_is_restarted_while_a_partition_needs_it_g2_g11() -> None:
+    """This happens, for example, after a power failure in the middle of a drain."""
+    one, other = "127.0.0.2", "127.0.0.3"
+    places = Places({"store-1": one, "store-2": other}, {})
+    told = replace(desired(), record=desired().record._replace(places=places, drained=(one,)))
+
+    async def test(world: World, supervisor: Supervisor) -> None:
+        world.free = [other]
+        await until(served_by("session-0"), supervisor)
+        await until(lambda _: "store-1" in world.addresses, supervisor)
+        await world.lose("store-1")
+        world.actors["session-0"].serves = (0, 1, "waiting: for store-1")
+        await until(lambda _: "store-1" in world.addresses, supervisor)
+        world.actors["session-0"].serves = (0, 1, "open")
+        world.actors["session-0"].ranges = [(1, ["store-2"])]
+        await until(lambda status: status["watched"]["store-1"] == f"{one} is drained", supervisor)
+        assert "store-1" not in world.addresses
+
+    in_world(test, told=told)
+
+
+def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive_g11() -> None:
+    machines = Places({"store-1": "127.0.0.2", "store-2": "127.0.0.3"}, {})
+    told = replace(desired(), record=desired().record._replace(places=machines))
+
+    async def test(world: World, first: Supervisor) -> None:
+        second = Supervisor(told, world, world, name="supervisor-2")
+        world.addresses["supervisor-2"], world.addresses["supervisor"] = await second.ready(), await first.ready()
+        await until(all_connected, first)
+        status = await until(lambda status: all_connected(status) and served_by("session-0")(status), second)
+        assert (status["leads"], (await first.status())["leads"]) == (False, True)
+        await world.lose("session-0")
+        await until(served_by("session-1"), second)
+        assert world.actors["session-1"].orders == [[0, 1]], "one of them has ordered it"
+        assert await ask(second, Say.CHANGE, {"keep_s": 60}) == {"keep_s": [0, 60]}
+        with pytest.raises(Refused, match="taking stores away"):
+            await ask(second, Say.CHANGE, {"stores": 1})
+        await until(lambda status: status["keep_s"] == 60, second)
+
+        await until(all_connected, second)
+        world.created.clear()
+        await first.rest()  # The first Supervisor reports that it is resting.
+        await until(lambda status: status["leads"], second)
+        await world.lose("session-1")
+        await until(served_by("session-0"), second)
+        await until(lambda _: "session-1" in world.created, second)
+
+    in_world(test, told=told)
+
+
+@pytest.mark.parametrize("given", [actor_classes.StoreActor, actor_classes.SessionActor, actor_classes.Supervisor])
+def test_ray_actor_classes_have_no_methods_on_the_message_path(given: type) -> None:
+    """Ray wraps every method of an actor class, and the wrapper costs more than many of our methods."""
+    called_through_ray = {"__init__", "ready", "place", "status", "where", "desired", "rest"}
+    assert {name for name, _ in inspect.getmembers(given, inspect.isfunction)} <= called_through_ray

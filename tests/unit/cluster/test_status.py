@@ -1,0 +1,212 @@
+"""What `trilogue status` reports about a system, and the advice that it gives."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.server import Server
+from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster.commands.show import (
+    clocks_in_words,
+    head_in_words,
+    margins_in_words,
+    missing_in_words,
+    niceness_in_words,
+    register_in_words,
+)
+from trilogue.cluster.locate import Known
+from trilogue.cluster.status import gather, has_become, healthy, margins, register_of
+
+KEEPERS = ["store-1", "store-2", "store-3"]
+
+
+def store(charter: int = 1, *, member: bool = True) -> dict[str, Any]:
+    return {"register": {"acceptor": "x", "charter": charter, "acceptors": KEEPERS, "member": member}}
+
+
+def partition(members: int = 3, spares: int = 1, state: str = "open") -> dict[str, Any]:
+    return {"state": state, "stores": ["s"] * members, "spares": ["s"] * spares}
+
+
+def register(answering: int) -> dict[str, Any]:
+    return {"charter": 1, "stores": KEEPERS, "answering": KEEPERS[:answering], "may_lose": answering - 2}
+
+
+def test_a_voter_that_lost_its_state_or_does_not_respond_is_not_counted() -> None:
+    stores = {"store-1": store(), "store-2": store(member=False), "store-4": store(member=False)}
+    assert register_of(stores) == {"charter": 1, "stores": KEEPERS, "answering": ["store-1"], "may_lose": -1}
+    assert register_of({"store-1": {"register": "not open"}})["may_lose"] is None
+    assert register_of({"store-1": store(charter=0, member=False)})["may_lose"] is None
+
+
+def test_the_newest_voter_set_is_reported() -> None:
+    old = {"register": {"charter": 1, "acceptors": ["store-9"], "member": True}}
+    found = register_of({"store-1": store(2), "store-2": store(2), "store-9": old})
+    assert (found["charter"], found["answering"]) == (2, ["store-1", "store-2"])
+
+
+@pytest.mark.parametrize(
+    ("members", "spares", "min_copies", "answering", "there", "acks", "of_register"),
+    [
+        (3, 1, 3, 3, 4, (1, 1), (1, 2)),  # the default
+        (3, 0, 3, 3, 3, (0, 0), (1, 1)),  # no spare store
+        (3, 0, 2, 3, 3, (1, 1), (1, 1)),  # min_copies=2
+        (3, 2, 2, 3, 5, (1, 3), (1, 3)),  # More spares do not raise the margin for simultaneous losses.
+        (3, 1, 3, 2, 3, (0, 1), (0, 1)),  # One voter is down: it is replaced if there is time.
+        (1, 3, 1, 3, 4, (0, 0), (1, 2)),  # one copy
+        (2, 0, 3, 3, 3, (0, 0), (1, 1)),  # fewer replicas than `min_copies`
+    ],
+)
+def test_margins_follow_from_replicas_spares_and_voters(
+    members: int, spares: int, min_copies: int, answering: int, there: int, acks: tuple[int, int], of_register: tuple[int, int]
+) -> None:
+    found = margins([partition(members, spares), partition(3, 3)], register(answering), there, min_copies)
+    assert (found["acks"]["at_once"], found["acks"]["in_turn"]) == acks
+    assert (found["register"]["at_once"], found["register"]["in_turn"]) == of_register
+
+
+def test_a_stopped_partition_or_register_has_no_margin() -> None:
+    found = margins([partition(state="waiting: …")], register(1), 4, 3)
+    assert found == {"acks": {"at_once": None, "in_turn": None}, "register": {"at_once": None, "in_turn": None}}
+    assert "already stopped" in margins_in_words(found)
+    assert margins([partition()], register(1), 4, 3)["acks"] == {"at_once": 0, "in_turn": 0}
+    assert margins([], register(3), 4, None)["acks"]["at_once"] is None
+
+
+def test_margins_are_described_in_one_line() -> None:
+    found = margins([partition()], register(3), 4, 3)
+    assert (
+        margins_in_words(found) == "before acks stop: 1 one after another, 1 at once; "
+        "before the metadata quorum stops: 2 one after another, 1 at once"
+    )
+    assert "before acks stop: none" in margins_in_words(margins([partition(3, 0)], register(3), 3, 3))
+
+
+def test_status_warns_only_of_a_log_time_that_is_ahead_and_of_clock_jumps() -> None:
+    status = {
+        "partitions": [{"partition": 0, "clock_ahead_s": 3600.0}, {"partition": 1, "clock_ahead_s": 0.2}],
+        "stores": [
+            {"name": "store-1", "clock_jump_s": 31536000.0},
+            {"name": "store-2", "clock_jump_s": -60.0},
+            {"name": "store-3", "clock_jump_s": 0.0},
+        ],
+    }
+    log, ahead, back = clocks_in_words(status)
+    assert log.startswith("partition 0: new messages get timestamps 1:00:00 ahead")
+    assert ahead.startswith("store-1: its machine's clock has jumped ahead by 365 days")
+    assert back.startswith("store-2: its machine's clock has jumped back by 0:01:00")
+
+
+def test_status_names_the_setting_to_change_when_the_actors_run_at_a_raised_niceness() -> None:
+    assert "RAY_worker_niceness=0" in niceness_in_words({"store-1": {"niceness": 15}, "supervisor": {}})
+    assert niceness_in_words({"store-1": {"niceness": 0}, "supervisor": {}}) == ""
+
+
+def test_a_change_is_complete_when_the_new_stores_are_open_even_if_old_ones_are_missing() -> None:
+    status = {"partitions": [partition()], "stores": [{"name": "store-5", "state": "open"}], "missing": ["store-2"]}
+    assert has_become(status, ["store-5"])
+    assert not has_become(status, ["store-5", "store-6"])
+    assert not has_become(status | {"partitions": [partition(state="waiting")]}, [])
+
+
+# ---------------------------------------------------------------------- the same status from any address
+
+
+class Actor:
+    """A fake actor that responds to STATUS and WHERE."""
+
+    def __init__(self, name: str, **status: Any) -> None:
+        self.status = {"name": name, "state": "open", **status}
+        self.route: dict[str, Any] = {"cluster": "c", "partitions": 1, "addresses": []}
+        self.server = Server("token", {"name": name}, self._answer, lambda _: None, lambda *_: None, DEFAULT_LIMITS)
+
+    async def start(self) -> str:
+        await self.server.listen("127.0.0.1:0")
+        self.status["address"] = self.server.address
+        return self.server.address
+
+    def _answer(self, connection: Connection, message: list[Any]) -> None:
+        connection.reply(message[1], self.status if message[0] == Say.STATUS else self.route)
+
+
+def session(name: str, epoch: int) -> Actor:
+    return Actor(
+        name, role="session", partition=0, epoch=epoch, members=["store-1"], spares=[], copies=1, committed=5, floor=0,
+        hot_sessions=0, clock_ahead_s=0.0, min_copies=1, keep_s=60, keep_bytes=0,
+    )  # fmt: skip
+
+
+def test_status_is_the_same_from_any_actor_including_a_store_that_missed_a_failover() -> None:
+    """The stale store knows the old writer and other addresses to query. The writer with the higher epoch is reported."""
+
+    async def ask() -> None:
+        old, new = session("session-0", 1), session("session-1", 2)
+        facts = {"data": "/data", "started_by": "up", "ray": {"address": "h:1", "temp_dir": ""}, "logs": "/logs"}
+        supervisor = Actor("supervisor", role="supervisor", leads=True, watched={"store-1": "connected"}, run=facts)
+        stale = Actor("store-1", role="store", directory="/data/store-1", partitions={})
+        at = {actor.status["name"]: await actor.start() for actor in (old, new, supervisor, stale)}
+        stale.route |= {"writers": {0: [1, at["session-0"]]}, "addresses": [at["session-0"], at["supervisor"]], "actors": at}
+        new.route |= {"writers": {0: [2, at["session-1"]]}}
+        supervisor.route |= {"writers": {0: [2, at["session-1"]]}, "addresses": [*at.values()]}
+        found = [await gather(Known([at[name]], "token", None)) for name in ("store-1", "supervisor")]
+        assert found[0] == found[1]
+        assert (found[0]["partitions"][0]["actor"], found[0]["partitions"][0]["epoch"]) == ("session-1", 2)
+        assert (found[0]["data"], found[0]["missing"], found[0]["retention"]["keep_s"]) == ("/data", [], 60)
+
+        await supervisor.server.close()
+        stale.route["addresses"] = [*at.values()]  # as if the Supervisor had sent the store these addresses
+        without = await gather(Known([at["store-1"]], "token", None))
+        assert without["missing"] == ["supervisor"]
+        assert without["retention"]["keep_s"] == 60, "a partition's owner knows the retention too"
+
+    asyncio.run(ask())
+
+
+def test_a_restarted_store_is_polled_until_it_knows_the_other_addresses() -> None:
+    async def ask() -> None:
+        store, owner = Actor("store-1", role="store", directory="/data/store-1", partitions={}), session("session-0", 1)
+        at = [await actor.start() for actor in (store, owner)]
+        store.route["addresses"] = [at[0]]
+        asyncio.get_running_loop().call_later(DEFAULT_LIMITS.supervisor_look_ms / 2000, store.route["addresses"].append, at[1])
+        assert (await gather(Known([at[0]], "token", None)))["partitions"][0]["actor"] == "session-0"
+
+    asyncio.run(ask())
+
+
+# ---------------------------------------------------------------------- advice
+
+
+def test_an_unresponsive_actor_is_named_with_the_reason_and_advice() -> None:
+    watched = {"store-2": "connected", "store-3": "waits for 10.0.0.3: no Ray node is alive there"}
+    supervisor = {"watched": watched, "processes": {"store-2": 4711}}
+    assert missing_in_words({"missing": [], "actors": {}}) == ""
+    hangs = missing_in_words({"missing": ["store-2"], "actors": {"supervisor": supervisor}})
+    assert "store-2 (connected)" in hangs
+    assert "`kill -9 4711` on its machine" in hangs
+    away = missing_in_words({"missing": ["store-3"], "actors": {"supervisor": supervisor}})
+    assert "store-3 (waits for 10.0.0.3: no Ray node is alive there)" in away
+    assert "kill" not in away
+    alone = {"missing": ["supervisor"], "actors": {}, "data": "/data", "ray": {"address": "h:1", "temp_dir": "/tmp/ray"}}
+    assert "Ray's head is down: `trilogue up --data /data`" in missing_in_words(alone)
+
+
+def test_a_lost_ray_head_is_reported_before_ray_stops_the_actors() -> None:
+    own: dict[str, Any] = {"data": "/data", "ray": {"address": "h:1", "temp_dir": "/tmp/ray", "answers": True}}
+    assert head_in_words(own) == head_in_words({"ray": None}) == ""
+    own["ray"]["answers"] = False
+    assert head_in_words(own).endswith("after losing it: `trilogue up --data /data`")
+    own["ray"]["temp_dir"] = ""
+    assert head_in_words(own).endswith("start it again, then `trilogue up --ray-address h:1 --data /data`")
+    assert not healthy({**own, "missing": [], "partitions": [], "stores": []})
+
+
+def test_a_register_without_a_majority_is_reported_with_the_exact_rescue_command() -> None:
+    said = register_in_words(register(1) | {"gone": {}}, ["session-1", "store-4"], ("--data", "/my data"))
+    assert said is not None
+    assert said.endswith("`trilogue rescue --data '/my data' --lost store-2 --lost store-3 --lost store-4`")
+    assert "UNAVAILABLE" not in str(register_in_words(register(2) | {"gone": {}}))

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.bench import limits
 from trilogue.cluster.commands.cli import named_path
 from trilogue.cluster.commands.quantity_options import bytes_option, seconds_option
-from trilogue.cluster.terminal import says
+from trilogue.cluster.terminal import reporting_interruption
 
 PICTURES = (".png", ".svg")
 CHAT_WORKLOADS = ("lone", "callers", "new-sessions", "history", "open-loop")
@@ -79,7 +79,7 @@ Json = Annotated[Path | None, _file("Write the result as one JSON object.")]
 Plot = Annotated[Path | None, _file("Plot the result to a .png or .svg file.")]
 
 
-class Victim(StrEnum):
+class VictimRole(StrEnum):
     """The kind of actor that `failover` kills."""
 
     session = "session"
@@ -199,7 +199,7 @@ def scale(
 )
 def failover(
     kills: Annotated[int, _count("Number of consecutive kills.", limits.KILLS_MAX)] = 20,
-    kill: Annotated[Victim, typer.Option(metavar="session|store|supervisor", help="Actor to kill.")] = Victim.session,
+    kill: Annotated[VictimRole, typer.Option(metavar="session|store|supervisor", help="Actor to kill.")] = VictimRole.session,
     pause: Annotated[bool, typer.Option("--pause", help="Suspend the actor for 3 s (SIGSTOP) instead of a kill.")] = False,
     partitions: Partitions = None,
     seed: Seed = 1,
@@ -426,15 +426,15 @@ def _run(
         if file is not None and file.exists() and not (file.is_file() and os.access(file, os.W_OK)):
             raise UsageError(f"{option} {file}: it exists and is not a writable file")
 
-    from trilogue.bench.harness.system import Where
+    from trilogue.bench.harness.system import SystemOptions
     from trilogue.bench.output import plots
     from trilogue.bench.output.report import Progress, show, write_json
     from trilogue.bench.scenarios import all as scenarios
-    from trilogue.cluster.commands.show import Paper
+    from trilogue.cluster.commands.show import OutputConsole
 
     state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")
-    with Progress() as progress, says("measuring", lambda: f"it was {progress.now}; {state}"):
-        where = Where(address, data, partitions or 1, nodes, store or ())
+    with Progress() as progress, reporting_interruption("measuring", lambda: f"it was {progress.now}; {state}"):
+        where = SystemOptions(address, data, partitions or 1, nodes, store or ())
         function = getattr(importlib.import_module(f"trilogue.bench.{module}"), scenario)
         outcome = function(scenarios.Bench(where, seed, progress), **options)
     # Write the files first, because printing fails if stdout has been closed.
@@ -442,7 +442,7 @@ def _run(
         write_json(outcome.result, json)
     if plot is not None:
         plots.save(outcome, plot)
-    console = Paper(highlight=True)
+    console = OutputConsole(highlight=True)
     show(outcome, console)
     for file in (json, plot):
         if file is not None:

@@ -20,7 +20,7 @@ from time import time_ns
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, TrilogueError, Unavailable, Unsent, UsageError
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -31,17 +31,17 @@ from trilogue.client.connection.discovery import find
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, History, check_count
 from trilogue.client.connection.routes import Routes
-from trilogue.client.connection.state import ClientState, Presence, States
-from trilogue.client.direct.mutation_requests import Relays
+from trilogue.client.connection.state import ClientState, ClientStateTracker, States
+from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.direct.read_positions import Positions
 from trilogue.client.direct.write_requests import Writes
-from trilogue.client.outbox.outbox import Deadlines, Lane, Outbox, Waiter, as_bytes, check_deadline, check_size
+from trilogue.client.outbox.outbox import Deadlines, Outbox, SenderQueue, Waiter, as_bytes, check_deadline, check_size
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
-from trilogue.client.ownership import CLOSED, NOT_OPEN, Home
-from trilogue.client.paths import whole_path
-from trilogue.client.reading.bulk import Bulk
-from trilogue.client.reading.subscriptions import Missed, OnChange, Sessions, Subscription, Subscriptions
+from trilogue.client.ownership import CLOSED, NOT_OPEN, ClientOwner
+from trilogue.client.paths import absolute_data_path
+from trilogue.client.reading.bulk import BulkReader
+from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription, SubscriptionManager
 
 if TYPE_CHECKING:
     import pyarrow
@@ -86,17 +86,17 @@ class Client:
             if isinstance(seconds, str | timedelta | None) or not seconds >= 0:
                 raise UsageError(f"{name}={seconds!r}: pass 0 or more seconds, as a number")
         self._sender = check_sender(sender) if sender is not None else None
-        self._path = str(whole_path(outbox)) if outbox is not None else None
+        self._path = str(absolute_data_path(outbox)) if outbox is not None else None
         self._find = partial(find, address, token, os.path.abspath(tls) if tls else None)
         self._limits = limits
         self._close_timeout_s, self._connect_timeout_s = close_timeout_s, connect_timeout_s
-        self._home = Home()
+        self._home = ClientOwner()
         self._tasks = Tasks(_died)
         self._outbox = Outbox(limits, _fresh_id, lambda: None)  # an empty one, until `open` makes the real one
         self._file: OutboxOnDisk | None = None
         self._due = Timer(self._expire)  # Fires at the next message deadline.
         self._linger = Timer(self._pump)  # Fires when delayed messages must be submitted.
-        self._presence = Presence(lambda: self._outbox.messages, NOT_OPEN, limits)
+        self._presence = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, limits)
         self._links: Links | None = None
         self._tables: Tables | None = None
         self._unsent = 0  # Messages that were pending at close, until `close` has reported them.
@@ -303,7 +303,7 @@ class Client:
         """
         return self._open_subscriptions().subscribe(sessions, after, cursor, on_change)
 
-    def sync(self, cursors: Mapping[str, int]) -> Missed:
+    def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Iterate over each session's missed messages, from after the given seq to its last message at the time of the call.
 
         Use ``async for message in client.sync({"room-42": 17, …})``. Each session is in order, with no order between sessions.
@@ -452,9 +452,9 @@ class Client:
         self._links = Links(routes, self._outbox, self._tasks, self._presence)
         self._history = History(self._links)
         self._writes = Writes(self._history, self._tasks)
-        self._relays, self._bulk = Relays(self._history), Bulk(self._history)
+        self._relays, self._bulk = MutationSender(self._history), BulkReader(self._history)
         self._positions = Positions(self._history, self._relays)
-        self._subscriptions = Subscriptions(self._history, self._tasks, self._home, self._file)
+        self._subscriptions = SubscriptionManager(self._history, self._tasks, self._home, self._file)
         await self._reach(routes)
         self._links.begin()
 
@@ -471,7 +471,7 @@ class Client:
                 raise Unavailable(problems[-1]) from None
 
         try:
-            await ask_until(0.0 if self._outbox.durable else deadline, once, lambda error: problems.append(str(error)))
+            await retry_until(0.0 if self._outbox.durable else deadline, once, lambda error: problems.append(str(error)))
         except Unavailable as error:
             if not self._outbox.durable:
                 text = f"the system that {routes.source} names did not answer within {self._connect_timeout_s:g} s: {error}"
@@ -526,7 +526,7 @@ class Client:
         self._outbox.flush(flushed)
         await flushed
 
-    def _watch(self, lane: Lane, waiter: Waiter, deadline_s: float, passed_s: float = 0.0) -> None:
+    def _watch(self, lane: SenderQueue, waiter: Waiter, deadline_s: float, passed_s: float = 0.0) -> None:
         """Give up the queue's newest message after `deadline_s`, of which `passed_s` have already elapsed."""
         due = self._loop.time() + deadline_s - passed_s
         self._deadlines.watch(lane, waiter, due, deadline_s)
@@ -555,7 +555,7 @@ class Client:
         self._home.check_open()
         return self._writes
 
-    def _open_subscriptions(self) -> Subscriptions:
+    def _open_subscriptions(self) -> SubscriptionManager:
         self._home.check_open()
         return self._subscriptions
 
@@ -568,7 +568,7 @@ class Client:
         return self._tables
 
 
-def parts_of(client: Client) -> tuple[History, Relays, Positions, Bulk]:
+def parts_of(client: Client) -> tuple[History, MutationSender, Positions, BulkReader]:
     """Return the internal parts of an open client that a gateway uses."""
     return client._open_history(), client._relays, client._positions, client._bulk
 

@@ -44,7 +44,7 @@ def _begin_child() -> None:
 os.register_at_fork(after_in_child=_begin_child)
 
 
-class Home:
+class ClientOwner:
     """Records the process, thread and event loop that opened a client, and whether the client is open."""
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import InvalidSettings
 RAY_COPIES = ("runtime_resources", "working_dir_files")
 
 
-def whole_path(path: str | os.PathLike[str]) -> Path:
+def absolute_data_path(path: str | os.PathLike[str]) -> Path:
     """Return the absolute path of a persistent file, with a leading ~ or ~user expanded.
 
     Raises `InvalidSettings` if the path cannot be resolved or is inside Ray's copy of a `working_dir`. Relative paths in a Ray

@@ -33,7 +33,7 @@ from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
 from trilogue.client.outbox.outbox import check_deadline
 from trilogue.client.ownership import CLOSED
-from trilogue.client.reading.subscriptions import Missed, Sessions, Subscription
+from trilogue.client.reading.subscriptions import MissedMessages, Sessions, Subscription
 
 if TYPE_CHECKING:
     import pyarrow
@@ -231,7 +231,7 @@ class SyncClient:
     def sync(self, cursors: Mapping[str, int]) -> Iterator[Message]:
         """Return a blocking iterator over the missed messages of several sessions. See `Client.sync`."""
 
-        async def sync() -> Missed:
+        async def sync() -> MissedMessages:
             return self._client.sync(cursors)
 
         return _Messages(self, self._call(sync))
@@ -459,7 +459,7 @@ def _settle(future: Future[Any], error: BaseException | None, result: object = N
 class _Messages(Iterator[Message]):
     """A blocking iterator over messages. `_taken` buffers the messages that were read but not yet returned."""
 
-    def __init__(self, client: SyncClient, source: Subscription | Missed) -> None:
+    def __init__(self, client: SyncClient, source: Subscription | MissedMessages) -> None:
         self._client, self._source = client, source
         self._pid = ownership.pid
         self._taken: deque[Message] = deque()

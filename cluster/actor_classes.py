@@ -28,13 +28,13 @@ from trilogue.actors.net.connection import join_address
 from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.event_log import begin_logs
-from trilogue.actors.runtime.process import put_off_collections, settle_process, spawn, until_beat_s
+from trilogue.actors.runtime.process import aligned_delay_s, defer_collections, settle_process, spawn
 from trilogue.client.connection.discovery import name_of_system
 from trilogue.cluster.config.placement import (
-    Node,
-    apart_from,
+    RayNode,
     check_on,
     choose_ports,
+    first_node_outside,
     fitting,
     lacking,
     node_of,
@@ -138,7 +138,7 @@ async def _export(system: str, status: Callable[[], Awaitable[dict[str, Any]]], 
     export, clock = RayExport(), asyncio.get_running_loop().time
     said, asked_s = dict[str, Any](), -math.inf
     while True:
-        await asyncio.sleep(until_beat_s(DEFAULT_LIMITS.metrics_ms / 1000))
+        await asyncio.sleep(aligned_delay_s(DEFAULT_LIMITS.metrics_ms / 1000))
         try:
             if clock() - asked_s >= ask_ms / 1000:
                 said, asked_s = {}, clock()
@@ -166,7 +166,7 @@ class SessionActor(_Remote):
 
         _be_watched(self, config.data, config.system, config.name)
         self._actor = session_actor.SessionActor(replace(config, listen=_listen_here(config.listen)), book)
-        spawn(put_off_collections(), "garbage collections")
+        spawn(defer_collections(), "garbage collections")
 
 
 class Supervisor(_Remote):
@@ -246,15 +246,17 @@ async def _export_group(group: str, system: str) -> None:
 
 
 class Gateway:
-    """The gateway that `up --http` runs on a machine. `policy` holds the remaining fields of its `Wish`."""
+    """The gateway that `up --http` runs on a machine. `policy` holds the remaining fields of its `GatewayOptions`."""
 
     def __init__(self, system: str, data: str, host: str, port: int, keys: list[str], origins: list[str], *policy: Any) -> None:
-        from trilogue.cluster.admin.gateway_launcher import Wish, serve
+        from trilogue.cluster.admin.gateway_launcher import GatewayOptions, serve
         from trilogue.cluster.locate import locate
 
         begin_logs(data, system, "gateway")
         self._url: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        spawn(serve(locate(None, Path(data)), Wish(host, port, keys, origins, *policy), self._url.set_result), "gateway")
+        spawn(
+            serve(locate(None, Path(data)), GatewayOptions(host, port, keys, origins, *policy), self._url.set_result), "gateway"
+        )
 
     async def ready(self) -> str:
         """Return the gateway's URL once it is serving."""
@@ -353,14 +355,14 @@ class Deployment:
         names = (*store_names(record), *session_names(record))
         return lacking(record, Counter(self._node_for(name, nodes) for name in names), nodes, free_resources())
 
-    def _node_for(self, name: str, nodes: list[Node], others: Sequence[str] = (), *, is_needed: bool = False) -> str | None:
+    def _node_for(self, name: str, nodes: list[RayNode], others: Sequence[str] = (), *, is_needed: bool = False) -> str | None:
         """Return the id of the node that should run the actor, or None if no node is suitable."""
         record = self._desired.record
         usable = [node for node in fitting(record, nodes) if node.host not in (*record.drained, *self._leaving)]
         homes = [node for node in usable if node.host in self._hosts.values()]
         if name in (SUPERVISOR, STANDBY):
             homes = [*(node for node in usable if node.node_id == self._here), *homes]
-            return apart_from(others or [node.host for node in homes[:1] if name == STANDBY], homes) or self._here
+            return first_node_outside(others or [node.host for node in homes[:1] if name == STANDBY], homes) or self._here
         if name in self._hosts:
             self._find(name, nodes)
             return node_of(name, self._hosts, nodes if is_needed else usable)
@@ -414,11 +416,11 @@ class Deployment:
             self._use_tokens(newest, [*homes, *self._others_with_data(nodes)])
         return self.adopt(newest.record if newest is not None else own)
 
-    def _others_with_data(self, nodes: list[Node]) -> list[Node]:
+    def _others_with_data(self, nodes: list[RayNode]) -> list[RayNode]:
         """Return the nodes that may hold the token file without a store: this node, and the one that started the system."""
         return [node for node in nodes if node.node_id == self._here or node.host == _node_host()]
 
-    def _use_tokens(self, system: System, nodes: list[Node]) -> None:
+    def _use_tokens(self, system: System, nodes: list[RayNode]) -> None:
         record = self._desired.record._replace(token_changes=system.record.token_changes)
         self._desired = replace(self._desired, record=record, token=system.token)
         on_each(nodes, renew, self._desired.data, system)
@@ -430,7 +432,7 @@ class Deployment:
             self._hosts = dict(record.places.hosts)
         return self._desired
 
-    def _find(self, name: str, nodes: list[Node]) -> None:
+    def _find(self, name: str, nodes: list[RayNode]) -> None:
         """If the store's machine is down, search newly joined machines for the store: the address may have changed."""
         there = {node.host for node in nodes}
         if self._hosts[name] in there:

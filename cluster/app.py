@@ -21,7 +21,7 @@ from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.client.handlers.worker import WorkerThread
 from trilogue.client.sync import with_client
 from trilogue.cluster.local_workers import replace_older_code
-from trilogue.cluster.locate import Known
+from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.on_ray.launcher import join_system
 
 Handler = TypeVar("Handler", bound=Function)
@@ -143,7 +143,7 @@ class Workers:
         self.stop()
 
 
-def start_workers(group: Group, known: Known | None, workers: int, ray_options: dict[str, Any]) -> Workers:
+def start_workers(group: Group, known: LocatedSystem | None, workers: int, ray_options: dict[str, Any]) -> Workers:
     """Implement `App.start`. `known` is the system's location, if a command has already found it."""
     if not group.handlers:
         raise UsageError(f'{group.name} has no handler: add one with @app.on("PATTERN")')

@@ -34,7 +34,7 @@ from trilogue.actors.release import RELEASE
 from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
 from trilogue.client.connection.discovery import run_file as user_run_file
-from trilogue.client.paths import users_directory, whole_path
+from trilogue.client.paths import absolute_data_path, users_directory
 
 GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; the Ray node id follows
 SUPERVISOR, STANDBY = SUPERVISORS
@@ -321,7 +321,7 @@ def find_run_file(data: Path | None) -> RunFile | None:
     """Read the run file of `data`, or the user's own if `data` is None. Return None if it is missing, or if the user's own is
     unreadable. Raises the same errors as `read_run_file`."""
     if data is not None:
-        return read_run_file(data_run_file(whole_path(data)))
+        return read_run_file(data_run_file(absolute_data_path(data)))
     path = user_run_file()
     return read_run_file(path) if path is not None and os.access(path, os.R_OK) else None
 

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from trilogue.actors.net.connection import Connection, Refused, connect
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.addresses import split_addresses
-from trilogue.client.paths import whole_path
+from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.files import RunFile, data_home, find_run_file
-from trilogue.cluster.terminal import to_paste
+from trilogue.cluster.terminal import shell_command_line
 
 if TYPE_CHECKING:
     from trilogue.client import Client
@@ -34,7 +34,7 @@ Found = TypeVar("Found")
 # ---------------------------------------------------------------------- finding
 
 
-class Known(NamedTuple):
+class LocatedSystem(NamedTuple):
     """A located system: its actors' addresses, its token and its run file. `run` is None if only an address is known."""
 
     addresses: list[str]
@@ -44,7 +44,7 @@ class Known(NamedTuple):
     tls: str = ""
 
     @classmethod
-    def of(cls, run: RunFile) -> Known:
+    def of(cls, run: RunFile) -> LocatedSystem:
         """Build from a run file, with the system's own token and certificates. Raises `NotAuthorized`."""
         return cls(run.addresses, run.token(), run, run.token_file, run.tls)
 
@@ -67,18 +67,18 @@ class Known(NamedTuple):
             return why
         if self.run is not None:
             what = "the system is down" if self.run.ray.temp_dir else "the system is down, or this machine is cut off"
-            return Unavailable(f"nothing answers: {what}; start it with `{up_again(self.run.facts)}`")
+            return Unavailable(f"nothing answers: {what}; start it with `{restart_command(self.run.facts)}`")
         return Unavailable(f"no trilogue answers at {', '.join(self.addresses)}: {why}")
 
 
-def up_again(facts: Mapping[str, Any]) -> str:
+def restart_command(facts: Mapping[str, Any]) -> str:
     """Return the command that restarts the system described by `facts` (a `RunFile.facts`)."""
     data, ray = facts["data"], facts["ray"]
     joined = ray is not None and not ray["temp_dir"]
-    return to_paste("up", *(("--ray-address", ray["address"]) if joined else ()), *(("--data", data) if data else ()))
+    return shell_command_line("up", *(("--ray-address", ray["address"]) if joined else ()), *(("--data", data) if data else ()))
 
 
-def locate(address: str | None, data: Path | None) -> Known:
+def locate(address: str | None, data: Path | None) -> LocatedSystem:
     """Locate the system without contacting it. Raises `Unavailable` if no location is known, `NotAuthorized` if there is no
     token, and `UsageError` for a malformed address."""
     source, named = "--address", address
@@ -93,32 +93,32 @@ def locate(address: str | None, data: Path | None) -> Known:
     if run is None and data is None:
         run = find_run_file(data_home())
     if run is None:
-        where = f" on {whole_path(data)}" if data is not None else ""
+        where = f" on {absolute_data_path(data)}" if data is not None else ""
         option = ("--data", data) if data is not None else ()
-        up = to_paste("up", *option)
+        up = shell_command_line("up", *option)
         raise Unavailable(f"nothing is running{where}: start it with `{up}`; --address names one that runs elsewhere")
     return _known(run.addresses, run)
 
 
-def _known(addresses: list[str], run: RunFile | None) -> Known:
-    """Build a `Known`. A token file or certificates named in the environment override the system's own."""
+def _known(addresses: list[str], run: RunFile | None) -> LocatedSystem:
+    """Build a `LocatedSystem`. A token file or certificates named in the environment override the system's own."""
     token_file = os.environ.get("TRILOGUE_TOKEN_FILE") or (run.token_file if run is not None else "")
     if not token_file:
         raise NotAuthorized(f"no token for {addresses[0]}: set TRILOGUE_TOKEN_FILE to the token file that `trilogue up` wrote")
     tls = os.environ.get("TRILOGUE_TLS_DIR") or (run.tls if run is not None else "")
-    return Known(addresses, read_token(token_file), run, token_file, tls)
+    return LocatedSystem(addresses, read_token(token_file), run, token_file, tls)
 
 
 async def data_unless_running(address: str | None, data: Path | None) -> Path | None:
     """Return None if the system responds, or else its data directory, for commands that also work offline. Raises
     `NotAuthorized`, or `Unavailable` if a system named by address does not respond."""
     try:
-        await check_answers(locate(address, data))
+        await check_system_responds(locate(address, data))
     except Unavailable:
         if address is not None or (data is None and os.environ.get("TRILOGUE_ADDRESS")):
             raise
         run = find_run_file(None) if data is None else None
-        return whole_path(data) if data is not None else Path(run.data) if run is not None else data_home()
+        return absolute_data_path(data) if data is not None else Path(run.data) if run is not None else data_home()
     return None
 
 
@@ -130,12 +130,12 @@ def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
     return None
 
 
-async def run_file_behind(known: Known) -> RunFile | None:
+async def run_file_behind(known: LocatedSystem) -> RunFile | None:
     """Return the system's run file, even if only an address is known, or None if its data is not on this machine."""
     if known.run is not None:
         return known.run
-    where = await ask(await first_that_answers(known.addresses, known.trust), known.trust, Say.WHERE)
-    for status in (await ask_all(where["addresses"], known.trust, Say.STATUS)).values():
+    where = await ask(await first_responding_address(known.addresses, known.trust), known.trust, MessageType.WHERE)
+    for status in (await ask_all(where["addresses"], known.trust, MessageType.STATUS)).values():
         if is_answer(status) and status.get("directory"):
             run = find_run_file(Path(status["directory"]).parent)
             if run is not None and run.cluster == where["cluster"]:
@@ -156,7 +156,9 @@ async def connection_to(address: str, trust: Trust | str) -> AsyncIterator[Conne
         connection.close()
 
 
-async def ask(address: str, trust: Trust | str, say: Say, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms) -> Any:
+async def ask(
+    address: str, trust: Trust | str, say: MessageType, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
+) -> Any:
     """Send one request and return the response. Raises `Unavailable` (also if refused), `NotAuthorized`, `ProtocolError`."""
     async with connection_to(address, trust) as connection:
         try:
@@ -166,7 +168,7 @@ async def ask(address: str, trust: Trust | str, say: Say, *items: Any, timeout_m
 
 
 async def ask_all(
-    addresses: Iterable[str], trust: Trust | str, say: Say, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
+    addresses: Iterable[str], trust: Trust | str, say: MessageType, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
 ) -> dict[str, Any]:
     """Send the same request to all addresses concurrently, and return {address: response or `TrilogueError`}."""
 
@@ -190,47 +192,47 @@ def _why_none(answers: Mapping[str, Any]) -> TrilogueError:
     return next(wrong_token, None) or Unavailable(str(next(iter(answers.values()), "no address is known")))
 
 
-async def first_that_answers(addresses: Iterable[str], trust: Trust | str) -> str:
+async def first_responding_address(addresses: Iterable[str], trust: Trust | str) -> str:
     """Return the first address at which an actor responds. Raises `Unavailable` if none does, or `NotAuthorized`."""
-    answers = await ask_all(addresses, trust, Say.PING)
+    answers = await ask_all(addresses, trust, MessageType.PING)
     for address, answer in answers.items():
         if is_answer(answer):
             return address
     raise _why_none(answers)
 
 
-async def check_answers(known: Known) -> None:
+async def check_system_responds(known: LocatedSystem) -> None:
     """Raise `Unavailable` or `NotAuthorized`, with advice, unless one of the system's actors responds."""
-    answers = await ask_all(known.addresses, known.trust, Say.PING)
+    answers = await ask_all(known.addresses, known.trust, MessageType.PING)
     if not any(map(is_answer, answers.values())):
         raise known.silent(answers)
 
 
 @contextlib.asynccontextmanager
-async def client_of(known: Known) -> AsyncIterator[Client]:
-    """Yield an open client for the system. Raises the same errors as `check_answers`."""
-    await check_answers(known)
+async def client_of(known: LocatedSystem) -> AsyncIterator[Client]:
+    """Yield an open client for the system. Raises the same errors as `check_system_responds`."""
+    await check_system_responds(known)
     async with known.client() as client:
         yield client
 
 
-async def stop_workers(known: Known, group: str | None = None) -> list[str]:
+async def stop_workers(known: LocatedSystem, group: str | None = None) -> list[str]:
     """Stop the workers of one group, or of all groups, after their pending commits, and return their names. Raises
     `Unavailable` if some workers do not exit in time."""
     limits, clock, stopped = DEFAULT_LIMITS, asyncio.get_running_loop().time, set[str]()
-    routes = filter(is_answer, (await ask_all(known.addresses, known.trust, Say.WHERE)).values())
+    routes = filter(is_answer, (await ask_all(known.addresses, known.trust, MessageType.WHERE)).values())
     by_epoch = sorted((*writer, number) for route in routes for number, writer in route.get("writers", {}).items())
     writers = {number: address for _, address, number in by_epoch}.values()
     deadline = clock() + (limits.worker_end_ms + limits.feed_silent_ms) / 1000
     while True:
         left: set[str] = set()
-        for address, status in (await ask_all(writers, known.trust, Say.STATUS, limits.request_timeout_ms)).items():
+        for address, status in (await ask_all(writers, known.trust, MessageType.STATUS, limits.request_timeout_ms)).items():
             if not is_answer(status):
                 raise Unavailable(f"cannot list the workers of a SessionActor: {status}")
             for name, workers in status.get("workers", {}).items():
                 if group in (None, name):
                     left.update(workers)
-                    await ask(address, known.trust, Say.DISMISS, name, False, timeout_ms=limits.request_timeout_ms)
+                    await ask(address, known.trust, MessageType.DISMISS, name, False, timeout_ms=limits.request_timeout_ms)
         if not left:
             return sorted(stopped)
         if clock() > deadline:

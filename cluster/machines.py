@@ -30,7 +30,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.text_files import read_text
-from trilogue.cluster.config.placement import Node, machine_name, own_directory
+from trilogue.cluster.config.placement import RayNode, machine_name, own_directory
 from trilogue.cluster.files import (
     ClusterRecord,
     RunFile,
@@ -60,13 +60,13 @@ class System:
         return self.record.token_changes, self.record.changes
 
 
-def living_nodes() -> list[Node]:
+def living_nodes() -> list[RayNode]:
     """Return the Ray cluster's live nodes. Blocks."""
     import ray
 
     listed: Any = ray.nodes
     return [
-        Node(
+        RayNode(
             str(node["NodeID"]),
             machine_name(node["NodeManagerAddress"]),
             frozenset([*(f"{key}={value}" for key, value in node["Labels"].items()), *node["Resources"]]),
@@ -85,7 +85,7 @@ def free_resources() -> dict[str, dict[str, float]]:
     return dict(ask())
 
 
-def ending_machines(nodes: Iterable[Node]) -> frozenset[str]:
+def ending_machines(nodes: Iterable[RayNode]) -> frozenset[str]:
     """Return the machines among `nodes` that Ray is draining, for its autoscaler or for an operator. Blocks."""
     import ray
 
@@ -94,7 +94,7 @@ def ending_machines(nodes: Iterable[Node]) -> frozenset[str]:
     return frozenset(node.host for node in nodes if node.node_id in ending)
 
 
-def others(record: ClusterRecord, nodes: Iterable[Node]) -> list[Node]:
+def others(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
     """Return the nodes of the other machines that have stores of this system. Blocks."""
     import ray
 
@@ -104,7 +104,7 @@ def others(record: ClusterRecord, nodes: Iterable[Node]) -> list[Node]:
 
 
 def on_each(
-    nodes: Iterable[Node], ask: Callable[..., Answer], *arguments: object, timeout_ms: int = DEFAULT_LIMITS.machine_answer_ms
+    nodes: Iterable[RayNode], ask: Callable[..., Answer], *arguments: object, timeout_ms: int = DEFAULT_LIMITS.machine_answer_ms
 ) -> dict[str, Answer]:
     """Run `ask(*arguments)` once on each machine of `nodes`, and return {host: result}. Blocks. Re-raises a task's `DataError`,
     and raises `LaunchError` if a machine cannot run the task."""
@@ -137,7 +137,7 @@ def on_each(
 # ---------------------------------------------------------------------- record and token
 
 
-def adopt(data: Path, nodes: Sequence[Node]) -> None:
+def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
     """Copy the newest record and token of any machine to this machine, if its own are older or missing. Raises `SettingsDiffer`
     if two machines have different systems in `data`."""
     known = {host: system for host, system in on_each(nodes, system_in, str(data)).items() if system is not None}
@@ -195,7 +195,7 @@ def note(known: RunFile) -> None:
 # ---------------------------------------------------------------------- store locations
 
 
-def find_stores(record: ClusterRecord, data: Path, nodes: Iterable[Node]) -> dict[str, str]:
+def find_stores(record: ClusterRecord, data: Path, nodes: Iterable[RayNode]) -> dict[str, str]:
     """Return {store: machine that has its directory}. Raises `LaunchError` if a store is on two machines."""
     found: dict[str, str] = {}
     for host, stores in stores_on(record, data, nodes).items():
@@ -209,7 +209,7 @@ def find_stores(record: ClusterRecord, data: Path, nodes: Iterable[Node]) -> dic
     return found
 
 
-def stores_on(record: ClusterRecord, data: Path, nodes: Iterable[Node]) -> dict[str, list[str]]:
+def stores_on(record: ClusterRecord, data: Path, nodes: Iterable[RayNode]) -> dict[str, list[str]]:
     """Return {machine: stores whose directories it has} for each machine that responds. Blocks."""
     return on_each(nodes, stores_in, {name: own_directory(record, name, data) for name in store_names(record)}, record.cluster)
 

@@ -1,8 +1,8 @@
 """Collect the status of a running system: the object that `trilogue status --json` prints. Its keys are stable.
 
-An actor that does not respond is listed as missing. `may_lose` is how many more stores can be lost before acks stop, and before
-the register stops. `at_once` counts simultaneous losses. `in_turn` counts successive losses, each after a spare has replaced
-the previous store and the voter set has been updated. None means already stopped, or unknown. Rules:
+An actor that does not respond is listed as missing. `describe_possible_loss` is how many more stores can be lost before acks
+stop, and before the register stops. `at_once` counts simultaneous losses. `in_turn` counts successive losses, each after a
+spare has replaced the previous store and the voter set has been updated. None means already stopped, or unknown. Rules:
 
 1. A partition needs the register to replace a store, and a writer that is missing two stores at once replaces neither. So if
    two stores are lost simultaneously, one of them must return.
@@ -18,14 +18,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.replication.store_queries import newest
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.config.placement import protection
 from trilogue.cluster.files import find_run_file, record_of
-from trilogue.cluster.locate import Known, ask_all, is_answer
+from trilogue.cluster.locate import LocatedSystem, ask_all, is_answer
 from trilogue.cluster.metrics.gateway_reports import STOPPED
 
 FORMAT: Final = 1
@@ -34,7 +34,7 @@ FACTS: Final = ("data", "started_by", "ray", "logs")
 """The keys of `RunFile.facts`."""
 
 
-async def gather(known: Known) -> dict[str, Any]:
+async def gather(known: LocatedSystem) -> dict[str, Any]:
     """Request every actor's status. The result does not depend on the caller's machine or on the address that it starts from.
     Raises `Unavailable` if no actor responds, and `NotAuthorized` for a wrong token."""
     answers: dict[str, Any] = {}
@@ -42,7 +42,7 @@ async def gather(known: Known) -> dict[str, Any]:
     found = known.addresses
     # Follow the addresses in the responses: actors may have moved, or the caller may know only one address.
     for _ in range(HOPS):
-        new, told = await asyncio.gather(*(ask_all(found, known.trust, say) for say in (Say.STATUS, Say.WHERE)))
+        new, told = await asyncio.gather(*(ask_all(found, known.trust, say) for say in (MessageType.STATUS, MessageType.WHERE)))
         answers |= new
         routes += filter(is_answer, told.values())
         there = {address: answer for address, answer in answers.items() if is_answer(answer)}
@@ -70,7 +70,7 @@ def _with_scrubber_counts(actor: dict[str, Any]) -> dict[str, Any]:
 class Watcher:
     """Polls the status, and follows the actors when their addresses change. `name` is the system's label."""
 
-    def __init__(self, known: Known) -> None:
+    def __init__(self, known: LocatedSystem) -> None:
         self.known, self.name, self._first = known, "", known.addresses
 
     async def status(self) -> dict[str, Any]:
@@ -101,7 +101,7 @@ def healthy(status: dict[str, Any]) -> bool:
     return are_open and not status["missing"] and not is_headless
 
 
-def has_become(status: dict[str, Any], new_stores: Collection[str], copies: int = 0) -> bool:
+def is_change_complete(status: dict[str, Any], new_stores: Collection[str], copies: int = 0) -> bool:
     """Return true if a change is complete: the new stores are open, and every partition is open with `copies` replicas (any
     number if 0). Old stores may be missing, since that may be the reason for the change."""
     there = {one["name"] for one in status["stores"] if one["state"] == "open"}
@@ -109,7 +109,7 @@ def has_become(status: dict[str, Any], new_stores: Collection[str], copies: int 
     return set(new_stores) <= there and is_open
 
 
-def _shape(known: Known, actors: dict[str, dict[str, Any]], route: dict[str, Any]) -> dict[str, Any]:
+def _shape(known: LocatedSystem, actors: dict[str, dict[str, Any]], route: dict[str, Any]) -> dict[str, Any]:
     stores = {name: one for name, one in actors.items() if one.get("role") == "store"}
     sessions = [one for one in actors.values() if one.get("role") == "session"]
     supervisor = leading(actors)
@@ -214,7 +214,8 @@ def _protection(stores: dict[str, dict[str, Any]], partitions: Sequence[dict[str
 def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     """Summarize the register from the responding stores: the newest voter set, and which of its voters can vote.
 
-    `may_lose` is how many voters can be lost at once. It is negative without a majority, and None before the first voter set.
+    `describe_possible_loss` is how many voters can be lost at once. It is negative without a majority, and None before the
+    first voter set.
     """
     told = {name: one["register"] for name, one in stores.items() if isinstance(one.get("register"), dict)}
     number = max((int(one["charter"]) for one in told.values()), default=0)
@@ -233,7 +234,7 @@ def register_of(stores: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
 def margins(
     partitions: Sequence[Mapping[str, Any]], register: Mapping[str, Any], there: int, min_copies: int | None
 ) -> dict[str, dict[str, int | None]]:
-    """Return the `may_lose` field of the status. `there` is the number of open stores."""
+    """Return the `describe_possible_loss` field of the status. `there` is the number of open stores."""
     of_register = _of_register(register, there)
     return {"acks": _of_acks(partitions, of_register, min_copies), "register": of_register}
 

@@ -65,7 +65,7 @@ def one_line(error: BaseException) -> str:
     return " ".join(str(error).split())[:300] or type(error).__name__
 
 
-def to_paste(*words: object) -> str:
+def shell_command_line(*words: object) -> str:
     """Return a shell-quoted `trilogue` command line, for messages that suggest what to run next."""
     return " ".join(("trilogue", *map(_shell_word, words)))
 
@@ -144,7 +144,7 @@ def run(work: Coroutine[Any, Any, Result], runner: Callable[[Any], Result] | Non
 
 
 @contextlib.contextmanager
-def says(doing: str, state: str | Callable[[], str] = "") -> Iterator[None]:
+def reporting_interruption(doing: str, state: str | Callable[[], str] = "") -> Iterator[None]:
     """Convert a signal during the block into `Interrupted`, reporting the step (`doing`) and the `state` left behind."""
     try:
         yield

@@ -8,7 +8,7 @@
 3. An interrupted job leaves orphaned rows. They are deleted later, and their segment id is not reused.
 4. `index_merge_segments_max` segments of one level are merged into one of the next level, up to `LEVELS_MAX`, so a row is
    written only a few times. A merge drops idempotency keys that have expired by log time.
-5. Each row has a CRC. A row that fails its CRC or does not follow the previous row raises `CatalogueDamaged`, and the whole
+5. Each row has a CRC. A row that fails its CRC or does not follow the previous row raises `DiskIndexDamaged`, and the whole
    file is deleted.
 6. The write-ahead log is synced before each checkpoint (`synchronous=NORMAL`), so a power failure can lose the newest segments
    but never part of one.
@@ -44,14 +44,14 @@ from typing import Any, Final, NamedTuple
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, EditEntry, Part, Place, sender_crc, seq_at
-from trilogue.actors.index.filters import Filter, OfSegment, perhaps_in
+from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, EditEntry, IndexPart, RecordLocation, sender_crc, seq_at
+from trilogue.actors.index.filters import Filter, SegmentFilter, candidate_segments
 from trilogue.actors.index.recent import Recent, RecentSession
 from trilogue.actors.protocol.errors import NewerFormat
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import NO_PROPERTIES, Properties
-from trilogue.actors.protocol.timing.log_clock import Times, surely_ago
+from trilogue.actors.protocol.timing.log_clock import Times, expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.sqlite import FileKind, OtherFile, open_sqlite
 
@@ -183,7 +183,7 @@ Job = Iterator[None]
 """Incremental work: the thread can do other things at each `yield`."""
 
 
-class CatalogueDamaged(Exception):
+class DiskIndexDamaged(Exception):
     """The on-disk index contradicts itself or the journal, and must be discarded. The journal itself may be intact."""
 
 
@@ -211,8 +211,8 @@ class Segment(NamedTuple):
         return (*self, crc_of(*self))
 
 
-class Catalogue:
-    """An open on-disk index. Create it with `Catalogue.open`."""
+class DiskIndex:
+    """An open on-disk index. Create it with `DiskIndex.open`."""
 
     def __init__(self, path: Path | None, database: sqlite3.Connection) -> None:
         self.path = path
@@ -221,19 +221,19 @@ class Catalogue:
         # Oldest first. A partition's filters cover a contiguous range up to its newest segment.
         self.filters: list[Filter] = []
         self._filled: dict[tuple[str, int], list[int]] = {}  # (table, partition) -> the segments with rows in that table
-        self._filtered: dict[int, tuple[int, list[OfSegment]]] = {}  # Caches `_filters_of` per partition.
+        self._filtered: dict[int, tuple[int, list[SegmentFilter]]] = {}  # Caches `_filters_of` per partition.
 
     @classmethod
-    def open(cls, path: Path | None, mark: str) -> Catalogue:
+    def open(cls, path: Path | None, mark: str) -> DiskIndex:
         """Open the index at `path`, or in memory if `path` is None. Recreate a file that is damaged or has another `mark`."""
         if path is not None:
-            with contextlib.suppress(sqlite3.Error, CatalogueDamaged, OtherFile, NewerFormat):
+            with contextlib.suppress(sqlite3.Error, DiskIndexDamaged, OtherFile, NewerFormat):
                 return cls._opened(path, mark)
             remove(path)
         return cls._opened(path, mark)
 
     @classmethod
-    def _opened(cls, path: Path | None, mark: str) -> Catalogue:
+    def _opened(cls, path: Path | None, mark: str) -> DiskIndex:
         catalogue = cls(path, open_sqlite(path, _KIND, ("INSERT INTO identity VALUES (?)", (mark,))))
         try:
             if path is not None:
@@ -246,11 +246,11 @@ class Catalogue:
 
     def _load(self, mark: str) -> None:
         if self.database.execute("SELECT mark FROM identity").fetchall() != [(mark,)]:
-            raise CatalogueDamaged("it belongs to another store")
+            raise DiskIndexDamaged("it belongs to another store")
         for row in self.database.execute("SELECT * FROM segments ORDER BY upto"):
             segment = Segment(*row[:-1])
             if segment.row != row:
-                raise CatalogueDamaged("a segment fails its CRC")
+                raise DiskIndexDamaged("a segment fails its CRC")
             self.segments.append(segment)
 
     def close(self) -> None:
@@ -274,17 +274,17 @@ class Catalogue:
         """Return the ids of the segments that hold the session, oldest first. Rare false positives are possible."""
         upto, filters = self._filtered.get(partition) or self._filtered.setdefault(partition, self._filters_of(partition))
         older = [row[0] for row in self.database.execute(_SEGMENTS_WITH, (partition, session, upto))] if upto else []
-        return older + perhaps_in(filters, session)
+        return older + candidate_segments(filters, session)
 
-    def _filters_of(self, partition: int) -> tuple[int, list[OfSegment]]:
+    def _filters_of(self, partition: int) -> tuple[int, list[SegmentFilter]]:
         """Return the last frame index that no filter covers, and the filters of the segments after that frame."""
         filters = [one for one in self.filters if one.partition == partition]
-        upto, below, found = 0, 0, list[OfSegment]()
+        upto, below, found = 0, 0, list[SegmentFilter]()
         for segment in (one for one in self.segments if one.partition == partition):
             if not filters or below < filters[0].after:
                 upto = segment.upto
             else:
-                found += [OfSegment(segment.id, one.words) for one in filters if below < one.upto <= segment.upto]
+                found += [SegmentFilter(segment.id, one.words) for one in filters if below < one.upto <= segment.upto]
             below = segment.upto
         return upto, found
 
@@ -300,7 +300,7 @@ class Catalogue:
                 return self._part(session, row).last_seq
         return 0
 
-    def parts(self, segments: list[int], session: str, seq: int) -> Iterator[Part]:
+    def parts(self, segments: list[int], session: str, seq: int) -> Iterator[IndexPart]:
         """Yield the session's parts in these segments, starting at or before the part that contains `seq`."""
         for segment in segments:
             for row in self.database.execute(_PARTS_FROM, (segment, session, seq)):
@@ -324,7 +324,7 @@ class Catalogue:
                 return self._last_n(session, row)
         return 0
 
-    def numbers(self, segments: list[int], session: str, sender_id: str, first_n: int, last_n: int) -> Iterator[Place]:
+    def numbers(self, segments: list[int], session: str, sender_id: str, first_n: int, last_n: int) -> Iterator[RecordLocation]:
         """Yield, in order, the locations of the records with the sender's numbers from `first_n` to `last_n`."""
         crc = sender_crc(sender_id)
         for segment in segments:
@@ -334,7 +334,7 @@ class Catalogue:
                     continue
                 part = self._one(_ONE_PART, segment, session, row[3], row[4])
                 if part is None:
-                    raise CatalogueDamaged("a sender's numbers have no part")
+                    raise DiskIndexDamaged("a sender's numbers have no part")
                 for place in self._part(session, part).places():
                     if place.sender == crc and place.first_n <= last_n and place.last_n >= first_n:
                         yield place
@@ -346,7 +346,7 @@ class Catalogue:
             return 0
         before, crc = row
         if crc_of(session, before) != crc:
-            raise CatalogueDamaged(f"a trim of session {session!r} fails its CRC")
+            raise DiskIndexDamaged(f"a trim of session {session!r} fails its CRC")
         return int(before)
 
     def trimmed_sessions(self, partition: int, after: str, count: int) -> list[tuple[str, int]]:
@@ -379,7 +379,7 @@ class Catalogue:
         for segment in reversed(self.filled("properties", partition)):
             if segment in segments and (row := self._one(_PROPERTIES, segment, session)):
                 if crc_of(session, row[0]) != row[1]:
-                    raise CatalogueDamaged(f"the properties of session {session!r} fail their CRC")
+                    raise DiskIndexDamaged(f"the properties of session {session!r} fail their CRC")
                 return Properties(*msgpack.unpackb(row[0]))
         return NO_PROPERTIES
 
@@ -398,17 +398,17 @@ class Catalogue:
         for segment in segments:
             for _, session, *says, crc in self.database.execute(query, (segment, *arguments)):
                 if crc_of(session, *says) != crc:
-                    raise CatalogueDamaged(f"an edit of session {session!r} fails its CRC")
+                    raise DiskIndexDamaged(f"an edit of session {session!r} fails its CRC")
                 yield session, EditEntry(*says)
 
     def counted(self) -> bytes | None:
-        """Return the compactor's counts stored by `Segments.note_counted`, or None if there are none."""
+        """Return the compactor's counts stored by `DiskIndexWriter.note_counted`, or None if there are none."""
         row = self._one("SELECT says, crc FROM counted")
         if row is not None and crc32(row[0]) != row[1]:
-            raise CatalogueDamaged("the compactor's counts fail their CRC")
+            raise DiskIndexDamaged("the compactor's counts fail their CRC")
         return row[0] if row is not None else None
 
-    def parts_behind(self, segments: list[int], session: str, at: int) -> Iterator[Part]:
+    def parts_behind(self, segments: list[int], session: str, at: int) -> Iterator[IndexPart]:
         """Yield the session's parts in these segments, starting at the part that spans the log location `at`."""
         for segment in segments:
             for row in self.database.execute(_FIRST_BEHIND, (segment, session, at)):
@@ -435,10 +435,10 @@ class Catalogue:
     def _known_key(session: str, row: tuple[Any, ...]) -> KnownKey:
         key, seq, stored_at_us, digest, crc = row
         if crc_of(session, key, seq, stored_at_us, digest) != crc:
-            raise CatalogueDamaged(f"a key of session {session!r} fails its CRC")
+            raise DiskIndexDamaged(f"a key of session {session!r} fails its CRC")
         return KnownKey(seq, stored_at_us, digest)
 
-    def written_in(self, partition: int, frame_index: int) -> Iterator[tuple[str, str, list[Place]]]:
+    def written_in(self, partition: int, frame_index: int) -> Iterator[tuple[str, str, list[RecordLocation]]]:
         """Yield (session, sender_id, record locations) for one frame. Scans all rows of the frame's segment."""
         segment = next((one.id for one in self.segments if one.partition == partition and one.upto >= frame_index), None)
         rows = "SELECT session, first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ? AND at >> ? <= ?"
@@ -456,17 +456,17 @@ class Catalogue:
         return row
 
     @staticmethod
-    def _part(session: str, row: tuple[Any, ...]) -> Part:
+    def _part(session: str, row: tuple[Any, ...]) -> IndexPart:
         first_seq, at, last_seq, entries, crc = row
         if part_crc(session, first_seq, at, last_seq, entries) != crc:
-            raise CatalogueDamaged(f"a part of session {session!r} fails its CRC")
-        return Part(entries, last_seq)
+            raise DiskIndexDamaged(f"a part of session {session!r} fails its CRC")
+        return IndexPart(entries, last_seq)
 
     @staticmethod
     def _last_n(session: str, row: tuple[Any, ...]) -> int:
         *says, crc = row
         if crc_of(session, *says) != crc:
-            raise CatalogueDamaged(f"a sender's numbers in session {session!r} fail their CRC")
+            raise DiskIndexDamaged(f"a sender's numbers in session {session!r} fail their CRC")
         last_n: int = says[2]
         return last_n
 
@@ -474,10 +474,10 @@ class Catalogue:
 # ---------------------------------------------------------------------- writing
 
 
-class Segments:
+class DiskIndexWriter:
     """Performs all writes to an on-disk index: adds segments, merges them, and deletes orphaned rows."""
 
-    def __init__(self, catalogue: Catalogue, limits: Limits) -> None:
+    def __init__(self, catalogue: DiskIndex, limits: Limits) -> None:
         self._catalogue = catalogue
         self._merge_at_once, self._filters_max = limits.index_merge_segments_max, limits.index_filters_max
         self._key_honoured_us = limits.key_honoured_ms * 1000
@@ -537,7 +537,7 @@ class Segments:
 
     def _merge(self, old: list[Segment]) -> Job:
         new = old[-1]._replace(id=self._new_id(), level=old[0].level + 1)
-        keys_over_us = surely_ago(new.leaps, new.last_stored_at_us, wall_us(), self._key_honoured_us)
+        keys_over_us = expiry_cutoff_us(new.leaps, new.last_stored_at_us, wall_us(), self._key_honoured_us)
         for table in _TABLES:
             after: str | None = ""
             while after is not None:

@@ -27,7 +27,7 @@ pack_entry = _ENTRY.pack
 """Pack (first_seq, first_n, frame_index, offset, size, crc, sender) into bytes."""
 
 
-class Place(NamedTuple):
+class RecordLocation(NamedTuple):
     """One record's seq and sender number, and its location within frame `frame_index`."""
 
     first_seq: int
@@ -65,12 +65,12 @@ class EditEntry(NamedTuple):
     crc: int = 0
 
     @property
-    def place(self) -> Place:
+    def place(self) -> RecordLocation:
         """The location of the edit's record."""
-        return Place(self.seq, self.revision, self.frame_index, self.offset, self.size, self.crc, NO_SENDER, 0)
+        return RecordLocation(self.seq, self.revision, self.frame_index, self.offset, self.size, self.crc, NO_SENDER, 0)
 
 
-class Part(NamedTuple):
+class IndexPart(NamedTuple):
     """One or more consecutive entries of one session."""
 
     entries: bytes | bytearray
@@ -84,13 +84,13 @@ class Part(NamedTuple):
         """The first seq of the part's first entry."""
         return seq_at(self.entries, 0)
 
-    def place(self, k: int) -> Place:
+    def place(self, k: int) -> RecordLocation:
         """Unpack entry number `k`."""
         at = k * ENTRY_BYTES
         fields = _ENTRY.unpack_from(self.entries, at)
         at += ENTRY_BYTES
         end = seq_at(self.entries, at) if at < len(self.entries) else self.last_seq + 1
-        return _new(Place, (*fields, end - fields[0]))
+        return _new(RecordLocation, (*fields, end - fields[0]))
 
     def from_seq(self, seq: int) -> int:
         """Return the number of the last entry that starts at or before `seq`, or 0 if there is none."""
@@ -103,7 +103,7 @@ class Part(NamedTuple):
                 high = middle
         return max(0, low - 1)
 
-    def places(self) -> Iterator[Place]:
+    def places(self) -> Iterator[RecordLocation]:
         """Unpack all entries."""
         return map(self.place, range(len(self)))
 

@@ -34,14 +34,14 @@ class Filter(NamedTuple):
             words[at % len(words)] |= bits
 
 
-class OfSegment(NamedTuple):
+class SegmentFilter(NamedTuple):
     """A filter's bit array, and the id of the index segment that currently covers the filter's frames."""
 
     segment: int
     words: array[int]
 
 
-def perhaps_in(filters: Iterable[OfSegment], name: str) -> list[int]:
+def candidate_segments(filters: Iterable[SegmentFilter], name: str) -> list[int]:
     """Return the distinct ids of the segments that may contain this session, in filter order."""
     at, bits = _place(name)
     return [*{segment: None for segment, words in filters if words[at % len(words)] & bits == bits}]

@@ -25,7 +25,7 @@ from typing import Any
 
 import msgpack
 
-from trilogue.actors.index.disk_index import FILE, Catalogue, CatalogueDamaged, Job, Segments, remove
+from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Job, remove
 from trilogue.actors.index.partition import PartitionIndex, ReadFrame
 from trilogue.actors.protocol.limits import Limits
 
@@ -39,7 +39,7 @@ WRITE_LITTLE_S = 60.0
 """The interval at which an idle store flushes new entries, however few they are."""
 
 
-class IndexKeeper:
+class IndexManager:
     """The indexes of one store. `directory` is None for tests that need no file."""
 
     def __init__(
@@ -55,18 +55,18 @@ class IndexKeeper:
         self.trouble = ""  # The reason why the on-disk index cannot be written.
         self.begin_with(self._opened())
 
-    def _opened(self) -> Catalogue:
+    def _opened(self) -> DiskIndex:
         try:
-            return Catalogue.open(self._path, self._mark)
+            return DiskIndex.open(self._path, self._mark)
         except (sqlite3.Error, OSError) as error:
             self.trouble = f"no {FILE}: {error}"
             logger.warning("the index is kept only in memory until the store restarts: %s", error)
-            return Catalogue.open(None, self._mark)
+            return DiskIndex.open(None, self._mark)
 
-    def begin_with(self, catalogue: Catalogue) -> None:
+    def begin_with(self, catalogue: DiskIndex) -> None:
         """Switch to this on-disk index and discard all in-memory state."""
         self.catalogue = catalogue
-        self._segments = Segments(catalogue, self._limits)
+        self._segments = DiskIndexWriter(catalogue, self._limits)
         self._writing: PartitionIndex | None = None
         self._flush: Job | None = None
         self._tidying: Job | None = None
@@ -210,7 +210,7 @@ class IndexKeeper:
         """Return the counts saved by `note_counted` that are still valid (rule 5)."""
         try:
             says = self.catalogue.counted()
-        except (CatalogueDamaged, sqlite3.Error) as damage:
+        except (DiskIndexDamaged, sqlite3.Error) as damage:
             self.discard(damage)
             says = None
         rows, gone_bytes = msgpack.unpackb(says) if says is not None else ([], [])
@@ -235,4 +235,4 @@ class IndexKeeper:
         }
 
 
-__all__ = ["CatalogueDamaged", "CrcAt", "IndexKeeper"]
+__all__ = ["DiskIndexDamaged", "CrcAt", "IndexManager"]

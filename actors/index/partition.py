@@ -25,10 +25,10 @@ from typing import Any
 
 import msgpack
 
-from trilogue.actors.index.disk_index import ABOVE_ALL_NAMES, Catalogue, CatalogueDamaged
-from trilogue.actors.index.entries import POSITION_BITS, EditEntry, Part, Place
-from trilogue.actors.index.recent import News, Recent, RecentSession
-from trilogue.actors.protocol.format.wire_messages import Piece
+from trilogue.actors.index.disk_index import ABOVE_ALL_NAMES, DiskIndex, DiskIndexDamaged
+from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
+from trilogue.actors.index.recent import Recent, RecentSession, TrimOrEdit
+from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import (
     EDIT,
@@ -38,16 +38,16 @@ from trilogue.actors.protocol.messages import (
     RUN,
     SKIP,
     Edit,
-    Gone,
     Numbered,
     Run,
+    TrimmedRun,
     Unnumbered,
     edited,
     part_of,
     unpack_record,
 )
 from trilogue.actors.protocol.sequencing.sequencer import RECORD_OVERHEAD_BYTES
-from trilogue.actors.protocol.sequencing.sequencer_events import Question
+from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 
 STATE_ITEM_BYTES = 24
 """The maximum size of an item in a STATES response, excluding its name."""
@@ -64,7 +64,7 @@ KEYS_WHOLE = 64
 ReadFrame = Callable[[int], bytes]
 """Reads and verifies the frame with the given index."""
 
-ReadRecord = Callable[[str, Place], bytes]
+ReadRecord = Callable[[str, RecordLocation], bytes]
 """Reads the bytes of one record of a session."""
 
 GoesOn = Callable[[int], bool]
@@ -74,7 +74,7 @@ GoesOn = Callable[[int], bool]
 class PartitionIndex:
     """Locates the messages of one partition's sessions."""
 
-    def __init__(self, partition: int, catalogue: Catalogue) -> None:
+    def __init__(self, partition: int, catalogue: DiskIndex) -> None:
         self.partition = partition
         self._catalogue = catalogue
         newest = catalogue.newest(partition)
@@ -123,7 +123,7 @@ class PartitionIndex:
 
     # ------------------------------------------------------------------ states
 
-    def states(self, asked: Iterable[Question], senders_max: int, bytes_max: int) -> list[Any]:
+    def states(self, asked: Iterable[SessionStateQuery], senders_max: int, bytes_max: int) -> list[Any]:
         """Build the STATES response: the sessions' states in request order, at least one and up to about `bytes_max` bytes."""
         found: list[list[Any]] = []
         size = 0
@@ -148,7 +148,7 @@ class PartitionIndex:
         last_seq = catalogue.last_seq(segments, session)
         for entry in memory:
             if entry.part.first_seq != last_seq + 1:
-                raise CatalogueDamaged(f"session {session!r} has a hole after seq {last_seq}")
+                raise DiskIndexDamaged(f"session {session!r} has a hole after seq {last_seq}")
             last_seq = entry.last_seq
         state = [last_seq, last_n, whole, *self._keys(segments, memory, session, keys)]
         properties = self.recent.properties.get(session) or (self.leaving.properties.get(session) if self.leaving else None)
@@ -215,10 +215,10 @@ class PartitionIndex:
             if place.frame_index <= self.recent.floor:
                 return self.first_available(session)
             run = unpack_record(msgpack.unpackb(read(session, place), raw=False))
-            if isinstance(run, Gone):  # The run was lost, or trimmed after the requested frame.
+            if isinstance(run, TrimmedRun):  # The run was lost, or trimmed after the requested frame.
                 return found or run.first_seq + run.messages
             if not isinstance(run, Run) or (run.session, run.first_seq) != (session, place.first_seq):
-                raise CatalogueDamaged(f"another record is where seq {place.first_seq} of session {session!r} should be")
+                raise DiskIndexDamaged(f"another record is where seq {place.first_seq} of session {session!r} should be")
             count = min(limit, run.first_seq + len(run.bodies) - next_seq)
             if next_seq <= last_edited and (edits := self._in_force(session, next_seq, count)):
                 runs, count, more = self._edited(part_of(run, next_seq, count), edits, bytes_max - size - place.size, read)
@@ -231,7 +231,7 @@ class PartitionIndex:
             size += place.size
         return found
 
-    def records(self, asked: Iterable[Piece], goes_on: GoesOn, read: ReadRecord) -> list[Any]:
+    def records(self, asked: Iterable[HistoryRange], goes_on: GoesOn, read: ReadRecord) -> list[Any]:
         """Build the RECORDS response: packed runs as stored, consecutive within each range, and at least one if any exists. If
         the next run is trimmed, include its session's first available seq."""
         found: list[bytes] = []
@@ -252,10 +252,10 @@ class PartitionIndex:
                 if max(place.first_seq, after + 1) < trimmed or place.frame_index <= floor:
                     return [b"".join(found), [session, self.first_available(session)]]
                 record = read(session, place)
-                if record.startswith(gone):  # See the `Gone` case in `runs`.
+                if record.startswith(gone):  # See the `TrimmedRun` case in `runs`.
                     return [b"".join(found), [session, place.first_seq + place.messages]]
                 if not record.startswith(heads):
-                    raise CatalogueDamaged(f"another record is where seq {place.first_seq} of session {session!r} should be")
+                    raise DiskIndexDamaged(f"another record is where seq {place.first_seq} of session {session!r} should be")
                 if place.first_seq <= last_edited and (edits := self._in_force(session, place.first_seq, place.messages)):
                     first, end = max(place.first_seq, after + 1), place.first_seq + place.messages
                     run = part_of(Run(RUN, *msgpack.unpackb(record)[1:8]), first, end - first)
@@ -267,8 +267,8 @@ class PartitionIndex:
                 size += len(record)
         return [b"".join(found), None]
 
-    def _places_from(self, session: str, seq: int) -> Iterator[Place]:
-        """Yield the locations of the session's runs, from the one containing `seq`. Raises `CatalogueDamaged` on a gap."""
+    def _places_from(self, session: str, seq: int) -> Iterator[RecordLocation]:
+        """Yield the locations of the session's runs, from the one containing `seq`. Raises `DiskIndexDamaged` on a gap."""
         for part in self._parts_from(session, seq):
             if part.last_seq < seq:
                 continue
@@ -277,11 +277,11 @@ class PartitionIndex:
                 if not place.messages or place.first_seq + place.messages <= seq:
                     continue
                 if place.first_seq > seq:
-                    raise CatalogueDamaged(f"session {session!r} has a hole at seq {seq}")
+                    raise DiskIndexDamaged(f"session {session!r} has a hole at seq {seq}")
                 yield place
                 seq = place.first_seq + place.messages
 
-    def _parts_from(self, session: str, seq: int) -> Iterator[Part]:
+    def _parts_from(self, session: str, seq: int) -> Iterator[IndexPart]:
         memory = self._in_memory(session)
         if not memory or seq < memory[0].part.first_seq:
             segments = self._catalogue.segments_with(self.partition, session)
@@ -309,7 +309,7 @@ class PartitionIndex:
             found[before := entry.seq] = entry
         return found
 
-    def replacements(self, session: str, first: int, before: int) -> Iterator[Place]:
+    def replacements(self, session: str, first: int, before: int) -> Iterator[RecordLocation]:
         """Yield the locations of all replacement bodies of these messages. The index may change between items."""
         bound: tuple[int, ...] = before, 0, 0
         while (entry := self._edit_below(session, bound)) and entry.seq >= first:
@@ -321,7 +321,7 @@ class PartitionIndex:
         """Read an edit. An edit whose body was removed counts as an erasure."""
         edit = unpack_record(msgpack.unpackb(read(session, entry.place)))
         if not isinstance(edit, Edit) or (edit.session, edit.seq) != (session, entry.seq):
-            raise CatalogueDamaged(f"another record is where an edit of seq {entry.seq} of session {session!r} should be")
+            raise DiskIndexDamaged(f"another record is where an edit of seq {entry.seq} of session {session!r} should be")
         return edit if type(edit.body) is bytes else edit._replace(body=None)
 
     def _edited(self, run: Run, edits: dict[int, EditEntry], room: int, read: ReadRecord) -> tuple[list[Run], int, int]:
@@ -369,7 +369,7 @@ class PartitionIndex:
             return [first]
         return [seq for seq, entry in self._in_force(item[1], first, count).items() if entry.erases]
 
-    def places_to_erase(self, session: str, seq: int) -> Iterable[Place]:
+    def places_to_erase(self, session: str, seq: int) -> Iterable[RecordLocation]:
         """Return the locations of all bodies that an erased message has ever had, or nothing if it is not erased."""
         if not any(one.erases for one in self._in_force(session, seq, 1).values()):
             return ()
@@ -378,7 +378,7 @@ class PartitionIndex:
     # ------------------------------------------------------------------ lost frames
 
     def outline(self, frame_index: int) -> list[list[Any]] | None:
-        """Reconstruct a lost frame's numbering as `Gone` and `Skip` records, or return None if the frame is not indexed.
+        """Reconstruct a lost frame's numbering as `TrimmedRun` and `Skip` records, or return None if the frame is not indexed.
 
         Slow: reads all entries of the frame's index segment.
         """
@@ -388,9 +388,9 @@ class PartitionIndex:
         for memory in (self.leaving, self.recent):
             for session, entry in memory.sessions.items() if memory is not None else ():
                 for sender_id, own in entry.senders.items():
-                    found += _left_of(frame_index, session, sender_id, map(entry.part.place, own))
+                    found += _records_without_bodies(frame_index, session, sender_id, map(entry.part.place, own))
         for session, sender_id, places in self._catalogue.written_in(self.partition, frame_index):
-            found += _left_of(frame_index, session, sender_id, places)
+            found += _records_without_bodies(frame_index, session, sender_id, places)
         return [record for _, record in sorted(found)]
 
     # ------------------------------------------------------------------ trimmed messages
@@ -432,7 +432,7 @@ class PartitionIndex:
 
         return is_gone
 
-    def take_news(self) -> list[News]:
+    def take_news(self) -> list[TrimOrEdit]:
         """Return and clear the trims and edits indexed since the last call."""
         news, self.recent.news = self.recent.news, []
         return news
@@ -469,21 +469,23 @@ class PartitionIndex:
         for place in places:
             record = unpack_record(msgpack.unpackb(read(session, place), raw=False))
             if isinstance(record, Unnumbered):
-                raise CatalogueDamaged(f"an unnumbered record is where a message of session {session!r} should be")
+                raise DiskIndexDamaged(f"an unnumbered record is where a message of session {session!r} should be")
             if (record.session, record.sender_id) == (session, sender_id):
                 part = _numbers_of(record, first_n, last_n)
                 if not isinstance(part, Run):
                     found.append(part)
                     continue
                 for run in edited(part, dict.fromkeys(self.erased([*part]))):
-                    found.append(Gone(GONE, *run[1:6], 1, []) if run.kind == ERASED else run)
+                    found.append(TrimmedRun(GONE, *run[1:6], 1, []) if run.kind == ERASED else run)
                     bytes_max -= sum(map(len, run.bodies))
                 if bytes_max <= 0:
                     break
         return found
 
 
-def _left_of(frame_index: int, session: str, sender_id: str, places: Iterable[Place]) -> Iterator[tuple[int, list[Any]]]:
+def _records_without_bodies(
+    frame_index: int, session: str, sender_id: str, places: Iterable[RecordLocation]
+) -> Iterator[tuple[int, list[Any]]]:
     """Yield (original offset, record without bodies) for a sender's records in a lost frame."""
     for place in places:
         if place.frame_index == frame_index:

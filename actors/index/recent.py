@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, Part, Place, pack_entry, sender_crc
+from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, IndexPart, RecordLocation, pack_entry, sender_crc
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records, records_at
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.invariants import violated
@@ -23,14 +23,14 @@ from trilogue.actors.protocol.messages import (
     GONE,
     KEYED,
     RUN,
+    ClockJumps,
     Edit,
-    Floor,
-    Gone,
-    Leaps,
+    LowWatermark,
     Properties,
     Record,
     Revised,
     Run,
+    TrimmedRun,
     Unnumbered,
     keys_of,
     unpack_record,
@@ -53,7 +53,7 @@ TrimmedBefore = Callable[[str], int]
 """Returns the seq below which a session's messages are trimmed, or 0 if it was never trimmed."""
 
 
-class News(NamedTuple):
+class TrimOrEdit(NamedTuple):
     """A trim of the seqs from `first` up to but excluding `before`, or an edit of message `first` if `before` is 0."""
 
     frame_index: int
@@ -84,15 +84,15 @@ class RecentSession:
         return size
 
     @property
-    def part(self) -> Part:
+    def part(self) -> IndexPart:
         """All entries of the session."""
-        return Part(self.entries, self.last_seq)
+        return IndexPart(self.entries, self.last_seq)
 
     def last_n(self, sender_id: str) -> int:
         """Return the last number of a sender, which must have an entry here."""
         return self.part.place(self.senders[sender_id][-1]).last_n
 
-    def numbers(self, sender_id: str, first_n: int, last_n: int) -> Iterator[Place]:
+    def numbers(self, sender_id: str, first_n: int, last_n: int) -> Iterator[RecordLocation]:
         """Return the locations of the records with the sender's numbers from `first_n` to `last_n`."""
         own, part = self.senders.get(sender_id, ()), self.part
         start = max(0, bisect_right(own, first_n, key=lambda k: part.place(k).first_n) - 1)
@@ -130,7 +130,7 @@ class Recent:
         self.properties: dict[str, Properties] = {}
         self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
         self.floor = floor  # Low watermark: messages in frames up to this index are trimmed.
-        self.news: list[News] = []  # Trims and edits that the compactor has not consumed yet.
+        self.news: list[TrimOrEdit] = []  # Trims and edits that the compactor has not consumed yet.
         self.size_bytes = 0
         self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
 
@@ -156,7 +156,7 @@ class Recent:
             elif isinstance(record, Unnumbered):
                 size += self._take_unnumbered(record, (at + start, end - start, crc), trimmed_before)
                 continue
-            elif isinstance(record, Gone):
+            elif isinstance(record, TrimmedRun):
                 _, session, sender_id, first_n, first_seq, _, messages, _ = record
             else:
                 session, sender_id, first_n, messages = record.session, record.sender_id, record.n, 0
@@ -213,27 +213,27 @@ class Recent:
             self.properties[record.session] = record.properties
             return EDIT_BYTES + 2 * len(record.session)
         if isinstance(record, Edit):
-            self.news.append(News(frame_index, record.session, record.seq, 0))
+            self.news.append(TrimOrEdit(frame_index, record.session, record.seq, 0))
             entry = EditEntry(record.seq, int(record.body is None), record.revision, frame_index, *where)
             return self._take_edit(record.session, entry)
-        if isinstance(record, Leaps):
+        if isinstance(record, ClockJumps):
             self.leaps = record.leaps
             return 0
-        if isinstance(record, Floor):
+        if isinstance(record, LowWatermark):
             self.floor = max(self.floor, record.upto)
             return 0
         session, before = record.session, record.before
         first = max(1, trimmed_before(session))
         if first >= before:
             return 0
-        self.news.append(News(frame_index, session, first, before))
+        self.news.append(TrimOrEdit(frame_index, session, first, before))
         is_new = session not in self.trims
         self.trims[session] = before
         return TRIM_BYTES + 2 * len(session) if is_new else 0
 
 
 def _keyed(record: Record, item: list[Any]) -> Iterator[tuple[int, str, bytes]]:
-    if isinstance(record, Gone):
+    if isinstance(record, TrimmedRun):
         yield from map(tuple, record.keyed)
     elif isinstance(record, Run):
         for k, (key, body) in enumerate(zip(keys_of(item), record.bodies, strict=True)):

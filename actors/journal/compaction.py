@@ -31,7 +31,7 @@ from trilogue.actors.journal.records import (
 )
 from trilogue.actors.journal.summary import record_at, records_in, summary_path
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
-from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, is_compacted, placed
+from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, encode_at_location, header_of, is_compacted
 from trilogue.actors.protocol.format.frames import ALIGNMENT, HEADER_BYTES, MAGIC, Header, decode_header, payload_of
 from trilogue.actors.protocol.invariants import require
 
@@ -202,7 +202,7 @@ class Compaction:
         """Return the record's bytes, encoded for offset `at` in the new segment."""
         if header.flags in (0, FLAG_COMPACTED):
             frame = self._left(Position(self.number, offset, len(data)), data, at)
-            return placed(frame, self.number, at) if is_compacted(frame) else frame
+            return encode_at_location(frame, self.number, at) if is_compacted(frame) else frame
         payload = data[HEADER_BYTES : HEADER_BYTES + header.payload_bytes]
         record = decode_control(header, payload, segment=self.number, offset=offset)
         if isinstance(record, FillRecord):

@@ -40,10 +40,10 @@ from trilogue.actors.journal.records import (
     encode_control,
     follows,
 )
-from trilogue.actors.journal.scan import Scanner, Tail
+from trilogue.actors.journal.scan import JournalTail, Scanner
 from trilogue.actors.journal.summary import summarise, summary_path
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, placed
+from trilogue.actors.protocol.format.compacted_frame import encode_at_location, header_of, is_compacted
 from trilogue.actors.protocol.format.frames import ALIGNMENT, HEADER_BYTES
 from trilogue.actors.protocol.invariants import require, violated
 
@@ -58,7 +58,7 @@ Copied = Buffer | Record | IncarnationRaised | Gap
 class Journal:
     """One store's log. Create it with `Journal.open`."""
 
-    def __init__(self, medium: Medium, identity: Identity, scanner: Scanner, tail: Tail) -> None:
+    def __init__(self, medium: Medium, identity: Identity, scanner: Scanner, tail: JournalTail) -> None:
         self.identity = identity
         self.full = False  # True if the last append, or `open`, ran out of space.
         self.bytes_written = 0  # Counted since the journal was opened.
@@ -120,7 +120,10 @@ class Journal:
         head = _head(identity, 1, 0, ())
         medium.append(1, 0, [head], len(head))
         return cls(
-            medium, identity, Scanner(medium, identity, lambda _: None, incarnation=identity.incarnation), Tail(1, len(head))
+            medium,
+            identity,
+            Scanner(medium, identity, lambda _: None, incarnation=identity.incarnation),
+            JournalTail(1, len(head)),
         )
 
     @property
@@ -196,7 +199,7 @@ class Journal:
             if isinstance(entry, tuple):
                 entry = encode_control(entry, log_id=self.identity.log_id, segment=self._number, offset=at)
             elif is_compacted(entry):
-                entry = placed(bytes(entry), self._number, at)
+                entry = encode_at_location(bytes(entry), self._number, at)
             buffers.append(entry)
             at += len(entry)
         return buffers

@@ -235,7 +235,7 @@ def encode_control(record: ControlRecord, *, log_id: int, segment: int, offset: 
 
 def decode_control(header: Header, payload: bytes | memoryview, *, segment: int, offset: int) -> ControlRecord:
     """Decode a control record from a verified header and payload. Raises `ProtocolError` if it is malformed or misplaced."""
-    check_place(header, segment=segment, offset=offset)
+    check_record_location(header, segment=segment, offset=offset)
     if header.flags == FLAG_FILL:
         return FillRecord(header.partition, memoryview(payload))
     try:
@@ -263,7 +263,7 @@ def decode_control(header: Header, payload: bytes | memoryview, *, segment: int,
     raise ProtocolError(f"a control record of unknown shape: flags {header.flags:#06x}")
 
 
-def check_place(header: Header, *, segment: int, offset: int) -> None:
+def check_record_location(header: Header, *, segment: int, offset: int) -> None:
     """Raise `ProtocolError` unless the record's embedded location is this segment and offset."""
     if (header.count, header.index) != (segment, offset):
         raise ProtocolError(f"a control record that belongs in segment {header.count} at byte {header.index}")

@@ -41,7 +41,7 @@ class _Frames:
             self.committed_upto = header.committed_upto
 
 
-class Stretch:
+class ReplayBatch:
     """The ordinary records in a part of one segment. `states` must not change before `take` is called."""
 
     def __init__(self, segment: int, states: Mapping[int, PartitionState]) -> None:

@@ -61,11 +61,11 @@ from trilogue.actors.journal.records import (
     JoinRecord,
     Position,
     SegmentClosed,
-    check_place,
+    check_record_location,
     decode_control,
     follows,
 )
-from trilogue.actors.journal.replay_batches import Stretch
+from trilogue.actors.journal.replay_batches import ReplayBatch
 from trilogue.actors.journal.summary import FILL, Summary, load_summary
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, payload_of_records
@@ -89,7 +89,7 @@ class Damage(NamedTuple):
     what: str
 
 
-class _Unread(Exception):
+class _UnreadableRecord(Exception):
     """The record at `offset` is damaged or a stray. `header` is set if it is intact; the scan then skips the whole record."""
 
     def __init__(self, offset: int, what: str, header: Header | None = None, *, is_stray: bool = True) -> None:
@@ -106,7 +106,7 @@ class _Unread(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Tail:
+class JournalTail:
     """The end of the records in the last segment. `torn` is the reason to truncate at `offset`, or "" if the end is clean.
     `closed` is True if the next append must start a new segment."""
 
@@ -147,14 +147,14 @@ class Scanner:
     _unread: list[tuple[int, int]] = field(default_factory=list)  # Unreadable frames since the last INCARNATION record.
     _is_closed: bool = False  # True if the last record was CLOSED, so another segment must follow.
 
-    def run(self, numbers: Sequence[int]) -> Tail:
+    def run(self, numbers: Sequence[int]) -> JournalTail:
         """Replay the segments and return the end of the log.
 
         Raises `NewerFormat`, `DirectoryUnusable` (older format), or `JournalBroken` (a segment cannot be synced).
         """
         if not numbers:
             self._lose(1, 0, 0, "all segments are missing")
-            return Tail(0, 0, closed=True)
+            return JournalTail(0, 0, closed=True)
         there = set(numbers)
         segment = self._opened(1, there)
         while segment.number < numbers[-1]:
@@ -185,7 +185,7 @@ class Scanner:
         try:
             found = self._record(file, 0)
             record = self._decode_head(found[0], _payload(*found), number) if found is not None else None
-        except (_Unread, ProtocolError):
+        except (_UnreadableRecord, ProtocolError):
             record = None
         if not isinstance(record, HeadRecord) or found is None:
             return _Segment(number, file, damage=Damage(number, 0, HEADER_BYTES, "its head cannot be read"))
@@ -226,9 +226,9 @@ class Scanner:
             return head.end if not head.wrong_end else 0
         return following.previous_bytes if following is not None else 0
 
-    def _last_segment(self, segment: _Segment) -> Tail:
+    def _last_segment(self, segment: _Segment) -> JournalTail:
         if segment.file is None:
-            return Tail(segment.number, 0, closed=True)
+            return JournalTail(segment.number, 0, closed=True)
         self._is_closed = False
         is_compacted = segment.head is not None and segment.head.original_bytes > 0
         # Heads and compacted segments are written atomically, so damage in them cannot be a torn write.
@@ -237,14 +237,14 @@ class Scanner:
             self._lose(segment.number, end, segment.file.size, torn)
         if self._is_closed or is_compacted:
             self._lose(segment.number + 1, 0, 0, "it is missing")
-            return Tail(segment.number, end, closed=True)
+            return JournalTail(segment.number, end, closed=True)
         text = f"segment {segment.number} of {self.medium.name} at byte {end}: {torn}" if torn else ""
-        return Tail(segment.number, end, text, closed=segment.head is None)
+        return JournalTail(segment.number, end, text, closed=segment.head is None)
 
     def _summarised_segment(self, number: int, head: HeadRecord, summary: Summary) -> None:
         """Replay a closed segment from its summary."""
         self.incarnation = max(self.incarnation, head.incarnation)
-        stretch = Stretch(number, self.partitions)
+        stretch = ReplayBatch(number, self.partitions)
         for item in summary.items:
             if not isinstance(item, FramesFound) and item[0] == FILL:
                 _, offset, _, inner, size = item
@@ -260,7 +260,7 @@ class Scanner:
                 elif item[1]:  # Skip the HEAD at offset 0, which has already been read.
                     data = memoryview(item[2])
                     self._take(number, item[1], decode_header(data, 0, _ANY_BYTES), data)
-            except _Unread as unread:
+            except _UnreadableRecord as unread:
                 self._lose(number, unread.offset, unread.behind, unread.what)
         self._take_stretch(stretch)
         self.older_bytes += summary.end
@@ -269,8 +269,8 @@ class Scanner:
         """Replay the readable records up to `end`. Return their end offset and, if the `last` segment is torn, the reason."""
         file = segment.file
         assert file is not None
-        offset = 0 if segment.head is not None else self._next_record(file, _Unread(0, ""), end)
-        stretch = Stretch(file.number, self.partitions)
+        offset = 0 if segment.head is not None else self._next_record(file, _UnreadableRecord(0, ""), end)
+        stretch = ReplayBatch(file.number, self.partitions)
         while offset < end:
             if self.summaries:
                 offset = stretch.read(file, self.identity.log_id, offset, end)
@@ -283,10 +283,10 @@ class Scanner:
                     nonzero = file.first_nonzero(offset)
                     if nonzero is None or nonzero >= end:
                         break
-                    raise _Unread(offset, f"zeros where a record should be, but byte {nonzero} is not zero")
+                    raise _UnreadableRecord(offset, f"zeros where a record should be, but byte {nonzero} is not zero")
                 self._take(file.number, offset, *found)
                 offset += found[0].frame_bytes
-            except _Unread as unread:
+            except _UnreadableRecord as unread:
                 if last and not self._was_on_disk(file, unread):
                     return offset, unread.what
                 behind = self._next_record(file, unread, end)
@@ -306,11 +306,11 @@ class Scanner:
         self._may_break = True
         self._settled.clear()
 
-    def _leave_out(self, file: SegmentReader, unread: _Unread, behind: int) -> None:
+    def _leave_out(self, file: SegmentReader, unread: _UnreadableRecord, behind: int) -> None:
         """Record a hole, using the damaged record's header, if intact, to identify what was lost (rule 3)."""
         offset, header = unread.offset, unread.header
         if header is not None and not unread.is_stray:
-            with contextlib.suppress(_Unread, ProtocolError):
+            with contextlib.suppress(_UnreadableRecord, ProtocolError):
                 if header.flags in (0, FLAG_COMPACTED):
                     frame = inner_of(header, file.view(offset + HEADER_BYTES, HEADER_BYTES)) if header.flags else header
                     self._take_frame(offset, frame, Position(file.number, offset, header.frame_bytes), None)
@@ -322,7 +322,7 @@ class Scanner:
                 return
         self._lose(file.number, offset, behind, unread.what)
 
-    def _next_record(self, file: SegmentReader, unread: _Unread, end: int) -> int:
+    def _next_record(self, file: SegmentReader, unread: _UnreadableRecord, end: int) -> int:
         """Return the offset at which the scan resumes after damage."""
         if unread.header is not None:
             return min(unread.behind, end)
@@ -337,7 +337,7 @@ class Scanner:
         is_newer = header.index > state.last_index or header.epoch > state.last_epoch > 0
         return is_newer or state.wants(header) or not state.problem(header)
 
-    def _was_on_disk(self, file: SegmentReader, unread: _Unread) -> bool:
+    def _was_on_disk(self, file: SegmentReader, unread: _UnreadableRecord) -> bool:
         """Return True if a later record proves that the damage is not a torn write (rule 4)."""
         damaged = unread.header if not unread.is_stray else None
         for offset, header, _ in self._intact_headers(file, unread.behind):
@@ -392,15 +392,15 @@ class Scanner:
             if _is_newer(head):
                 version = head[4]
                 raise NewerFormat(f"{self.medium.name} holds a record of version {version}: upgrade this program") from None
-            raise _Unread(offset, str(error)) from None
+            raise _UnreadableRecord(offset, str(error)) from None
         if header.log_id != self.identity.log_id:
-            raise _Unread(offset, f"a record of log {header.log_id}")
+            raise _UnreadableRecord(offset, f"a record of log {header.log_id}")
         try:
             data = file.view(offset, header.frame_bytes)
             check_payload(header, data, 0)
         except ProtocolError as error:
             belongs = self._belongs(file.number, offset, header)
-            raise _Unread(offset, str(error), header if belongs else None, is_stray=False) from None
+            raise _UnreadableRecord(offset, str(error), header if belongs else None, is_stray=False) from None
         return header, data
 
     def _take(self, number: int, offset: int, header: Header, data: memoryview) -> None:
@@ -411,13 +411,13 @@ class Scanner:
             return
         try:
             if header.flags == FLAG_COMPACTED:
-                check_place(header, segment=number, offset=offset)
+                check_record_location(header, segment=number, offset=offset)
                 payload = _payload(header, data)
                 self._take_frame(offset, inner_of(header, payload), position, payload[HEADER_BYTES:])
                 return
             record = decode_control(header, _payload(header, data), segment=number, offset=offset)
         except ProtocolError as error:
-            raise _Unread(offset, str(error), header) from None
+            raise _UnreadableRecord(offset, str(error), header) from None
         match record:
             case FenceRecord():
                 if record != self.fences.get(record.partition):
@@ -439,7 +439,7 @@ class Scanner:
             case Gap():
                 self._let_break()
             case _:
-                raise _Unread(offset, "a HEAD record inside a segment", header)
+                raise _UnreadableRecord(offset, "a HEAD record inside a segment", header)
 
     def _take_frame(self, offset: int, header: Header, position: Position, payload: memoryview | None) -> None:
         """Replay a frame of a partition's chain. `payload` is None if it is unreadable."""
@@ -454,7 +454,7 @@ class Scanner:
                 return  # The frame that superseded this one is missing.
             is_committed = state.base <= index <= min(state.committed_upto, state.last_index)
             if not may_break or is_committed or header.committed_upto >= index:
-                raise _Unread(offset, f"{problem} of partition {partition}", header)
+                raise _UnreadableRecord(offset, f"{problem} of partition {partition}", header)
             state.pass_over(index, header.prev_crc)
             self.replay(ChainBroken(partition, index, header.prev_crc))
         if self._may_break:
@@ -467,7 +467,7 @@ class Scanner:
             self._unread.append((partition, index))
             self.replay(FrameUnreadable(header, position))
 
-    def _take_stretch(self, stretch: Stretch) -> None:
+    def _take_stretch(self, stretch: ReplayBatch) -> None:
         for entry in stretch.take():
             if isinstance(entry, FramesFound):
                 self._take_run(entry)
@@ -495,7 +495,7 @@ class Scanner:
     def _obey(self, offset: int, header: Header, fence: FenceRecord) -> None:
         before = self.fences.get(fence.partition)
         if before is not None and not follows(before, fence):
-            raise _Unread(offset, f"a fence of epoch {fence.epoch} after one of epoch {before.epoch}", header)
+            raise _UnreadableRecord(offset, f"a fence of epoch {fence.epoch} after one of epoch {before.epoch}", header)
         self.fences[fence.partition] = fence
         self._partition(fence.partition).obey(Fence(*fence[1:]))
 
@@ -503,7 +503,7 @@ class Scanner:
         self._obey(offset, header, join.fence)
         state = self._partition(join.partition)
         if join.number <= state.joins:
-            raise _Unread(offset, f"join {join.number} of epoch {join.epoch} after join {state.joins}", header)
+            raise _UnreadableRecord(offset, f"join {join.number} of epoch {join.epoch} after join {state.joins}", header)
         state.join(join.number, join.first, join.prev_crc, join.intervals)
         self.replay(join)
 
@@ -511,9 +511,11 @@ class Scanner:
         try:
             inner = header_of(fill.frame, _ANY_BYTES)
         except ProtocolError as error:
-            raise _Unread(offset, str(error), header) from None
+            raise _UnreadableRecord(offset, str(error), header) from None
         if (inner.log_id, inner.partition, inner.flags) != (self.identity.log_id, fill.partition, 0):
-            raise _Unread(offset, f"a frame of log {inner.log_id}, partition {inner.partition}, was backfilled", header)
+            raise _UnreadableRecord(
+                offset, f"a frame of log {inner.log_id}, partition {inner.partition}, was backfilled", header
+            )
         position = Position(number, offset + HEADER_BYTES, len(fill.frame))
         self._take_fill(inner, position, payload_of_records(fill.frame))
 

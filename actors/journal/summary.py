@@ -49,7 +49,7 @@ class Summary(NamedTuple):
     items: list[Any]
 
 
-class _Making:
+class _SummaryBuilder:
     """Collects the summary items of one segment."""
 
     def __init__(self, number: int) -> None:
@@ -144,7 +144,7 @@ def record_at(file: SegmentReader, log_id: int, offset: int) -> tuple[Header, me
 
 def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]:
     """Read a closed segment and write its summary, in small steps. Raises `Corrupt` if it is damaged."""
-    making = _Making(number)
+    making = _SummaryBuilder(number)
     file = SegmentReader(medium, number)
     offset, last_offset, head_crc, last_crc, end = 0, 0, 0, 0, 0
     step = 0

@@ -40,7 +40,7 @@ from trilogue.actors.journal.records import (
     IncarnationRaised,
     JoinRecord,
     Position,
-    check_place,
+    check_record_location,
 )
 from trilogue.actors.journal.scan import Scanner, _Segment
 from trilogue.actors.journal.summary import record_at
@@ -143,7 +143,7 @@ def _install(directory: Path) -> None:
 
 def _decode_old_head(header: Header, payload: memoryview, number: int) -> HeadRecord:
     """Format 1 is [format, store, incarnation, previous bytes, fences]. Format 2 adds the two ends of a compacted segment."""
-    check_place(header, segment=number, offset=0)
+    check_record_location(header, segment=number, offset=0)
     items = None
     with contextlib.suppress(ValueError, msgpack.exceptions.UnpackException):
         items = msgpack.unpackb(payload) if header.flags == FLAG_HEAD else None

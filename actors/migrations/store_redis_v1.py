@@ -26,8 +26,14 @@ from typing import Any, Final
 from zlib import crc32
 
 from trilogue.actors.journal.media.redis import ID_CHARACTERS, RedisMedium, store_key
-from trilogue.actors.journal.media.redis_address import WITNESS, parse_place
-from trilogue.actors.journal.media.redis_server import Link, LinkLost, Refusal, Server, Word
+from trilogue.actors.journal.media.redis_address import WITNESS, parse_redis_url
+from trilogue.actors.journal.media.redis_server import (
+    CheckedRedisServer,
+    RedisConnection,
+    RedisConnectionLost,
+    RedisErrorReply,
+    Word,
+)
 from trilogue.actors.journal.medium import Identity
 from trilogue.actors.journal.records import (
     FLAG_FILL,
@@ -68,16 +74,16 @@ class _Connections:
     """Sends commands to the node that has their key, over one connection for each node. Raises `ServerUnusable`."""
 
     def __init__(self, store: StoreLocation) -> None:
-        self._store, self._place = store, parse_place(store.url)
+        self._store, self._place = store, parse_redis_url(store.url)
         self.key = store_key(store.cluster, store.name)
         self.server = self._reach(self.key)
         self._by_node = {self.server.link.place: self.server.link}
-        self._by_slot_tag: dict[str, Link] = {}
+        self._by_slot_tag: dict[str, RedisConnection] = {}
 
-    def _reach(self, key: str) -> Server:
-        return Server.reach(self._place, self._store.credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms)
+    def _reach(self, key: str) -> CheckedRedisServer:
+        return CheckedRedisServer.reach(self._place, self._store.credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms)
 
-    def _link(self, key: str) -> Link:
+    def _link(self, key: str) -> RedisConnection:
         if not self.server.nodes:
             return self.server.link
         tag = key.partition("}")[0]
@@ -91,9 +97,9 @@ class _Connections:
     def request(self, key: str, *command: Word) -> Any:
         try:
             response = self._link(key).ask(*command)
-        except LinkLost as lost:
+        except RedisConnectionLost as lost:
             raise ServerUnusable(str(lost)) from None
-        if isinstance(response, Refusal):
+        if isinstance(response, RedisErrorReply):
             advice = "give the user the rights that docs/operations.md lists" if response.code == "NOPERM" else "try again"
             raise ServerUnusable(f"{self._place.shown} refuses {command[0]!s} ({response.text}): {advice}")
         return response
@@ -203,7 +209,7 @@ def check_space(store: StoreLocation, identity: Identity) -> None:
     needed = journal_bytes + journal_bytes // 4  # Redis allocates more than it needs for a string that grows.
     if free < needed:
         raise ServerUnusable(
-            f"migrating {store.name} needs {needed >> 10:,} KiB of free memory on {parse_place(store.url).shown}, "
+            f"migrating {store.name} needs {needed >> 10:,} KiB of free memory on {parse_redis_url(store.url).shown}, "
             f"and there are {free >> 10:,} KiB: raise its maxmemory, then try again"
         )
 
@@ -227,7 +233,7 @@ def _delete(connections: _Connections, key: str) -> None:
 def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> None:
     """Write the store's segments, and replace its identity. The caller holds the directory's lock."""
     witnessed_incarnation, points = _read_witness(store, identity) or (0, [()] * store.partitions)
-    place, owner = parse_place(store.url), uuid.uuid4().hex
+    place, owner = parse_redis_url(store.url), uuid.uuid4().hex
     with (
         contextlib.closing(_Connections(store)) as connections,
         contextlib.closing(

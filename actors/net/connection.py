@@ -37,7 +37,7 @@ from trilogue.actors.net.handshake import TLS_ONLY, Handshake
 from trilogue.actors.net.tls import Tls
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import GOODBYE, REPLY, SINCE, Code, Say
+from trilogue.actors.protocol.format.wire_messages import GOODBYE, REPLY, SINCE, Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.runtime.counters import Counts
@@ -122,7 +122,7 @@ class Principal(NamedTuple):
     turns: asyncio.Semaphore
 
 
-class Door(Protocol):
+class ConnectionAcceptor(Protocol):
     """The interface of `Server` that its accepted connections call."""
 
     counts: Counts
@@ -185,7 +185,7 @@ class Connection(asyncio.Protocol):
         on_closed: OnClosed,
         limits: Limits,
         info: dict[str, Any] | None = None,
-        door: Door | None = None,
+        door: ConnectionAcceptor | None = None,
         token: str = "",
     ) -> None:
         self._loop = asyncio.get_running_loop()
@@ -218,7 +218,7 @@ class Connection(asyncio.Protocol):
         self._is_behind = False  # buffered frames are waiting for the next loop iteration
         self._is_held = False  # buffered frames are held back (rule 7)
         self._is_paused = False  # between `pause_reading` and `resume_reading`
-        self._requests: dict[int, tuple[asyncio.Future[Any], Say, float]] = {}  # by request id: future, type, deadline
+        self._requests: dict[int, tuple[asyncio.Future[Any], MessageType, float]] = {}  # by request id: future, type, deadline
         self._late = Timer(self._fail_late_requests)
         self._unread: bytearray | None = None  # data received before `greet`, or while `_aside` is working
         self._aside: Executor | None = None
@@ -281,7 +281,7 @@ class Connection(asyncio.Protocol):
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
         """Respond to a request with a refusal."""
-        self.send([Say.REPLY, request_id, int(code), text])
+        self.send([MessageType.REPLY, request_id, int(code), text])
         self._counts.refusals[code.name] += 1
 
     def owes(self, answers: int) -> None:
@@ -290,7 +290,7 @@ class Connection(asyncio.Protocol):
         if self._is_held and answers < 0 and self._owed == self.answers_max - 1:
             self._loop.call_soon(self._go_on)
 
-    async def request(self, say: Say, *items: Any, timeout_ms: int | None = None) -> Any:
+    async def request(self, say: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
         """Send a request and return its response.
 
         Raises `Refused`, `Forbidden`, or `Unavailable` if no response arrived, in which case the request may have been
@@ -362,7 +362,7 @@ class Connection(asyncio.Protocol):
         """Close the connection and send `reason` to the peer. Messages sent earlier are still flushed."""
         if not self.closed and self._transport is not None:
             if not self._transport.is_closing():  # uvloop silently closes the transport of a cancelled `connect`
-                self.send([Say.GOODBYE, reason]) if reason else self._flush()
+                self.send([MessageType.GOODBYE, reason]) if reason else self._flush()
             self._transport.close()
         self._end(reason or "closed here")
 
@@ -375,7 +375,7 @@ class Connection(asyncio.Protocol):
         raw = transport.get_extra_info("socket")
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            _notice_dead_machines(raw, self._limits.dead_peer_ms)
+            _enable_keepalive(raw, self._limits.dead_peer_ms)
         name = transport.get_extra_info("peername")
         if name:
             self.peer = join_address(name[0], name[1])
@@ -671,7 +671,7 @@ def _wrong_mark(mark: int, peer: str) -> ProtocolError | VersionMismatch:
     return VersionMismatch(f"{peer} uses framing {framing}, and its peer uses framing {FRAMING}: upgrade trilogue {older}")
 
 
-def _notice_dead_machines(raw: socket.socket, silent_ms: int) -> None:
+def _enable_keepalive(raw: socket.socket, silent_ms: int) -> None:
     """Make the kernel close the connection when the peer's machine stops responding.
 
     A busy peer process does not trigger this, because its kernel still responds. Outside Linux, detection takes minutes.

@@ -27,7 +27,7 @@ from typing import Any, Final
 from trilogue.actors.net.tls import HOW
 from trilogue.actors.net.tokens import Trust, rights_in, secret_of, split_token
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.runtime.clocks import wall_us
 
@@ -78,9 +78,9 @@ class Handshake:
         connection.
         """
         match message:
-            case [Say.GOODBYE, text] if text == TLS_ONLY:
+            case [MessageType.GOODBYE, text] if text == TLS_ONLY:
                 raise NotAuthorized(f"{peer} speaks only TLS: name the directory with its authority's ca.crt ({HOW})")
-            case [Say.GOODBYE, str(text)]:
+            case [MessageType.GOODBYE, str(text)]:
                 raise Unavailable(f"{peer} does not take this connection: {text}")
         if self.accepting:
             self._on_answer(message, send, peer, why_not)

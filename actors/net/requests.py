@@ -22,7 +22,7 @@ def _wait_s(attempt: int) -> float:
     return reconnect_after_s(attempt, random.random())
 
 
-async def ask_until(
+async def retry_until(
     deadline: float,
     once: Callable[[], Awaitable[Answer]],
     failed: Callable[[Unavailable], object] = lambda _: None,
@@ -45,7 +45,7 @@ async def ask_until(
     raise AssertionError
 
 
-async def first_answer(asks: Iterable[Ask[Answer]], patience_s: float, *, at_once: int = 1, at_once_max: int = 64) -> Answer:
+async def first_response(asks: Iterable[Ask[Answer]], patience_s: float, *, at_once: int = 1, at_once_max: int = 64) -> Answer:
     """Return the first successful response. Several requests may be executed, so they must be read-only.
 
     Starts `at_once` requests, then another after each failure and after each `patience_s` without a response (hedged requests:
@@ -76,7 +76,7 @@ async def first_answer(asks: Iterable[Ask[Answer]], patience_s: float, *, at_onc
             task.cancel()
 
 
-async def answers_within(asks: Iterable[Ask[Answer]], patience_s: float, enough: int | None = None) -> list[Answer]:
+async def responses_within(asks: Iterable[Ask[Answer]], patience_s: float, enough: int | None = None) -> list[Answer]:
     """Send all requests concurrently and return the responses received within `patience_s`, or the first `enough` of them."""
     asked = [asyncio.ensure_future(ask()) for ask in asks]
     answers: list[Answer] = []

@@ -25,7 +25,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, requests_in
 from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.event_log import read_own_logs
-from trilogue.actors.runtime.process import spawn, until_beat_s
+from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.actors.runtime.tasks import Timer
 
 logger = logging.getLogger(__name__)
@@ -181,7 +181,7 @@ class Server:
             connection.check_token(tokens)
         self._principals = {name: one for name, one in self._principals.items() if one.connections or one.budget.owed_s(now_s)}
         if self.connections:
-            self._timer.after(until_beat_s(self._limits.tokens_look_ms / 1000))
+            self._timer.after(aligned_delay_s(self._limits.tokens_look_ms / 1000))
 
 
 async def listen_preferring(server: Server, address: str) -> None:
@@ -193,7 +193,7 @@ async def listen_preferring(server: Server, address: str) -> None:
     logger.info("listening on %s", server.address)
 
 
-def answer_later(connection: Connection, request: int, work: Callable[[], Any]) -> None:
+def respond_later(connection: Connection, request: int, work: Callable[[], Any]) -> None:
     """Run `work` in the background and respond with its result, or with a refusal if it raises a `TrilogueError`."""
 
     async def answer() -> None:
@@ -212,10 +212,10 @@ def answer_later(connection: Connection, request: int, work: Callable[[], Any]) 
     spawn(answer(), "answer")
 
 
-def answer_logs(connection: Connection, request: int, arguments: list[Any]) -> None:
+def respond_with_logs(connection: Connection, request: int, arguments: list[Any]) -> None:
     """Handle a LOGS request, which every actor supports."""
     match arguments:
         case [str(after), int(level), int(last)] if last > 0:
-            answer_later(connection, request, lambda: asyncio.to_thread(read_own_logs, after, level, last))
+            respond_later(connection, request, lambda: asyncio.to_thread(read_own_logs, after, level, last))
         case _:
             raise ProtocolError("a request for logs has an unknown shape")

@@ -128,7 +128,7 @@ class Alias(NamedTuple):
     digest: bytes  # of the message body (``idempotency_keys``)
 
 
-class Trim(NamedTuple):
+class TrimRecord(NamedTuple):
     """Removes the session's messages below the seq `before`."""
 
     kind: int
@@ -137,7 +137,7 @@ class Trim(NamedTuple):
     stored_at_us: int
 
 
-class Floor(NamedTuple):
+class LowWatermark(NamedTuple):
     """A low watermark that removes the messages of all sessions in the frames up to `upto`."""
 
     kind: int
@@ -145,7 +145,7 @@ class Floor(NamedTuple):
     stored_at_us: int
 
 
-class Leaps(NamedTuple):
+class ClockJumps(NamedTuple):
     """Sets the log's list of clock jumps, earliest first (``log_clock``)."""
 
     kind: int
@@ -153,7 +153,7 @@ class Leaps(NamedTuple):
     stored_at_us: int
 
 
-class Gone(NamedTuple):
+class TrimmedRun(NamedTuple):
     """A run whose bodies a store has removed. Its numbers are kept so that retries can be recognized (G5)."""
 
     kind: int
@@ -199,10 +199,10 @@ class Edit(NamedTuple):
     body: bytes | None
 
 
-Numbered = Run | Skip | Alias | Gone
+Numbered = Run | Skip | Alias | TrimmedRun
 """Records that consume sender numbers."""
 
-Unnumbered = Trim | Floor | Leaps | Revised | Edit
+Unnumbered = TrimRecord | LowWatermark | ClockJumps | Revised | Edit
 """Records that consume no sender numbers."""
 
 Record = Numbered | Unnumbered
@@ -259,13 +259,13 @@ def unpack_record(item: Any) -> Record:
             return _new(Alias, item)
         elif types == _GONE_TYPES and item[0] == GONE and min(item[3], item[4], item[6]) > 0:
             if all(type(key) is list and [*map(type, key)] == _KEYED_GONE_TYPES and 0 <= key[0] < item[6] for key in item[7]):
-                return _new(Gone, item)
+                return _new(TrimmedRun, item)
         elif types == _TRIM_TYPES and item[0] == TRIM and item[2] > 0:
-            return _new(Trim, item)
+            return _new(TrimRecord, item)
         elif types == _FLOOR_TYPES and item[0] == FLOOR and item[1] > 0:
-            return _new(Floor, item)
-        elif types == _LEAPS_TYPES and item[0] == LEAPS and all(map(_is_leap, item[1])):
-            return _new(Leaps, item)
+            return _new(LowWatermark, item)
+        elif types == _LEAPS_TYPES and item[0] == LEAPS and all(map(_is_clock_jump, item[1])):
+            return _new(ClockJumps, item)
         elif types == _REVISED_TYPES and item[0] == REVISED and [*map(type, item[2])] == _PROPERTIES_TYPES:
             return Revised(REVISED, item[1], Properties(*item[2]), item[3])
         elif types in _EDIT_TYPES and item[0] == EDIT and min(item[2:4]) > 0:
@@ -273,7 +273,7 @@ def unpack_record(item: Any) -> Record:
     raise ProtocolError(f"a record of unknown shape in a frame: kind {item[:1] if isinstance(item, list) else item!r}")
 
 
-def _is_leap(item: Any) -> bool:
+def _is_clock_jump(item: Any) -> bool:
     return type(item) is list and [*map(type, item)] == [int, int] and item[0] < item[1]
 
 

@@ -20,10 +20,10 @@ from functools import lru_cache
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, RESERVED, SESSION_BYTES_MAX, sender_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
-from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Relay, relay_of
+from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation, mutation_of
 
 NEEDS_ALL: Final = "use the system's own token (DATA/token)"
 
@@ -53,26 +53,29 @@ class Rights:
         """Return why a message is forbidden, or "" if allowed. `write_refusal` checks submitted runs. Raises
         `ProtocolError`."""
         match message:
-            case [Say.SUBMIT | Say.GIVE_UP | Say.CREDIT | Say.UNSUBSCRIBE | Say.PING, *_] | [Say.WHERE, _]:
+            case [
+                MessageType.SUBMIT | MessageType.GIVE_UP | MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.PING,
+                *_,
+            ] | [MessageType.WHERE, _]:
                 return ""
-            case [Say.HISTORY | Say.NEWEST, _, session, *_] | [Say.EDITS, _, _, _, session, _, None]:
+            case [MessageType.HISTORY | MessageType.NEWEST, _, session, *_] | [MessageType.EDITS, _, _, _, session, _, None]:
                 return self._refusal("read", [session])
-            case [Say.HEADS, _, [*sessions]]:
+            case [MessageType.HEADS, _, [*sessions]]:
                 return self._refusal("read", sessions)
-            case [Say.SUBSCRIBE, _, _, [*items], _, _] | [Say.RECORDS, _, _, _, [*items]]:
+            case [MessageType.SUBSCRIBE, _, _, [*items], _, _] | [MessageType.RECORDS, _, _, _, [*items]]:
                 return self._refusal("read", (_first_two(item)[0] for item in items))
-            case [Say.TRIM, _, session, _]:
+            case [MessageType.TRIM, _, session, _]:
                 return self._refusal("trim", [session])
-            case [Say.WRITE, _, [*runs]]:
+            case [MessageType.WRITE, _, [*runs]]:
                 return next(filter(None, map(self.run_refusal, runs)), "")
-            case [Say.RELAY, _, item]:
-                relay = relay_of(item, DEFAULT_LIMITS)
+            case [MessageType.RELAY, _, item]:
+                relay = mutation_of(item, DEFAULT_LIMITS)
                 return self.relay_refusal(relay, sender_of(relay.sender_id))
-            case [Say.HOLDERS, *_]:
+            case [MessageType.HOLDERS, *_]:
                 return "" if self.read else self._may_not("read", "--read")
-            case [Say.SESSIONS, *_] | [Say.EDITS, _, _, _, _, _, int()]:
+            case [MessageType.SESSIONS, *_] | [MessageType.EDITS, _, _, _, _, _, int()]:
                 return "" if "*" in self.read else self._may_not("list all sessions", "--read '*'")
-            case [Say.STATUS | Say.LOGS, *_]:
+            case [MessageType.STATUS | MessageType.LOGS, *_]:
                 return "" if self.watch else self._may_not("watch the system", "--watch")
         return f"the token of {self.name} may not do this: {NEEDS_ALL}"
 
@@ -90,7 +93,7 @@ class Rights:
         """Return why the principal may not write to `session` as `sender`, or "" if it may."""
         return self._refusal("write", [session]) or self._sender_refusal(sender)
 
-    def relay_refusal(self, relay: Relay, sender: str) -> str:
+    def relay_refusal(self, relay: Mutation, sender: str) -> str:
         """Return why the mutation is forbidden, or "" if allowed. The SessionActor checks who owns a replaced message."""
         session = relay.session
         if relay.action == LOOK:

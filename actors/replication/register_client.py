@@ -1,6 +1,6 @@
 """Reads and updates the register over a process's existing store connections.
 
-It executes the effects of ``protocol.register.proposal``, and discovers, creates and changes the voter set (`Charter`). Rules:
+It executes the effects of ``protocol.register.proposal``, and discovers, creates and changes the voter set (`VoterSet`). Rules:
 
 1. A round is sent to all acceptors at once and continues with the first majority. Disconnected acceptors are not awaited.
 2. A failed round is retried after a random delay (``backoff``) until the caller's timeout. `Unavailable` then lists the missing
@@ -10,7 +10,7 @@ It executes the effects of ``protocol.register.proposal``, and discovers, create
 4. An acceptor that does not know its voter set yet is sent it (FOUND), and the request is retried once.
 5. A voter set changes in steps, which another process can finish: migrate all keys in use to the current set, decide the next
    set, notify its acceptors, and migrate all keys in use to it.
-6. Only a rescue adopts a voter set of a later era (rule 5 of `Charter`'s module). It writes each key with `restore`.
+6. Only a rescue adopts a voter set of a later era (rule 5 of `VoterSet`'s module). It writes each key with `restore`.
 """
 
 from __future__ import annotations
@@ -24,38 +24,38 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.requests import ask_until, first_answer
+from trilogue.actors.net.requests import first_response, retry_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.register.proposal import (
-    AskAccept,
-    AskPrepare,
-    CompareAndSet,
+    AcceptorFailedEvent,
     Event,
-    Failed,
-    Found,
-    Lacking,
-    NotInForce,
+    FetchVoterSetEffect,
     Operation,
     Outcome,
     Proposal,
-    Read,
+    ProposalDoneEffect,
+    RegisterCompareAndSet,
+    RegisterRead,
     Restore,
-    Set,
-    Settled,
-    TryAgain,
-    Voted,
+    RetryRoundEffect,
+    SendAcceptEffect,
+    SendPrepareEffect,
+    ValueFound,
+    ValueWritten,
+    VersionConflict,
+    VoteEvent,
 )
 from trilogue.actors.protocol.register.voter_set import (
     CHARTER_KEY,
-    Charter,
-    Charters,
-    charter_from,
-    decode_charter,
-    encode_charter,
+    KnownVoterSets,
+    VoterSet,
+    decode_voter_set,
+    encode_voter_set,
     following,
+    voter_set_from,
 )
 from trilogue.actors.protocol.register.votes import Ballots, Vote, check_key, vote_from_accept, vote_from_prepare
 from trilogue.actors.protocol.timing.backoff import register_after_s
@@ -65,10 +65,10 @@ ConnectionOf = Callable[[str], Connection | None]
 Done = TypeVar("Done")
 
 
-class Survey(NamedTuple):
+class VoterSurvey(NamedTuple):
     """The result of polling all stores: the newest voter set, each store's acceptor id, and the stores with an outdated set."""
 
-    charter: Charter | None
+    charter: VoterSet | None
     acceptors: dict[str, str]
     behind: tuple[str, ...]
 
@@ -88,55 +88,57 @@ class RegisterClient:
         voter set. Create a new client after each process start, so that its ballots are unique."""
         require(founders, "a register has founders")
         self._founders, self._connection_of, self._limits, self._others = tuple(founders), connection_of, limits, others
-        self._charters = Charters()
+        self._charters = KnownVoterSets()
         self._ballots = Ballots(uuid.uuid4().hex)
         self._problems: dict[str, str] = {}
         self._numbers: dict[str, int] = {}  # the newest voter set number that each store has reported
 
     # ------------------------------------------------------------------ operations
 
-    async def read(self, key: str, *, timeout_ms: int | None = None) -> Found:
+    async def read(self, key: str, *, timeout_ms: int | None = None) -> ValueFound:
         """Return the version and data of `key`, or 0 and None if it is absent. Raises `Unavailable`."""
-        outcome = await self._bounded(f"read {key!r}", self._operate(check_key(key), Read()), timeout_ms)
-        assert isinstance(outcome, Found)
+        outcome = await self._bounded(f"read {key!r}", self._operate(check_key(key), RegisterRead()), timeout_ms)
+        assert isinstance(outcome, ValueFound)
         return outcome
 
-    async def compare_and_set(self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None) -> Set | NotInForce:
+    async def compare_and_set(
+        self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None
+    ) -> ValueWritten | VersionConflict:
         """Set `key` if its version is `version` (0 if absent). `data` must identify its writer, so that proposals are unique.
 
         Raises `Unavailable` on timeout. The change may have been applied or may still be, so read the key again.
         """
         if len(data) > self._limits.register_data_bytes_max:
             raise ProtocolError(f"{len(data)} bytes for the register: {self._limits.register_data_bytes_max} at most")
-        change = self._operate(check_key(key), CompareAndSet(version, data))
+        change = self._operate(check_key(key), RegisterCompareAndSet(version, data))
         outcome = await self._bounded(f"set {key!r}", change, timeout_ms)
-        assert not isinstance(outcome, Found)
+        assert not isinstance(outcome, ValueFound)
         return outcome
 
-    def learn(self, charter: Charter) -> None:
+    def learn(self, charter: VoterSet) -> None:
         """Cache a decided voter set learned from another process, which saves requesting it from a store."""
         self._charters.learn(charter)
 
-    async def charter(self, *, timeout_ms: int | None = None) -> Charter:
+    async def charter(self, *, timeout_ms: int | None = None) -> VoterSet:
         """Return the newest known voter set, discovering or creating one if none is known. Raises `Unavailable`."""
         return await self._bounded("find its voter set", self._known(), timeout_ms)
 
-    async def survey(self) -> Survey:
+    async def survey(self) -> VoterSurvey:
         """Poll every store once for its newest voter set. Never creates a voter set."""
         acceptors = await self._learn(self._everyone(), 0)
         newest = self._charters.newest
         behind = tuple(name for name in acceptors if newest is not None and self._numbers.get(name, 0) < newest.number)
-        return Survey(newest, acceptors, behind)
+        return VoterSurvey(newest, acceptors, behind)
 
-    async def tell(self, charter: Charter, stores: Iterable[str]) -> frozenset[str]:
+    async def tell(self, charter: VoterSet, stores: Iterable[str]) -> frozenset[str]:
         """Send a decided voter set to these stores, and return the names of the stores that confirmed it."""
-        return frozenset(await self._of_each(stores, Say.FOUND, charter.number, charter.acceptors))
+        return frozenset(await self._of_each(stores, MessageType.FOUND, charter.number, charter.acceptors))
 
     async def settle(self, keys: Iterable[str], *, timeout_ms: int | None = None) -> None:
         """Finish migrating these keys to the current voter set. Raises `Unavailable`."""
         await self._bounded("move its keys", self._move_keys(tuple(map(check_key, keys))), timeout_ms)
 
-    async def adopt(self, charter: Charter) -> None:
+    async def adopt(self, charter: VoterSet) -> None:
         """Adopt a voter set created by a rescue, and send it to all its stores. Raises `Unavailable` if any does not
         respond."""
         told = await self.tell(charter, charter.acceptors)
@@ -145,13 +147,15 @@ class RegisterClient:
             raise Unavailable(f"the new voter set could not be sent to {reasons}: run it again")
         self._charters.learn(charter)
 
-    async def restore(self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None) -> Set | NotInForce:
+    async def restore(
+        self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None
+    ) -> ValueWritten | VersionConflict:
         """Set `key` to the value that a rescue found, unless it has a newer value. Raises `Unavailable`."""
         outcome = await self._bounded(f"restore {key!r}", self._operate(check_key(key), Restore(version, data)), timeout_ms)
-        assert not isinstance(outcome, Found)
+        assert not isinstance(outcome, ValueFound)
         return outcome
 
-    async def move_charter(self, stores: Sequence[str], keys: Iterable[str], *, timeout_ms: int | None = None) -> Charter:
+    async def move_charter(self, stores: Sequence[str], keys: Iterable[str], *, timeout_ms: int | None = None) -> VoterSet:
         """Make `stores` the next voter set, and return the set that was decided. `keys` are all keys in use, even absent ones.
 
         If another process changed the voter set concurrently, the result may have other stores, and the caller should retry.
@@ -186,58 +190,60 @@ class RegisterClient:
         while True:
             for effect in effects:
                 match effect:
-                    case Settled(outcome):
+                    case ProposalDoneEffect(outcome):
                         return outcome
-                    case TryAgain(conflict):
+                    case RetryRoundEffect(conflict):
                         fruitless += 1
                         await asyncio.sleep(self._wait_s(fruitless))
                         if not conflict:  # a missing response may mean that the voter set has changed
                             await self._learn(self._everyone(), 0)
                         effects = proposal.start()
                         break
-                    case Lacking(number):
+                    case FetchVoterSetEffect(number):
                         await self._find(number)
                         effects = proposal.start()
                         break
-                    case AskPrepare() | AskAccept():
+                    case SendPrepareEffect() | SendAcceptEffect():
                         self._ask_all(effect, events)
             else:
                 effects = proposal.handle(await events.get())
 
-    def _ask_all(self, ask: AskPrepare | AskAccept, events: asyncio.Queue[Event]) -> None:
+    def _ask_all(self, ask: SendPrepareEffect | SendAcceptEffect, events: asyncio.Queue[Event]) -> None:
         for name in ask.charter.acceptors:
             connection = self._connection_of(name)
             if connection is None or connection.closed:
-                events.put_nowait(Failed(ask.ask, name))
+                events.put_nowait(AcceptorFailedEvent(ask.ask, name))
             else:
                 spawn(self._ask(ask, name, connection, events), f"register: {type(ask).__name__} of {name}")
 
-    async def _ask(self, ask: AskPrepare | AskAccept, name: str, connection: Connection, events: asyncio.Queue[Event]) -> None:
+    async def _ask(
+        self, ask: SendPrepareEffect | SendAcceptEffect, name: str, connection: Connection, events: asyncio.Queue[Event]
+    ) -> None:
         """Send the request to one acceptor and enqueue exactly one event: a vote or a failure."""
-        event: Event = Failed(ask.ask, name)
+        event: Event = AcceptorFailedEvent(ask.ask, name)
         try:
             try:
                 vote = await self._vote(ask, connection)
             except Refused as refusal:
                 if refusal.code != Code.CANNOT_TELL:
                     raise
-                await self._request(connection, Say.FOUND, ask.charter.number, ask.charter.acceptors)
+                await self._request(connection, MessageType.FOUND, ask.charter.number, ask.charter.acceptors)
                 vote = await self._vote(ask, connection)
-            event = Voted(ask.ask, name, vote)
+            event = VoteEvent(ask.ask, name, vote)
             self._problems.pop(name, None)
         except (Unavailable, Refused, ProtocolError) as error:
             self._problems[name] = str(error)
         finally:
             events.put_nowait(event)
 
-    async def _vote(self, ask: AskPrepare | AskAccept, connection: Connection) -> Vote:
+    async def _vote(self, ask: SendPrepareEffect | SendAcceptEffect, connection: Connection) -> Vote:
         number, ballot = ask.charter.number, ask.ballot
-        if isinstance(ask, AskPrepare):
-            answer = await self._request(connection, Say.PREPARE, number, ask.key, *ballot)
+        if isinstance(ask, SendPrepareEffect):
+            answer = await self._request(connection, MessageType.PREPARE, number, ask.key, *ballot)
             return vote_from_prepare(answer, self._limits.register_data_bytes_max)
-        return vote_from_accept(await self._request(connection, Say.ACCEPT, number, ask.key, *ballot, list(ask.value)))
+        return vote_from_accept(await self._request(connection, MessageType.ACCEPT, number, ask.key, *ballot, list(ask.value)))
 
-    async def _request(self, connection: Connection, say: Say, *items: Any) -> Any:
+    async def _request(self, connection: Connection, say: MessageType, *items: Any) -> Any:
         return await connection.request(say, *items, timeout_ms=self._limits.register_round_ms)
 
     def _wait_s(self, fruitless: int) -> float:
@@ -246,27 +252,27 @@ class RegisterClient:
 
     async def _until_done(self, once: Callable[[], Awaitable[Done]]) -> Done:
         """Retry `once` while it raises `Unavailable`, and return its result. The caller must apply a timeout."""
-        return await ask_until(math.inf, once, wait_s=self._wait_s)
+        return await retry_until(math.inf, once, wait_s=self._wait_s)
 
     # ------------------------------------------------------------------ discovering and creating the voter set
 
-    async def _known(self) -> Charter:
+    async def _known(self) -> VoterSet:
         """Return the newest known voter set. If none is known, discover or create one, with no timeout."""
         return self._charters.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
         """Request voter set `number` from all stores and cache the first response. Its acceptors and the next set's know it."""
 
-        async def ask(connection: Connection) -> Charter:
-            match await self._request(connection, Say.CHARTER, number):
+        async def ask(connection: Connection) -> VoterSet:
+            match await self._request(connection, MessageType.CHARTER, number):
                 case [str(), int(known), members] if known == number:
-                    return charter_from(known, members)
+                    return voter_set_from(known, members)
             raise Unavailable(f"it does not know voter set {number}")
 
         links = [link for link in map(self._connection_of, self._everyone()) if link is not None and not link.closed]
         asks = [partial(ask, link) for link in links]
         try:
-            self._charters.learn(await first_answer(asks, self._limits.hedge_ms / 1000, at_once=len(asks)))
+            self._charters.learn(await first_response(asks, self._limits.hedge_ms / 1000, at_once=len(asks)))
         except (Unavailable, Refused):
             await asyncio.sleep(self._limits.register_backoff_longest_ms / 1000)
 
@@ -277,7 +283,7 @@ class RegisterClient:
 
     async def _learn(self, names: Iterable[str], number: int) -> dict[str, str]:
         """Request and cache voter set `number` (0 for the newest) from these stores. Return acceptor ids by store name."""
-        told = await self._of_each(names, Say.CHARTER, *([number] if number else []))
+        told = await self._of_each(names, MessageType.CHARTER, *([number] if number else []))
         acceptors: dict[str, str] = {}
         for name, answer in told.items():
             match answer:
@@ -286,7 +292,7 @@ class RegisterClient:
                     known = 0
                 case [str(acceptor), known, members] if acceptor:
                     acceptors[name] = acceptor
-                    self._charters.learn(charter_from(known, members))
+                    self._charters.learn(voter_set_from(known, members))
                 case _:
                     self._problems[name] = "its response to CHARTER has an unknown shape"
                     continue
@@ -294,7 +300,7 @@ class RegisterClient:
                 self._numbers[name] = known
         return acceptors
 
-    async def _of_each(self, names: Iterable[str], say: Say, *items: Any) -> dict[str, Any]:
+    async def _of_each(self, names: Iterable[str], say: MessageType, *items: Any) -> dict[str, Any]:
         """Send a request to each store and return the responses by store name, omitting stores that fail."""
         connections = {name: c for name in names if (c := self._connection_of(name)) is not None and not c.closed}
         work = (self._request(connection, say, *items) for connection in connections.values())
@@ -309,14 +315,14 @@ class RegisterClient:
                 told[name] = answer
         return told
 
-    async def _find_or_found(self) -> Charter:
+    async def _find_or_found(self) -> VoterSet:
         """Try once to discover a voter set or to create voter set 1 (rule 3). Raises `Unavailable`."""
         acceptors = await self._learn(self._everyone(), 0)
         if self._charters.newest is None:
             founding = {name: acceptors[name] for name in self._founders if name in acceptors}
             if len(founding) < len(self._founders):
                 raise Unavailable("a store of the initial voter set does not respond")
-            charter = following(Charter(0, {}), founding)
+            charter = following(VoterSet(0, {}), founding)
             if len(await self.tell(charter, self._founders)) < len(self._founders):
                 raise Unavailable("a store has not accepted the initial voter set")
             self._charters.learn(charter)
@@ -325,7 +331,7 @@ class RegisterClient:
 
     # ------------------------------------------------------------------ changing the voter set
 
-    async def _move(self, stores: tuple[str, ...], keys: tuple[str, ...]) -> Charter:
+    async def _move(self, stores: tuple[str, ...], keys: tuple[str, ...]) -> VoterSet:
         """Change the voter set (rule 5)."""
         await self._learn(self._everyone(), 0)
         present = await self._known()
@@ -334,18 +340,18 @@ class RegisterClient:
         newest = self._charters.newest
         if newest is not None and (newest != present or wanted == present.acceptors):
             return newest
-        change = CompareAndSet(0, encode_charter(following(present, wanted)))
+        change = RegisterCompareAndSet(0, encode_voter_set(following(present, wanted)))
         outcome = await self._operate(CHARTER_KEY, change, pinned=present.number)
         chosen = following(present, wanted)
-        if isinstance(outcome, NotInForce):
+        if isinstance(outcome, VersionConflict):
             assert outcome.data is not None
-            chosen = decode_charter(outcome.data)
+            chosen = decode_voter_set(outcome.data)
         await self._tell(present, chosen)
         self._charters.learn(chosen)
         await self._move_keys(keys)
         return chosen
 
-    async def _acceptors_of(self, stores: tuple[str, ...], present: Charter) -> dict[str, str]:
+    async def _acceptors_of(self, stores: tuple[str, ...], present: VoterSet) -> dict[str, str]:
         """Request each store's acceptor id. A current voter that does not respond keeps its id."""
 
         async def once() -> dict[str, str]:
@@ -356,7 +362,7 @@ class RegisterClient:
 
         return await self._until_done(once)
 
-    async def _tell(self, present: Charter, chosen: Charter) -> None:
+    async def _tell(self, present: VoterSet, chosen: VoterSet) -> None:
         """Notify the acceptors of both voter sets until a majority of the new set confirms. The rest learn it by rule 4."""
         names = list(dict.fromkeys([*chosen.acceptors, *present.acceptors]))
 
@@ -370,4 +376,4 @@ class RegisterClient:
     async def _move_keys(self, keys: tuple[str, ...]) -> None:
         """Migrate these keys to the current voter set, which is a side effect of reading them."""
         for key in keys:
-            await self._operate(key, Read())
+            await self._operate(key, RegisterRead())

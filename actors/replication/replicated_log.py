@@ -8,8 +8,8 @@ It performs the I/O for the pure state machine in ``protocol.replication.partiti
    resumes.
 3. A writer sends every store a heartbeat every `writer_ping_ms`, or `writer_rest_ping_ms` when idle. A store responds only to
    report another writer or corrupt frames, which are then backfilled from other stores.
-4. The attempt gets a `Tick` every `tick_ms`, or when idle, with each heartbeat and before any other event. Ticks count only the
-   time that this process ran, so a suspended or busy writer does not mistake its stores for slow
+4. The attempt gets a `WriterTickEvent` every `tick_ms`, or when idle, with each heartbeat and before any other event. Ticks
+   count only the time that this process ran, so a suspended or busy writer does not mistake its stores for slow
    (``protocol.timing.failure_detector``).
 """
 
@@ -26,35 +26,35 @@ from typing import Any, Protocol
 
 from trilogue.actors.config import AddressBook, SessionConfig
 from trilogue.actors.net.connection import Connection, Refused, pack
-from trilogue.actors.net.requests import first_answer
+from trilogue.actors.net.requests import first_response
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, Say
-from trilogue.actors.protocol.register.voter_set import Charter, founders_of
-from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType
+from trilogue.actors.protocol.register.voter_set import VoterSet, founders_of
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
-from trilogue.actors.protocol.replication.partition_record import Member
-from trilogue.actors.protocol.replication.partition_writer import PartitionWriter, Recovered
+from trilogue.actors.protocol.replication.partition_record import Replica
+from trilogue.actors.protocol.replication.partition_writer import PartitionWriter, RecoveredEffect
 from trilogue.actors.protocol.replication.writer_events import (
-    Committed,
-    CompareAndSet,
-    Ended,
-    Idle,
-    NotStored,
+    FramesCommittedEffect,
+    FramesRefusedEvent,
+    FramesStoredEvent,
+    IdleEvent,
+    OptionsChangedEvent,
     SendFrames,
-    Stored,
-    StoreLost,
-    StoreUp,
-    Tick,
-    Wished,
+    StoreLostEvent,
+    StoreUpEvent,
+    WriteRecordEffect,
+    WriterStoppedEffect,
+    WriterTickEvent,
 )
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime
-from trilogue.actors.protocol.timing.log_clock import Reading
+from trilogue.actors.protocol.timing.log_clock import ClockReading
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.replication.store_links import StoreLinks
 from trilogue.actors.replication.store_queries import read_clocks, where
-from trilogue.actors.replication.store_requests import StoreRequests, WriterOrder
+from trilogue.actors.replication.store_requests import StoreRequests, WriterIdentity
 from trilogue.actors.runtime.event_log import about
-from trilogue.actors.runtime.process import end_process, guarded, spawn, until_beat_s
+from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, spawn
 
 logger = logging.getLogger(__name__)
 
@@ -107,7 +107,7 @@ class ReplicatedLog:
         self._links.connect_to(self._config.stores)
         spawn(self._warm_up(), "voter set discovery")
 
-    def learn(self, charter: Charter) -> None:
+    def learn(self, charter: VoterSet) -> None:
         """Cache the register's voter set, which would be slow to discover just after a machine has become unresponsive."""
         self._register.learn(charter)
 
@@ -116,14 +116,14 @@ class ReplicatedLog:
         self._config = config
         self._links.connect_to(config.stores)
         if self._attempt is not None:
-            self._feed(Wished(self._wish(self.partition)))
+            self._feed(OptionsChangedEvent(self._wish(self.partition)))
             self._note()
 
-    def _wish(self, partition: int) -> Wish:
+    def _wish(self, partition: int) -> ReplicationOptions:
         config = self._config
         preferred = config.ensemble(partition)
         order = (*preferred, *(store for store in config.stores if store not in preferred))
-        return Wish(config.copies, config.min_copies, order, frozenset(config.leaving))
+        return ReplicationOptions(config.copies, config.min_copies, order, frozenset(config.leaving))
 
     def take(self, partition: int) -> None:
         """Start taking over the partition as a new writer."""
@@ -142,7 +142,7 @@ class ReplicatedLog:
             wish=self._wish(partition),
             limits=self._limits,
         )
-        order = WriterOrder(attempt, partition, self.writer, self._own_address())
+        order = WriterIdentity(attempt, partition, self.writer, self._own_address())
         self._requests = StoreRequests(order, self._limits, self._links, self._register, self)
         self._run(attempt, attempt.begin(map(self._store_up, self._links.members), self._links.last_lost.values()))
         spawn(self._tick(attempt), "ticks")
@@ -223,9 +223,9 @@ class ReplicatedLog:
 
     def idle(self) -> None:
         """Notify the stores of the commit position. Called when there has been nothing to write for a while."""
-        self._feed(Idle())
+        self._feed(IdleEvent())
 
-    async def ask(self, say: Say, *items: Any) -> Any:
+    async def ask(self, say: MessageType, *items: Any) -> Any:
         """Send a read-only request to a store with the whole log, and to another if it fails or takes over `hedge_ms`.
 
         Raises `Unavailable` if no store responds.
@@ -233,7 +233,7 @@ class ReplicatedLog:
         links = self._links.by_key
         connected = [links[key] for key in (self._log.whole if self._log is not None else ()) if key in links]
         try:
-            return await first_answer((partial(one.request, say, *items) for one in connected), self._limits.hedge_ms / 1000)
+            return await first_response((partial(one.request, say, *items) for one in connected), self._limits.hedge_ms / 1000)
         except (Unavailable, Refused) as error:
             error.__traceback__ = None  # break the reference cycle, which would keep `items` alive until a collection
             why = error if connected else self.why_waiting()
@@ -243,7 +243,7 @@ class ReplicatedLog:
         """Build the response to WHERE from the SessionActor's `known` fields and the writers that the stores report."""
         return await where(self._links.by_key.values(), self._limits, known)
 
-    async def read_clocks(self) -> Reading:
+    async def read_clocks(self) -> ClockReading:
         """Return the median of the stores' clocks. Raises `Unavailable` if no store responds."""
         return await read_clocks(self._links.by_key.values(), self._limits)
 
@@ -267,15 +267,15 @@ class ReplicatedLog:
             except (Unavailable, ProtocolError) as error:
                 logger.info("the voter set of the metadata quorum is not known yet: %s", error)
 
-    def _up(self, member: Member) -> None:
+    def _up(self, member: Replica) -> None:
         self._feed(self._store_up(member))
         self._note()
 
-    def _store_up(self, member: Member) -> StoreUp:
-        return StoreUp(member, self._links.by_key[member.key].machine)
+    def _store_up(self, member: Replica) -> StoreUpEvent:
+        return StoreUpEvent(member, self._links.by_key[member.key].machine)
 
     def _lost(self, key: str) -> None:
-        self._feed(StoreLost(key))
+        self._feed(StoreLostEvent(key))
         self._note()
 
     def _note(self) -> None:
@@ -316,15 +316,15 @@ class ReplicatedLog:
                 case SendFrames(stores, frames):
                     for frame in frames:
                         self._send(attempt.epoch, stores, frame)
-                case Committed(upto):
+                case FramesCommittedEffect(upto):
                     self._owner.log_committed(upto)
-                case CompareAndSet():
+                case WriteRecordEffect():
                     self.reached("claim")
                     requests.run(effect)
-                case Recovered(upto):
+                case RecoveredEffect(upto):
                     self.reached("recovered")
                     spawn(self._owner.log_recovered(upto), "opening")
-                case Ended(text):
+                case WriterStoppedEffect(text):
                     self._end(attempt, text)
                     return
                 case _:
@@ -367,12 +367,12 @@ class ReplicatedLog:
                 self._send_heartbeats(log)
                 # half a tick early, to round to the nearest tick
                 due = now + (limits.writer_ping_ms - limits.tick_ms / 2) / 1000
-            if not rests or not await self._rest(until_beat_s(limits.writer_rest_ping_ms / 1000)):
+            if not rests or not await self._rest(aligned_delay_s(limits.writer_rest_ping_ms / 1000)):
                 await asyncio.sleep(limits.tick_ms / 1000)
 
     def _tell_time(self, attempt: PartitionWriter) -> None:
         self._awake.pass_to(_now_ms())
-        self.answered(attempt, Tick(self._awake.ms - self._began_ms))
+        self.answered(attempt, WriterTickEvent(self._awake.ms - self._began_ms))
 
     async def _rest(self, seconds: float) -> bool:
         """Sleep for `seconds` or until a frame or an event arrives. Return True if the sleep was not interrupted."""
@@ -429,16 +429,16 @@ class ReplicatedLog:
             if type(partition) is int and type(epoch) is int and type(index) is int and type(crc) is int:
                 log, attempt = self._log, self._attempt
                 if log is None or attempt is None or log.changing or not attempt.recovered:
-                    self._feed(Stored(store, epoch, index, crc))
+                    self._feed(FramesStoredEvent(store, epoch, index, crc))
                 elif upto := log.stored(store, epoch, index, crc):
                     self._owner.log_committed(upto)
                 return
         match message:
-            case [Say.NOT_STORED, int(), int(epoch), int(code), str(text)]:
-                self._feed(NotStored(store, epoch, Code(code), text))
+            case [MessageType.NOT_STORED, int(), int(epoch), int(code), str(text)]:
+                self._feed(FramesRefusedEvent(store, epoch, Code(code), text))
                 if code == Code.FULL:
                     self._links.drop(store, text)
-            case [Say.BAD_FRAMES, int()]:
+            case [MessageType.BAD_FRAMES, int()]:
                 if store not in self._refilling:
                     self._refilling.add(store)
                     spawn(self._refill(store), "backfill of corrupt frames")

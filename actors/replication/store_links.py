@@ -15,8 +15,8 @@ from typing import Any
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection, OnMessage, Refused, connect
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
-from trilogue.actors.protocol.replication.partition_record import Member
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.replication.partition_record import Replica
 from trilogue.actors.runtime.process import spawn
 
 
@@ -28,7 +28,7 @@ class StoreLinks:
         config: SessionConfig,
         book: AddressBook,
         on_message: OnMessage,
-        on_up: Callable[[Member], None],
+        on_up: Callable[[Replica], None],
         on_lost: Callable[[str], None],
     ) -> None:
         """`on_up` and `on_lost` are each called once per connection. `on_lost` receives the store's key."""
@@ -38,7 +38,7 @@ class StoreLinks:
         self.keys: dict[Connection, str] = {}
         self.last_lost: dict[str, str] = {}  # by store name, the key of the most recently lost connection
         self._by_name: dict[str, Connection] = {}
-        self._members: dict[str, Member] = {}
+        self._members: dict[str, Replica] = {}
         self._problems: dict[str, str] = {}
         self._addresses: dict[str, str] = {}  # by store name; may be stale
         self._wanted: set[str] = set()
@@ -53,7 +53,7 @@ class StoreLinks:
                 spawn(self._keep_connected(store), f"connection to {store}")
 
     @property
-    def members(self) -> list[Member]:
+    def members(self) -> list[Replica]:
         """The connected stores."""
         return list(self._members.values())
 
@@ -111,7 +111,7 @@ class StoreLinks:
             if store not in self._by_name:
                 self._problems[store] = str(error)
 
-    async def _connect(self, store: str, address: str, lost: asyncio.Future[str]) -> tuple[Connection, Member]:
+    async def _connect(self, store: str, address: str, lost: asyncio.Future[str]) -> tuple[Connection, Replica]:
         def on_closed(_: Connection, reason: str) -> None:
             if not lost.done():
                 lost.set_result(reason)
@@ -124,9 +124,9 @@ class StoreLinks:
         if info.get("name") != store or info.get("cluster") != config.cluster_id:
             problem = f"{address} is {info.get('name')!r} of cluster {info.get('cluster')!r}, not {store} of this one"
         elif not isinstance(uuid, str) or not isinstance(incarnation, int):
-            status = await connection.request(Say.STATUS)
+            status = await connection.request(MessageType.STATUS)
             problem = str(status.get("state", "not open yet"))
         else:
-            return connection, Member(store, uuid, incarnation)
+            return connection, Replica(store, uuid, incarnation)
         connection.close()
         raise Unavailable(problem)

@@ -7,20 +7,20 @@ from functools import partial
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.net.requests import answers_within
+from trilogue.actors.net.requests import responses_within
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.timing.log_clock import Reading, agreed
+from trilogue.actors.protocol.timing.log_clock import ClockReading, median_reading
 from trilogue.actors.runtime.clocks import boot_us
 
 
 async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, Any]) -> dict[str, Any]:
     """Build a WHERE response by adding the writers to `known`. The `writers` key is absent if no store responds."""
     asks = [partial(_route, store) for store in stores]
-    routes = await answers_within(asks, limits.where_gather_ms / 1000)
+    routes = await responses_within(asks, limits.where_gather_ms / 1000)
     if not routes:
-        routes = await answers_within(asks, limits.hedge_ms / 1000, enough=1)
+        routes = await responses_within(asks, limits.hedge_ms / 1000, enough=1)
     return newest([known, *routes])
 
 
@@ -38,26 +38,26 @@ def newest(routes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 async def _route(store: Connection) -> dict[str, Any]:
     """Send WHERE to a store. Raises `Unavailable` if the store is not open yet and so does not know the writers."""
-    route = await store.request(Say.WHERE)
+    route = await store.request(MessageType.WHERE)
     if not isinstance(route, dict) or "writers" not in route:
         raise Unavailable(f"{store.peer} does not know the writers")
     return route
 
 
-async def read_clocks(stores: Iterable[Connection], limits: Limits) -> Reading:
+async def read_clocks(stores: Iterable[Connection], limits: Limits) -> ClockReading:
     """Return the median clock (``protocol.timing.log_clock``) of a majority of the stores, or of those that respond in time.
 
     Raises `Unavailable` if no store responds in time.
     """
     asks = [partial(_offset, store) for store in stores]
-    offsets = await answers_within(asks, limits.hedge_ms / 1000, enough=len(asks) // 2 + 1)
+    offsets = await responses_within(asks, limits.hedge_ms / 1000, enough=len(asks) // 2 + 1)
     if not offsets:
         raise Unavailable("no store reported its clock: try again")
-    found = agreed(offsets)
+    found = median_reading(offsets)
     return found._replace(clock_us=boot_us() + found.clock_us)
 
 
-async def _offset(store: Connection) -> Reading:
+async def _offset(store: Connection) -> ClockReading:
     """Return the store's clock minus the local `boot_us`. This offset stays valid while other responses are awaited."""
-    reading = Reading(*await store.request(Say.CLOCK))
+    reading = ClockReading(*await store.request(MessageType.CLOCK))
     return reading._replace(clock_us=reading.clock_us - boot_us())

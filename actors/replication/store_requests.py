@@ -3,7 +3,7 @@
 It executes the effects of ``protocol.replication.partition_writer`` that expect a response, for one attempt to own the
 partition. Rules:
 
-1. Each request produces one event, unless its store is lost, in which case the writer gets `StoreLost` instead.
+1. Each request produces one event, unless its store is lost, in which case the writer gets `StoreLostEvent` instead.
 2. Register requests are retried until they get a response. A timeout never counts as a rejection.
 3. A store reports its missing frames one at a time, newest first, by index and CRC (`LACKS`). Each is fetched from any store
    that has it and sent (`FILL`) with its immediate predecessors, at no more than `copy_bytes_per_s`.
@@ -22,26 +22,34 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame
-from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, Say, StoreView
+from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import GONE
-from trilogue.actors.protocol.register.proposal import Set
+from trilogue.actors.protocol.register.proposal import ValueWritten
 from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record, record_key
-from trilogue.actors.protocol.replication.partition_writer import Inspect, Inspected, PartitionWriter
-from trilogue.actors.protocol.replication.takeover import AskHeard, FenceRefused, Fetch, Fetched, Heard, ReadRecord, RecordRead
+from trilogue.actors.protocol.replication.partition_writer import Inspect, InspectedEvent, PartitionWriter
+from trilogue.actors.protocol.replication.takeover import (
+    FenceRefusedEvent,
+    Fetch,
+    FramesFetchedEvent,
+    HeartbeatReportEvent,
+    QueryHeartbeatEffect,
+    ReadRecord,
+    RecordReadEvent,
+)
 from trilogue.actors.protocol.replication.writer_events import (
-    AskFence,
-    AskJoin,
     Backfill,
-    CompareAndSet,
-    Fenced,
-    Filled,
-    Joined,
-    NotStored,
-    Settled,
+    BackfillDoneEvent,
+    FencedEvent,
+    FramesRefusedEvent,
+    JoinedEvent,
+    RecordWriteResultEvent,
+    SendFenceEffect,
+    SendJoinEffect,
+    WriteRecordEffect,
 )
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.replication.store_links import StoreLinks
@@ -56,7 +64,7 @@ SMALL_FRAMES_FACTOR = 4
 """Small frames are copied in pages of this many times `fill_frames_max`: each page costs two round trips and a sync."""
 
 
-class WriterOrder(NamedTuple):
+class WriterIdentity(NamedTuple):
     """The identity of the writer that sends the requests."""
 
     attempt: PartitionWriter
@@ -85,7 +93,7 @@ class StoreRequests:
     """The requests of one attempt to own a partition."""
 
     def __init__(
-        self, order: WriterOrder, limits: Limits, links: StoreLinks, register: RegisterClient, owner: RequestsOwner
+        self, order: WriterIdentity, limits: Limits, links: StoreLinks, register: RegisterClient, owner: RequestsOwner
     ) -> None:
         self._order, self._attempt = order, order.attempt
         self._limits, self._links, self._register, self._owner = limits, links, register, owner
@@ -96,7 +104,7 @@ class StoreRequests:
         match effect:
             case ReadRecord():
                 work = self._read_record()
-            case CompareAndSet():
+            case WriteRecordEffect():
                 work = self._compare_and_set(effect)
             case Backfill():
                 work = self._backfill(effect)
@@ -117,15 +125,15 @@ class StoreRequests:
         if (found := await self._answer_of_register(lambda: self._register.read(key))) is not None:
             self._owner.reached("record")
             record = decode_record(found.data) if found.data is not None else None
-            self._tell(RecordRead(found.version, record))
+            self._tell(RecordReadEvent(found.version, record))
 
-    async def _compare_and_set(self, wanted: CompareAndSet) -> None:
+    async def _compare_and_set(self, wanted: WriteRecordEffect) -> None:
         key, data = record_key(self._order.partition), encode_record(wanted.record)
         outcome = await self._answer_of_register(lambda: self._register.compare_and_set(key, wanted.version, data))
         if outcome is not None:
             self._owner.reached("claimed")
-            other = "" if isinstance(outcome, Set) else "another writer has changed the partition record"
-            self._tell(Settled(outcome.version, other))
+            other = "" if isinstance(outcome, ValueWritten) else "another writer has changed the partition record"
+            self._tell(RecordWriteResultEvent(outcome.version, other))
 
     async def _answer_of_register(self, ask: Callable[[], Awaitable[Answer]]) -> Answer | None:
         """Retry `ask` until it gets a response (rule 2). Return None if this attempt is no longer active."""
@@ -133,7 +141,7 @@ class StoreRequests:
         async def once() -> Answer | None:
             return await ask() if self._goes_on() else None
 
-        return await ask_until(math.inf, once, lambda error: self._owner.waits(str(error)))
+        return await retry_until(math.inf, once, lambda error: self._owner.waits(str(error)))
 
     # ------------------------------------------------------------------ requests to one store
 
@@ -146,9 +154,9 @@ class StoreRequests:
                 event = await self._asked(effect, key, connection)
         except Refused as refusal:
             event = (
-                FenceRefused(key, refusal.text)
+                FenceRefusedEvent(key, refusal.text)
                 if self._attempt.log is None
-                else NotStored(key, self._attempt.epoch, refusal.code, refusal.text)
+                else FramesRefusedEvent(key, self._attempt.epoch, refusal.code, refusal.text)
             )
             if refusal.code != Code.DEPOSED and connection is not None:
                 await asyncio.sleep(self._limits.store_again_ms / 1000)
@@ -158,7 +166,7 @@ class StoreRequests:
             if connection is not None and not isinstance(effect, Fetch):
                 connection.close(f"a request failed: {error}")
         if event is None and isinstance(effect, Fetch):
-            event = Fetched([])
+            event = FramesFetchedEvent([])
         if event is not None:
             self._tell(event)
 
@@ -166,18 +174,20 @@ class StoreRequests:
         partition = self._order.partition
         match effect:
             case Inspect():
-                return Inspected(key, StoreView(*await connection.request(Say.INSPECT, partition)))
-            case AskHeard():
-                return Heard(key, *await connection.request(Say.HEARD, partition))
+                return InspectedEvent(key, StoreView(*await connection.request(MessageType.INSPECT, partition)))
+            case QueryHeartbeatEffect():
+                return HeartbeatReportEvent(key, *await connection.request(MessageType.HEARD, partition))
             case Fetch(_, first, last):
-                return Fetched(await connection.request(Say.FRAMES, partition, first, last))
-            case AskFence(_, epoch):
-                answer = await connection.request(Say.FENCE, partition, epoch, self._order.writer, self._order.address)
-                return Fenced(key, FenceAnswer.of(answer))
-            case AskJoin(_, number, first, prev_crc, intervals):
+                return FramesFetchedEvent(await connection.request(MessageType.FRAMES, partition, first, last))
+            case SendFenceEffect(_, epoch):
+                answer = await connection.request(MessageType.FENCE, partition, epoch, self._order.writer, self._order.address)
+                return FencedEvent(key, FenceResponse.of(answer))
+            case SendJoinEffect(_, number, first, prev_crc, intervals):
                 where = (partition, self._attempt.epoch, self._order.writer, self._order.address)
-                answer = await connection.request(Say.JOIN, *where, number, first, prev_crc, [list(one) for one in intervals])
-                return Joined(key, number, FenceAnswer.of(answer))
+                answer = await connection.request(
+                    MessageType.JOIN, *where, number, first, prev_crc, [list(one) for one in intervals]
+                )
+                return JoinedEvent(key, number, FenceResponse.of(answer))
         raise AssertionError(f"unknown effect: {effect}")
 
     async def _backfill(self, order: Backfill) -> None:
@@ -189,7 +199,7 @@ class StoreRequests:
             logger.warning("partition %d: frames cannot be copied to %s: %s", self._order.partition, order.store, error)
         if base > order.first:
             await asyncio.sleep(self._limits.store_again_ms / 1000)
-        self._tell(Filled(order.number, order.store, base))
+        self._tell(BackfillDoneEvent(order.number, order.store, base))
 
     async def refill(self, store: str, first: int, sources: Iterable[str]) -> int:
         """Copy the store's missing frames from `first` on, and return the index from which its log is complete.
@@ -198,7 +208,7 @@ class StoreRequests:
         """
         partition, target, fetched = self._order.partition, self._links.by_key[store], dict[tuple[int, int], bytes]()
         sources = list(sources)
-        base, index, crc = await target.request(Say.LACKS, partition)
+        base, index, crc = await target.request(MessageType.LACKS, partition)
         clock, limits, are_small = asyncio.get_running_loop().time, self._limits, False
         while index >= first > 0 and self._goes_on():
             began_s, committed = clock(), self._committed()
@@ -209,7 +219,7 @@ class StoreRequests:
             self.stuck = ""
             lacked, frames = (index, crc), self._with_those_below(frame, fetched)
             writer = self._attempt.epoch, self._order.writer
-            base, index, crc = await target.request(Say.FILL, partition, *writer, frames)
+            base, index, crc = await target.request(MessageType.FILL, partition, *writer, frames)
             if (index, crc) == lacked:
                 break
             size = sum(map(len, frames))
@@ -270,10 +280,10 @@ class StoreRequests:
         answers: list[Any] = []
         for key, connection in list(self._links.by_key.items()):
             with contextlib.suppress(Refused):
-                for frame in await connection.request(Say.FRAMES, partition, index, index) if key != store else ():
+                for frame in await connection.request(MessageType.FRAMES, partition, index, index) if key != store else ():
                     if header_of(frame, len(frame)).header_crc == crc:
                         return bytes(frame)
-            answers.append(await connection.request(Say.OUTLINE, partition, index, crc))
+            answers.append(await connection.request(MessageType.OUTLINE, partition, index, crc))
         records = next((known for *_, known in answers if known is not None), None)
         if records is None:
             self.stuck = (
@@ -292,7 +302,9 @@ class StoreRequests:
         """Fetch frames `first` to `last` from the source, stopping at its first gap or after exceeding `bytes_max`."""
         frames: list[bytes] = []
         while first + len(frames) <= last and sum(map(len, frames)) <= bytes_max:
-            page = await self._links.by_key[source].request(Say.FRAMES, self._order.partition, first + len(frames), last)
+            page = await self._links.by_key[source].request(
+                MessageType.FRAMES, self._order.partition, first + len(frames), last
+            )
             if not page:
                 break
             frames += page

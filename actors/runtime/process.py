@@ -66,7 +66,7 @@ spawn = Tasks(_died).spawn
 """Run a coroutine as a background task. The process exits if the coroutine raises."""
 
 
-def until_beat_s(period_s: float) -> float:
+def aligned_delay_s(period_s: float) -> float:
     """Return the delay until the monotonic clock reaches a multiple of `period_s`: between 1/8 and 9/8 of the period.
 
     Processes on one machine with the same period then wake together, and their messages arrive together. An idle system wakes
@@ -94,7 +94,7 @@ def _reuse_freed_memory() -> None:
         mallopt(_M_TRIM_THRESHOLD, FREE_HEAP_BYTES_MAX)
 
 
-async def put_off_collections() -> None:
+async def defer_collections() -> None:
     """Defer garbage collection while this process is busy. Never returns.
 
     Under a flood of new sessions a SessionActor has 260,000 live objects. On a saturated machine a collection can then take 1.1
@@ -102,6 +102,6 @@ async def put_off_collections() -> None:
     """
     while True:
         used_s = time.process_time()
-        await asyncio.sleep(until_beat_s(BUSY_LOOK_S))
+        await asyncio.sleep(aligned_delay_s(BUSY_LOOK_S))
         is_busy = time.process_time() - used_s > BUSY_CORES * BUSY_LOOK_S
         gc.set_threshold(BUSY_NEW_OBJECTS_MAX if is_busy else NEW_OBJECTS_MAX)

@@ -27,8 +27,8 @@ from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.connection import Refused as RequestRefused
 from trilogue.actors.net.handshake import VERSION
-from trilogue.actors.net.server import Server, answer_later, answer_logs, listen_preferring
-from trilogue.actors.protocol.delivery.feeds import Fed, Feeds, Seat
+from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
+from trilogue.actors.protocol.delivery.feeds import FeedResponse, Feeds, WorkerSlot
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import (
     ACKED,
@@ -39,37 +39,46 @@ from trilogue.actors.protocol.format.wire_messages import (
     SUBMIT,
     WRITE,
     Code,
-    Say,
+    MessageType,
 )
 from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.messages import ERASED, Leaps, Numbered, Run, Unnumbered, pack_records, unpack_record
-from trilogue.actors.protocol.register.voter_set import charter_from
+from trilogue.actors.protocol.messages import ERASED, ClockJumps, Numbered, Run, Unnumbered, pack_records, unpack_record
+from trilogue.actors.protocol.register.voter_set import voter_set_from
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
-from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Outcome, Relay, Relayed, compared, relay_of
+from trilogue.actors.protocol.sequencing.mutations import (
+    DELETE,
+    LOOK,
+    REPLACE,
+    Mutation,
+    MutationOutcome,
+    MutationResult,
+    mutation_of,
+    resolve_duplicate,
+)
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    Acked,
-    Changed,
-    Decided,
-    Done,
+    AckedEffect,
     Effect,
     Event,
-    GivenUp,
-    Loaded,
-    LookedUp,
-    LookUp,
-    Noted,
-    Readable,
-    Recalled,
-    Refusal,
-    Refused,
+    HeadsLoadedEffect,
+    LogRecordEvent,
+    LookupEffect,
+    LookupResultEvent,
+    MutationDecidedEffect,
+    NumbersAbandonedEvent,
+    ReadableEffect,
+    RecalledEvent,
+    RecordCommittedEffect,
+    RefusedEffect,
     Retry,
+    RevisionChangedEffect,
+    RunRefusal,
     check_runs,
 )
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.actors.runtime.process import guarded, settle_process, spawn, until_beat_s
+from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups
@@ -80,8 +89,8 @@ from trilogue.actors.session.retention import Retention
 logger = logging.getLogger(__name__)
 
 SPARE = "it is a spare: it owns no partition"
-_RELAYS_SINCE = SINCE[Say.RELAY]  # older stores cannot read mutation records
-_PAGES = int(Say.NEWEST), int(Say.HISTORY)
+_RELAYS_SINCE = SINCE[MessageType.RELAY]  # older stores cannot read mutation records
+_PAGES = int(MessageType.NEWEST), int(MessageType.HISTORY)
 _FEED_TYPES = [[int, int, above, str, str, int, int] for above in (int, type(None))]
 
 
@@ -231,8 +240,10 @@ class SessionActor:
         sequencer = self._sequencer
         effects = sequencer.committed(upto)
         if self._feeds.groups:
-            effects.sort(key=lambda effect: not isinstance(effect, Readable))  # notify a commit's readers before its worker
-            runs = effects[0].runs if effects and isinstance(effects[0], Readable) else ()
+            effects.sort(
+                key=lambda effect: not isinstance(effect, ReadableEffect)
+            )  # notify a commit's readers before its worker
+            runs = effects[0].runs if effects and isinstance(effects[0], ReadableEffect) else ()
             self._feed(self._feeds.committed(upto, runs, self._now_ms()))
         self._run_effects(effects)
         if sequencer.waiting_bytes:
@@ -293,9 +304,9 @@ class SessionActor:
         partition = self._partition
         if self._open and not self._waiting_text:
             limits = self._limits
-            connection.send([Say.OPEN, partition, self._log.epoch, self._log.copies, limits.body_bytes_max])
+            connection.send([MessageType.OPEN, partition, self._log.epoch, self._log.copies, limits.body_bytes_max])
         else:
-            connection.send([Say.WAITING, partition, self._waiting_text, self._open])
+            connection.send([MessageType.WAITING, partition, self._waiting_text, self._open])
 
     def _on_closed(self, connection: Connection, _reason: str) -> None:
         self._reads.forget(connection)
@@ -331,26 +342,26 @@ class SessionActor:
             self._write(connection, *message[1:])
             return
         if say == RELAY and self._open and [*map(type, message)] == [int, int, list]:
-            self._on_relay(connection, message[1], relay_of(message[2], self._limits))
+            self._on_relay(connection, message[1], mutation_of(message[2], self._limits))
             return
         if say == FEED and self._open and [*map(type, message)] in _FEED_TYPES and message[6] > 0:
             _, request, above, *seat = message
-            self._feed(self._feeds.ask(connection, request, Seat(*seat), above, self._log.committed, self._now_ms()))
+            self._feed(self._feeds.ask(connection, request, WorkerSlot(*seat), above, self._log.committed, self._now_ms()))
             return
         match message:
-            case [Say.CREDIT, int(number), int(messages), int(size)] if (
+            case [MessageType.CREDIT, int(number), int(messages), int(size)] if (
                 min(messages, size) >= 0 < max(messages, size) < 1 << 32
             ):
                 self._readers.credit(connection, number, messages, size)
-            case [Say.PLAN, int(changes), str(supervisor), int(charter), {**acceptors}, *plan]:
+            case [MessageType.PLAN, int(changes), str(supervisor), int(charter), {**acceptors}, *plan]:
                 if charter:
-                    self._log.learn(charter_from(charter, acceptors))
+                    self._log.learn(voter_set_from(charter, acceptors))
                 if changes >= self._changes:
                     self._changes, self._supervisor = changes, supervisor
                     self._change(plan)
-            case [Say.UNSUBSCRIBE, int(number)]:
+            case [MessageType.UNSUBSCRIBE, int(number)]:
                 self._reads.forget(connection, number)
-            case [Say.GIVE_UP, list(numbers)]:
+            case [MessageType.GIVE_UP, list(numbers)]:
                 self._give_up(connection, numbers)
             case [int(), int(request), *arguments]:
                 self._on_request(connection, say, request, arguments)
@@ -363,13 +374,13 @@ class SessionActor:
             return items
         judged = [(item, rights.run_refusal(item)) for item in items]
         refusals = [
-            Refusal(session, sender_id, n, len(more[0]) if more else 1, Code.FORBIDDEN, text, n)
+            RunRefusal(session, sender_id, n, len(more[0]) if more else 1, Code.FORBIDDEN, text, n)
             for (session, sender_id, n, *more), text in judged
             if text
         ]
         if refusals:
             logger.warning("%s is refused: %s", connection.peer, refusals[0].text)
-            self._run_effects([Refused(connection, refusals)])
+            self._run_effects([RefusedEffect(connection, refusals)])
         return [item for item, text in judged if not text]
 
     def _write(self, connection: Connection, request: int, runs: list[Any]) -> None:
@@ -400,40 +411,40 @@ class SessionActor:
                     raise ProtocolError("a number to give up has an unknown shape")
         if not self._open:
             raise ProtocolError(f"partition {self._partition} is not open: wait for OPEN")
-        self._handle(GivenUp(connection, self._allowed(connection, numbers), self._time.now_us()))
+        self._handle(NumbersAbandonedEvent(connection, self._allowed(connection, numbers), self._time.now_us()))
         self._schedule_cut()
 
     def _on_request(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> None:
-        if say == Say.PING:
+        if say == MessageType.PING:
             connection.reply(request, ["session", self._config.name, self._partition, self._log.epoch, self._state()])
             return
-        if say == Say.TAKE:
+        if say == MessageType.TAKE:
             self._take(connection, request, arguments)
             return
-        if say == Say.STATUS:
-            answer_later(connection, request, self.status)
+        if say == MessageType.STATUS:
+            respond_later(connection, request, self.status)
             return
-        if say == Say.LOGS:
-            answer_logs(connection, request, arguments)
+        if say == MessageType.LOGS:
+            respond_with_logs(connection, request, arguments)
             return
-        if say == Say.WHERE:
-            answer_later(connection, request, self._where)
+        if say == MessageType.WHERE:
+            respond_later(connection, request, self._where)
             return
         if not self._open:
             connection.refuse(request, Code.UNAVAILABLE, f"the partition is not open: {self._waiting_text}")
             return
         match say, arguments:
-            case Say.DISMISS, [str(group), bool(alone)]:
+            case MessageType.DISMISS, [str(group), bool(alone)]:
                 self._feed(self._feeds.dismiss(group, connection if alone else None, self._now_ms()))
                 connection.reply(request, None)
             case _:
                 self._reads.on_request(connection, say, request, arguments)
 
-    def _feed(self, answers: list[Fed]) -> None:
+    def _feed(self, answers: list[FeedResponse]) -> None:
         for connection, request, *answer in answers:
             connection.reply(request, answer)
         if self._feeds.groups and not self._feed_timer.is_set:
-            self._feed_timer.after(until_beat_s(self._limits.feed_tick_ms / 1000))
+            self._feed_timer.after(aligned_delay_s(self._limits.feed_tick_ms / 1000))
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
@@ -455,7 +466,7 @@ class SessionActor:
 
     # ------------------------------------------------------------------ mutations
 
-    def _on_relay(self, connection: Connection, request: int, relay: Relay) -> None:
+    def _on_relay(self, connection: Connection, request: int, relay: Mutation) -> None:
         try:
             check_session(relay.session)
             if relay.action != LOOK:
@@ -475,14 +486,14 @@ class SessionActor:
             else:
                 self._relay(connection, request, relay)
 
-    def _relay(self, connection: Connection, request: int, relay: Relay) -> None:
+    def _relay(self, connection: Connection, request: int, relay: Mutation) -> None:
         self._run_effects(self._sequencer.relay((connection, request), relay, self._time.now_us()))
         self._cut_soon()
         self._counts.lookups += 1
 
-    async def _replace(self, connection: Connection, request: int, relay: Relay) -> None:
+    async def _replace(self, connection: Connection, request: int, relay: Mutation) -> None:
         """Edit or erase a message, after reading it to check its sender and that it still exists."""
-        outcome = Outcome.UNAVAILABLE
+        outcome = MutationOutcome.UNAVAILABLE
         await self._outlast_lease()
         with contextlib.suppress(Unavailable, RequestRefused):
             async with connection.turn():
@@ -490,25 +501,27 @@ class SessionActor:
                 page = await self._page(relay.session, relay.seq - 1, 1, 1) if 0 < relay.seq <= head else []
             run = Run(*page[0]) if isinstance(page, list) and page else None
             if run is None and not relay.erases_anything:
-                outcome = Outcome.MISSING
+                outcome = MutationOutcome.MISSING
             elif run is not None and not relay.of_anyone and sender_of(run.sender_id) != sender_of(relay.sender_id):
-                outcome = Outcome.NOT_OWN
+                outcome = MutationOutcome.NOT_OWN
             elif run is not None and run.kind == ERASED:
-                outcome = Outcome.DONE if relay.body is None else Outcome.MISSING
+                outcome = MutationOutcome.DONE if relay.body is None else MutationOutcome.MISSING
             else:
                 self._relay(connection, request, relay)
                 return
-        self._relayed((connection, request), Relayed(outcome))
+        self._relayed((connection, request), MutationResult(outcome))
 
-    async def _compare(self, source: tuple[Connection, int], relay: Relay, duplicate: Relayed) -> None:
+    async def _compare(self, source: tuple[Connection, int], relay: Mutation, duplicate: MutationResult) -> None:
         self._counts.retries += 1
         records = await self._originals(source[0], relay.session, relay.sender_id, relay.n, relay.n)
         require(records != [], f"number {relay.n} of {relay.sender_id!r} was given out but is not in the log")
-        self._relayed(source, compared(relay, duplicate, records[0]) if records else Relayed(Outcome.UNAVAILABLE))
+        self._relayed(
+            source, resolve_duplicate(relay, duplicate, records[0]) if records else MutationResult(MutationOutcome.UNAVAILABLE)
+        )
 
-    def _relayed(self, source: tuple[Connection, int], answer: Relayed) -> None:
+    def _relayed(self, source: tuple[Connection, int], answer: MutationResult) -> None:
         connection, request = source
-        if answer.outcome == Outcome.UNAVAILABLE:
+        if answer.outcome == MutationOutcome.UNAVAILABLE:
             connection.refuse(request, Code.UNAVAILABLE, "no store could be asked about the session: ask again")
         else:
             connection.reply(request, answer)
@@ -522,16 +535,16 @@ class SessionActor:
             {"cluster": self._config.cluster_id, "partitions": self._config.partitions, "addresses": addresses}
         )
 
-    def _log_leaps(self, record: Leaps) -> None:
+    def _log_leaps(self, record: ClockJumps) -> None:
         """Append a clock-jump record without waiting for its commit. All later submissions are ordered after it."""
-        self._handle(Noted(self._loop.create_future(), record))
+        self._handle(LogRecordEvent(self._loop.create_future(), record))
         self._schedule_cut()
 
     async def _note(self, record: Unnumbered) -> None:
         """Append the record to the log and wait until it is committed."""
         await self._outlast_lease()
         committed: asyncio.Future[None] = self._loop.create_future()
-        self._handle(Noted(committed, record))
+        self._handle(LogRecordEvent(committed, record))
         self._schedule_cut()
         await committed
 
@@ -542,11 +555,13 @@ class SessionActor:
 
     async def _old(self, before_us: int, size: int) -> int:
         """Return the last frame that is older than `before_us` or is followed by more than `size` bytes of frames."""
-        upto: int = await self._log.ask(Say.OLD, self._partition, self._log.committed, before_us, size)
+        upto: int = await self._log.ask(MessageType.OLD, self._partition, self._log.committed, before_us, size)
         return upto
 
     async def _page(self, session: str, after: int, limit: int, size: int) -> list[Any] | int:
-        page: list[Any] | int = await self._log.ask(Say.RUNS, self._partition, self._log.committed, session, after, limit, size)
+        page: list[Any] | int = await self._log.ask(
+            MessageType.RUNS, self._partition, self._log.committed, session, after, limit, size
+        )
         return page
 
     def _holders(self, partition: int, asker: Connection) -> list[Any] | None:
@@ -560,45 +575,45 @@ class SessionActor:
     def _handle(self, event: Event) -> None:
         self._run_effects(self._sequencer.handle(event))
 
-    def _looked_up(self, event: LookedUp) -> None:
+    def _looked_up(self, event: LookupResultEvent) -> None:
         """Process the submissions that waited for this lookup, and send them immediately if possible."""
         self._handle(event)
         self._cut_soon()
 
     def _run_effects(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Acked) and isinstance(effect.source, Connection):
+            if isinstance(effect, AckedEffect) and isinstance(effect.source, Connection):
                 effect.source.send([ACKED, self._log.epoch, self._log.copies, effect.acks, self._log.machines])
-            elif isinstance(effect, Readable):
+            elif isinstance(effect, ReadableEffect):
                 self._readers.tell(effect.runs)
                 self._count(effect.runs)
-            elif isinstance(effect, (Acked, Refused)):
+            elif isinstance(effect, (AckedEffect, RefusedEffect)):
                 self._answer(effect)
-            elif isinstance(effect, Decided):
-                if effect.answer.outcome == Outcome.DUPLICATE:
+            elif isinstance(effect, MutationDecidedEffect):
+                if effect.answer.outcome == MutationOutcome.DUPLICATE:
                     spawn(self._compare(*effect), "recall")
                 else:
                     self._relayed(effect.source, effect.answer)
-            elif isinstance(effect, Changed):
+            elif isinstance(effect, RevisionChangedEffect):
                 self._readers.changed(effect.session)
-            elif isinstance(effect, LookUp):
+            elif isinstance(effect, LookupEffect):
                 self._counts.cold_lookups += len(effect.asked)
                 self._lookups.look_up(effect)
-            elif isinstance(effect, Loaded):
+            elif isinstance(effect, HeadsLoadedEffect):
                 effect.waiter(effect.heads)
-            elif isinstance(effect, Done):
+            elif isinstance(effect, RecordCommittedEffect):
                 if not effect.waiter.done():
                     effect.waiter.set_result(None)
             else:
                 spawn(self._recall(effect.retry), "recall")
 
-    def _answer(self, effect: Acked | Refused) -> None:
+    def _answer(self, effect: AckedEffect | RefusedEffect) -> None:
         """Send refusals, or the response to a WRITE."""
         source, log = effect.source, self._log
-        if isinstance(effect, Refused):
+        if isinstance(effect, RefusedEffect):
             self._counts.refusals.update(Code(one.code).name for one in effect.refusals)
             if isinstance(source, Connection):
-                source.send([Say.REFUSED, log.epoch, effect.refusals])
+                source.send([MessageType.REFUSED, log.epoch, effect.refusals])
         if isinstance(source, PendingWrite) and source.take(effect):
             source.asker.reply(source.request, [log.epoch, log.copies, log.machines, source.outcomes])
 
@@ -618,14 +633,16 @@ class SessionActor:
             runs, count = [one for one in records or () if isinstance(one, Run)], len(retry.bodies)
             if sum(sum(map(len, run.bodies)) for run in runs) >= self._limits.history_bytes_max:  # the response was truncated
                 count = runs[-1].first_n + len(runs[-1].bodies) - retry.first_n
-            self._handle(Recalled(retry._replace(bodies=retry.bodies[:count]), records))
+            self._handle(RecalledEvent(retry._replace(bodies=retry.bodies[:count]), records))
             retry = retry._replace(first_n=retry.first_n + count, bodies=retry.bodies[count:])
 
     async def _originals(self, asker: Connection, session: str, sender_id: str, *numbers: int) -> list[Numbered] | None:
         """Return a sender's records between the two `numbers` (first, last), or None if no store responds."""
         try:
             async with asker.turn():
-                raw = await self._log.ask(Say.RECALL, self._partition, self._log.committed, session, sender_id, *numbers)
+                raw = await self._log.ask(
+                    MessageType.RECALL, self._partition, self._log.committed, session, sender_id, *numbers
+                )
         except (Unavailable, RequestRefused):
             return None
         records = [record for record in map(unpack_record, raw) if not isinstance(record, Unnumbered)]

@@ -7,11 +7,11 @@ import contextlib
 import math
 from collections.abc import Callable
 
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import Leaps
-from trilogue.actors.protocol.timing.log_clock import LogClock, Reading, Times
+from trilogue.actors.protocol.messages import ClockJumps
+from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.clocks import boot_us
 
@@ -19,10 +19,10 @@ from trilogue.actors.runtime.clocks import boot_us
 class LogTime:
     """The log-time clock. Call `begin` once the end of the log is known, then `run`."""
 
-    def __init__(self, log: ReplicatedLog, limits: Limits, tell: Callable[[Leaps], None]) -> None:
+    def __init__(self, log: ReplicatedLog, limits: Limits, tell: Callable[[ClockJumps], None]) -> None:
         """`tell` must append its record to the log ahead of any later submission."""
         self._log, self._limits, self._tell = log, limits, tell
-        self._clock = LogClock(0, (), Reading(0), boot_us(), limits)
+        self._clock = LogClock(0, (), ClockReading(0), boot_us(), limits)
 
     def now_us(self) -> int:
         """Return the current log time in µs."""
@@ -42,7 +42,7 @@ class LogTime:
 
         Returns the stores' time, which the caller passes to `look` as soon as clock jumps can be logged.
         """
-        reading = await ask_until(math.inf, self._log.read_clocks)
+        reading = await retry_until(math.inf, self._log.read_clocks)
         self._clock = LogClock(last_us, leaps, reading, boot_us(), self._limits)
         return reading.clock_us
 

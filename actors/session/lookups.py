@@ -17,14 +17,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Properties
-from trilogue.actors.protocol.sequencing.sequencer_events import LookedUp, LookUp, Question, Told
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    LookupEffect,
+    LookupResultEvent,
+    SessionStateQuery,
+    StoredSessionState,
+)
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import end_process, spawn
@@ -33,42 +38,44 @@ from trilogue.actors.runtime.process import end_process, spawn
 class Lookups:
     """Performs one writer's session lookups and passes each result to `tell`. `now_us` returns the log time."""
 
-    def __init__(self, log: ReplicatedLog, limits: Limits, tell: Callable[[LookedUp], None], now_us: Callable[[], int]) -> None:
+    def __init__(
+        self, log: ReplicatedLog, limits: Limits, tell: Callable[[LookupResultEvent], None], now_us: Callable[[], int]
+    ) -> None:
         self._log, self._tell, self._now_us = log, tell, now_us
         self._turn_states_max, self._wait_s = limits.turn_states_max, limits.states_wait_ms / 1000
         self._last: asyncio.Task[None] | None = None
 
     async def time_at_end(self, upto: int, waits: Callable[[str], None]) -> tuple[int, Times]:
         """Return the time of the log's last record in µs, and the log's clock jumps. `upto` is its last frame, committed."""
-        last_stored_at_us, covered, _, leaps = await ask_until(
+        last_stored_at_us, covered, _, leaps = await retry_until(
             math.inf, partial(self._ask, upto, []), lambda error: waits(str(error))
         )
         if covered != upto:
             _end(covered)
         return last_stored_at_us, leaps
 
-    def look_up(self, order: LookUp) -> None:
+    def look_up(self, order: LookupEffect) -> None:
         """Execute the lookup in the background."""
         self._last = spawn(self._look_up(order, self._last), "look-up of sessions")
 
-    async def _look_up(self, order: LookUp, before: asyncio.Task[None] | None) -> None:
+    async def _look_up(self, order: LookupEffect, before: asyncio.Task[None] | None) -> None:
         found = await self._ask_for_all(order.upto, sorted(order.asked))
         if before is not None:
             await before
         answered = [one for one in order.asked if one.session in found]
         for first in range(0, len(answered), self._turn_states_max):
             part = answered[first : first + self._turn_states_max]
-            self._tell(LookedUp(part, [found[one.session] for one in part], self._now_us()))
+            self._tell(LookupResultEvent(part, [found[one.session] for one in part], self._now_us()))
             await asyncio.sleep(0)
         if len(answered) < len(order.asked):
-            self._tell(LookedUp([one for one in order.asked if one.session not in found], None, self._now_us()))
+            self._tell(LookupResultEvent([one for one in order.asked if one.session not in found], None, self._now_us()))
 
-    async def _ask_for_all(self, upto: int, asked: list[Question]) -> dict[str, Told]:
+    async def _ask_for_all(self, upto: int, asked: list[SessionStateQuery]) -> dict[str, StoredSessionState]:
         """Return the states of these sessions. The result is partial if the stores stop responding."""
-        found, clock = dict[str, Told](), asyncio.get_running_loop().time
+        found, clock = dict[str, StoredSessionState](), asyncio.get_running_loop().time
         with contextlib.suppress(Unavailable):
             while asked:
-                _, covered, told, _ = await ask_until(clock() + self._wait_s, partial(self._ask, upto, asked))
+                _, covered, told, _ = await retry_until(clock() + self._wait_s, partial(self._ask, upto, asked))
                 if covered > self._log.committed:
                     _end(covered)
                 require(covered >= upto and 0 < len(told) <= len(asked), "a store returns the requested states")
@@ -76,19 +83,19 @@ class Lookups:
                 asked = asked[len(told) :]
         return found
 
-    async def _ask(self, upto: int, asked: list[Question]) -> tuple[int, int, list[Told], Times]:
-        answer = await self._log.ask(Say.STATES, self._log.partition, upto, asked)
+    async def _ask(self, upto: int, asked: list[SessionStateQuery]) -> tuple[int, int, list[StoredSessionState], Times]:
+        answer = await self._log.ask(MessageType.STATES, self._log.partition, upto, asked)
         match answer:
             case [int(last_stored_at_us), int(covered), list(states), list(leaps)]:
-                return last_stored_at_us, covered, list(map(_told, states)), leaps
+                return last_stored_at_us, covered, list(map(_parse_session_state, states)), leaps
         raise ProtocolError("a store's response to STATES has an unknown shape")
 
 
-def _told(item: Any) -> Told:
+def _parse_session_state(item: Any) -> StoredSessionState:
     if type(item) is list and [*map(type, item[:5])] == [int, dict, bool, dict, bool]:
         last_seq, last_n, whole, keys, keys_whole, *more = item
         known_keys = {key: KnownKey(*known) for key, known in keys.items()}
-        return Told(last_seq, last_n, whole, known_keys, keys_whole, *map(Properties._make, more))
+        return StoredSessionState(last_seq, last_n, whole, known_keys, keys_whole, *map(Properties._make, more))
     raise ProtocolError("a session state from a store has an unknown shape")
 
 

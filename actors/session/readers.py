@@ -19,21 +19,21 @@ import msgpack
 
 from trilogue.actors.net.connection import Connection, Refused, pack_item, pack_items
 from trilogue.actors.protocol.delivery.fan_out import (
-    Blocked,
-    Committed,
-    Credited,
+    CreditEvent,
     Deliver,
     Effect,
-    End,
-    Freed,
-    PageGone,
-    PageRead,
+    EndSubscriptionEffect,
+    PageReadEvent,
+    PageTrimmedEvent,
+    PartitionSubscriptions,
     ReadPage,
-    Subscribed,
-    Subscriptions,
+    RunsCommittedEvent,
+    SourceBlockedEvent,
+    SourceUnblockedEvent,
+    SubscribedEvent,
 )
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
-from trilogue.actors.protocol.format.wire_messages import DELIVER, SINCE, Code, Say
+from trilogue.actors.protocol.format.wire_messages import DELIVER, SINCE, Code, MessageType
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX, Limits
 from trilogue.actors.protocol.messages import Run, unpack_record
 from trilogue.actors.protocol.sequencing.message_cache import Tails
@@ -55,7 +55,7 @@ class Readers:
         self.now_us: Callable[[], int] = int  # log time, for the cache's lease; set by `Reads`
         self._limits, self._counts, self._load, self._page = limits, counts, load, page
         self._page_again_s = limits.page_again_ms / 1000
-        self._subscriptions = Subscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)
+        self._subscriptions = PartitionSubscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)
         self._draining: set[Connection] = set()
 
     @property
@@ -74,7 +74,7 @@ class Readers:
         if not low <= messages <= limits.credit_messages_max or not low <= size_bytes <= limits.credit_bytes_max:
             most = f"{limits.credit_messages_max} messages and {limits.credit_bytes_max} bytes"
             raise InvalidRange(f"a credit of {messages} messages and {size_bytes} bytes is outside the range {low} to {most}")
-        self._run(subscriptions.handle(Subscribed(connection, number, [], messages, size_bytes)))
+        self._run(subscriptions.handle(SubscribedEvent(connection, number, [], messages, size_bytes)))
 
     def follow(self, connection: Connection, request: int, number: int, places: list[tuple[str, int, int]]) -> None:
         """Respond to SUBSCRIBE and subscribe to `places`, each (session, after, last readable seq). Raises `InvalidRange`."""
@@ -89,7 +89,7 @@ class Readers:
             if subscriptions.is_in(connection, number, session):
                 raise InvalidRange(f"subscription {number} has session {session!r} already")
         connection.reply(request, [after for _, after, _ in places])
-        self._run(subscriptions.handle(Subscribed(connection, number, places, 0, 0)))
+        self._run(subscriptions.handle(SubscribedEvent(connection, number, places, 0, 0)))
 
     def refuse(self, connection: Connection, request: int, number: int, code: Code, text: str) -> None:
         """Refuse a SUBSCRIBE request."""
@@ -98,7 +98,7 @@ class Readers:
 
     def credit(self, connection: Connection, number: int, messages: int, size_bytes: int) -> None:
         """Add credit to a subscription."""
-        self._run(self._subscriptions.handle(Credited(connection, number, messages, size_bytes)))
+        self._run(self._subscriptions.handle(CreditEvent(connection, number, messages, size_bytes)))
 
     def forget(self, connection: Connection, number: int | None = None) -> None:
         """Remove one of the connection's subscriptions, or all of them if `number` is None."""
@@ -115,7 +115,7 @@ class Readers:
             if subscriptions.follows(session):
                 followed.setdefault(session, []).append(Run._make(run))
         for of_session in followed.values():
-            self._run(subscriptions.handle(Committed(of_session)))
+            self._run(subscriptions.handle(RunsCommittedEvent(of_session)))
 
     def changed(self, session: str) -> None:
         """Notify subscriptions of the session's new revision. Those on a full socket are closed and must resubscribe."""
@@ -123,9 +123,9 @@ class Readers:
             assert isinstance(connection, Connection)
             if not connection.writable:
                 self.forget(connection, number)
-                connection.send([Say.ENDED, number, Code.OVERLOADED, f"session {session!r} has changed"])
-            elif connection.version >= SINCE[Say.RELAY]:
-                connection.send([Say.CHANGED, number, session])
+                connection.send([MessageType.ENDED, number, Code.OVERLOADED, f"session {session!r} has changed"])
+            elif connection.version >= SINCE[MessageType.RELAY]:
+                connection.send([MessageType.CHANGED, number, session])
 
     def _run(self, effects: Iterable[Effect]) -> None:
         packed_runs, packed = None, b""
@@ -139,9 +139,9 @@ class Readers:
                 self._counts.messages_out += len(effect.subscriptions) * sum([len(run[7]) for run in effect.runs])
                 if not connection.writable and connection not in self._draining:
                     self._draining.add(connection)
-                    self._subscriptions.handle(Blocked(connection))
+                    self._subscriptions.handle(SourceBlockedEvent(connection))
                     spawn(self._free(connection), "a full connection")
-            elif isinstance(effect, End):
+            elif isinstance(effect, EndSubscriptionEffect):
                 self._end(effect)
             else:
                 reading = spawn(self._read_page(effect), "page for subscriptions")
@@ -156,16 +156,16 @@ class Readers:
             reading.add_done_callback(lambda _: asker.owes(-1))
 
     @staticmethod
-    def _end(end: End) -> None:
+    def _end(end: EndSubscriptionEffect) -> None:
         connection, number, session, first_available = end
         assert isinstance(connection, Connection)
         text = f"session {session!r} continues at {first_available}: earlier messages were deleted"
-        connection.send([Say.ENDED, number, Code.TRIMMED, text, session, first_available])
+        connection.send([MessageType.ENDED, number, Code.TRIMMED, text, session, first_available])
 
     async def _free(self, connection: Connection) -> None:
         await connection.drained()
         self._draining.discard(connection)
-        self._run(self._subscriptions.handle(Freed(connection)))
+        self._run(self._subscriptions.handle(SourceUnblockedEvent(connection)))
 
     async def _read_page(self, page: ReadPage) -> None:
         session, after = page.session, page.after
@@ -175,17 +175,17 @@ class Readers:
                 cached = [*map(msgpack.unpackb, hit.runs)] if hit else None
                 raw = cached or await self._page(session, after, page.messages, page.size_bytes)
                 if isinstance(raw, int):
-                    self._run(self._subscriptions.handle(PageGone(session, after, raw)))
+                    self._run(self._subscriptions.handle(PageTrimmedEvent(session, after, raw)))
                     return
                 runs = [run for run in map(unpack_record, raw) if isinstance(run, Run)]
                 await self._load([session], partial(self._page_read, session, after, runs))
                 return
             except (Unavailable, Refused):
                 await asyncio.sleep(self._page_again_s)
-        self._subscriptions.handle(PageRead(session, after, [], after))  # no subscription needs it any more
+        self._subscriptions.handle(PageReadEvent(session, after, [], after))  # no subscription needs it any more
 
     def _page_read(self, session: str, after: int, runs: list[Run], heads: list[int]) -> None:
-        self._run(self._subscriptions.handle(PageRead(session, after, runs, heads[0])))
+        self._run(self._subscriptions.handle(PageReadEvent(session, after, runs, heads[0])))
 
 
 _DELIVER = pack_item(DELIVER)

@@ -1,6 +1,6 @@
 """Serves clients' requests about sessions: HISTORY, NEWEST, HEADS, SUBSCRIBE, TRIM and HOLDERS.
 
-The sequencer supplies each session's last readable seq (`Wanted`). Rules:
+The sequencer supplies each session's last readable seq (`HeadsRequestedEvent`). Rules:
 
 1. Only committed messages are returned, either immediately from the cache (``protocol.sequencing.message_cache``) or from a
    store. A bulk reader queries the stores directly (`HOLDERS`), so that it does not delay the writer.
@@ -19,20 +19,20 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from trilogue.actors.net.connection import Connection, array_head, pack_item
-from trilogue.actors.net.server import answer_later
+from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, InvalidSession, ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import TRIM, Trim, Unnumbered
-from trilogue.actors.protocol.sequencing.message_cache import Tail, Tails
-from trilogue.actors.protocol.sequencing.sequencer_events import Wanted
+from trilogue.actors.protocol.messages import TRIM, TrimRecord, Unnumbered
+from trilogue.actors.protocol.sequencing.message_cache import SessionTail, Tails
+from trilogue.actors.protocol.sequencing.sequencer_events import HeadsRequestedEvent
 from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.readers import Page, Readers
 
 T = TypeVar("T")
-_NEWEST, _HISTORY = int(Say.NEWEST), int(Say.HISTORY)
+_NEWEST, _HISTORY = int(MessageType.NEWEST), int(MessageType.HISTORY)
 
 Note = Callable[[Unnumbered], Awaitable[None]]
 """Appends a record to the log and returns once it is committed."""
@@ -48,7 +48,7 @@ class Reads:
         readers: Readers,
         owns: Callable[[str], bool],
         hot_heads: Callable[[list[str]], list[int] | None],
-        want: Callable[[Wanted], None],
+        want: Callable[[HeadsRequestedEvent], None],
         page: Page,
         note: Note,
         now_us: Callable[[], int],
@@ -69,25 +69,25 @@ class Reads:
             return
         try:
             match say, arguments:
-                case Say.HISTORY, [session, after, limit]:
+                case MessageType.HISTORY, [session, after, limit]:
                     self._check_read(session, after, limit)
-                    answer_later(connection, request, lambda: self._history(session, after, limit))
-                case Say.HISTORY, [session, after, limit, int(size)] if size > 0:
+                    respond_later(connection, request, lambda: self._history(session, after, limit))
+                case MessageType.HISTORY, [session, after, limit, int(size)] if size > 0:
                     self._check_read(session, after, limit)
-                    answer_later(connection, request, lambda: self._history(session, after, limit, size))
-                case Say.NEWEST, [session, last]:
+                    respond_later(connection, request, lambda: self._history(session, after, limit, size))
+                case MessageType.NEWEST, [session, last]:
                     self._check_read(session, 0, last)
-                    answer_later(connection, request, lambda: self._history(session, None, last))
-                case Say.TRIM, [session, before]:
+                    respond_later(connection, request, lambda: self._history(session, None, last))
+                case MessageType.TRIM, [session, before]:
                     self._check_read(session, before, 1)
-                    answer_later(connection, request, lambda: self._trim(session, before))
-                case Say.HEADS, [list(sessions)]:
+                    respond_later(connection, request, lambda: self._trim(session, before))
+                case MessageType.HEADS, [list(sessions)]:
                     self._on_heads(connection, request, sessions)
-                case Say.HOLDERS, [int(partition)]:
+                case MessageType.HOLDERS, [int(partition)]:
                     if (holders := self._holders(partition, connection)) is None:
                         raise _NotHere(f"partition {partition} is not here: look it up again")
                     connection.reply(request, holders)
-                case Say.SUBSCRIBE, [int(number), list(sessions), int(messages), int(size)]:
+                case MessageType.SUBSCRIBE, [int(number), list(sessions), int(messages), int(size)]:
                     places = self._places(sessions)
                     self._readers.open(connection, number, messages, size)
                     self._beginning.add((connection, number, request))
@@ -130,7 +130,7 @@ class Reads:
             except UsageError as error:
                 done.set_exception(error)
 
-        self._want(Wanted(loaded, sessions))
+        self._want(HeadsRequestedEvent(loaded, sessions))
         return done
 
     # ------------------------------------------------------------------ responses
@@ -159,7 +159,7 @@ class Reads:
     async def _history(self, session: str, after: int | None, limit: int, size: int = 0) -> list[Any]:
         """Return the response to HISTORY, a page after seq `after`, or to NEWEST if `after` is None."""
 
-        def admit(heads: list[int]) -> tuple[int, Tail | None]:
+        def admit(heads: list[int]) -> tuple[int, SessionTail | None]:
             depth = limit if after is None else heads[0] - after
             return heads[0], self._tails.admit(session, heads[0], depth) if depth <= limit else None
 
@@ -182,7 +182,7 @@ class Reads:
         [head] = await self.load([session], lambda heads: heads)
         if not 0 < before <= head + 1:
             raise InvalidRange(f"before={before}: session {session!r} has {head} messages, so 1 to {head + 1}")
-        await self._note(Trim(TRIM, session, before, self._now_us()))
+        await self._note(TrimRecord(TRIM, session, before, self._now_us()))
         page = await self._page(session, 0, 1, 1) if head else []
         return page if isinstance(page, int) else 1
 
@@ -195,7 +195,7 @@ class Reads:
             return
         for session in sessions:
             self._check_session(session)
-        answer_later(connection, request, lambda: self._heads(sessions))
+        respond_later(connection, request, lambda: self._heads(sessions))
 
     async def _heads(self, sessions: list[str]) -> list[int]:
         heads: list[int] = []

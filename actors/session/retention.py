@@ -1,7 +1,8 @@
 """Deletes messages that are older than `--keep-for` or exceed `--keep-bytes`. Rules:
 
-1. The writer queries a store for the last frame outside the limits and logs it as a low watermark (`Floor`). Like a manual
-   trim, the watermark takes effect when committed and never decreases. Stores reclaim the space later (``store.compactor``).
+1. The writer queries a store for the last frame outside the limits and logs it as a low watermark (`LowWatermark`). Like a
+   manual trim, the watermark takes effect when committed and never decreases. Stores reclaim the space later
+   (``store.compactor``).
 2. Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
 """
 
@@ -12,7 +13,7 @@ from collections.abc import Awaitable, Callable
 
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.messages import FLOOR, Floor
+from trilogue.actors.protocol.messages import FLOOR, LowWatermark
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.reads import Note
 
@@ -54,5 +55,5 @@ class Retention:
         except Unavailable:
             return
         if upto > self.floor:
-            await self._note(Floor(FLOOR, upto, self._time.now_us()))
+            await self._note(LowWatermark(FLOOR, upto, self._time.now_us()))
             self.floor = upto

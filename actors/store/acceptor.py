@@ -28,23 +28,23 @@ import msgpack
 from trilogue.actors.journal.media.files import sync_directory
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError, WrongCluster
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.register.voter_set import (
-    Charter,
-    Charters,
-    charter_from,
+    KnownVoterSets,
+    VoterSet,
     check_number,
-    decode_charter,
-    encode_charter,
-    is_given_up,
-    takes_part,
+    decode_voter_set,
+    encode_voter_set,
+    is_retired_era,
+    is_voter,
+    voter_set_from,
 )
 from trilogue.actors.protocol.register.votes import (
     EMPTY,
     NO_BALLOT,
+    AcceptorCell,
     Ballot,
-    Cell,
     Value,
     accept,
     ballot_from,
@@ -56,7 +56,7 @@ from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 
-VOTES: Final = frozenset((int(Say.CHARTER), int(Say.FOUND), int(Say.PREPARE), int(Say.ACCEPT)))
+VOTES: Final = frozenset((int(MessageType.CHARTER), int(MessageType.FOUND), int(MessageType.PREPARE), int(MessageType.ACCEPT)))
 """The request types that an acceptor serves."""
 FILE: Final = "register.db"
 _HEAD: Final = b"SQLite format 3\0"
@@ -73,7 +73,9 @@ _Work = Callable[[], Any]
 class Acceptor:
     """An open acceptor. Call its methods from the event loop; file access happens in a dedicated thread."""
 
-    def __init__(self, path: Path, database: sqlite3.Connection, acceptor: str, charters: Charters, limits: Limits) -> None:
+    def __init__(
+        self, path: Path, database: sqlite3.Connection, acceptor: str, charters: KnownVoterSets, limits: Limits
+    ) -> None:
         self.id = acceptor
         self._path, self._database, self._charters, self._limits = path, database, charters, limits
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="acceptor")
@@ -115,7 +117,7 @@ class Acceptor:
         return cls(path, database, acceptor, charters, limits)
 
     @property
-    def charter(self) -> Charter | None:
+    def charter(self) -> VoterSet | None:
         """The newest voter set known to this acceptor, or None."""
         return self._charters.newest
 
@@ -131,7 +133,7 @@ class Acceptor:
             "acceptor": self.id,
             "charter": newest.number if newest is not None else 0,
             "acceptors": sorted(newest.acceptors) if newest is not None else [],
-            "member": takes_part(newest, self.id),
+            "member": is_voter(newest, self.id),
         }
 
     def close(self) -> None:
@@ -164,18 +166,18 @@ class Acceptor:
         """Validate a request's arguments and return the function that executes it in the acceptor's thread."""
         data_bytes_max = self._limits.register_data_bytes_max
         match [say, *arguments]:
-            case [Say.CHARTER]:
+            case [MessageType.CHARTER]:
                 return lambda: self._charter(0)
-            case [Say.CHARTER, asked]:
+            case [MessageType.CHARTER, asked]:
                 number = check_number(asked)
                 return lambda: self._charter(number)
-            case [Say.FOUND, number, acceptors]:
-                charter = charter_from(number, acceptors)
+            case [MessageType.FOUND, number, acceptors]:
+                charter = voter_set_from(number, acceptors)
                 return lambda: self._found(charter)
-            case [Say.PREPARE, asked, name, n, proposer]:
+            case [MessageType.PREPARE, asked, name, n, proposer]:
                 number, key, ballot = check_number(asked), check_key(name), ballot_from([n, proposer])
                 return lambda: self._prepare(number, key, ballot)
-            case [Say.ACCEPT, asked, name, n, proposer, fields]:
+            case [MessageType.ACCEPT, asked, name, n, proposer, fields]:
                 number, key, ballot = check_number(asked), check_key(name), ballot_from([n, proposer])
                 value = value_from(fields, data_bytes_max)
                 return lambda: self._accept(number, key, ballot, value)
@@ -215,7 +217,7 @@ class Acceptor:
     def _commit(self, works: list[_Work]) -> list[Any]:
         """Run `works` in one transaction and return the result or refusal of each."""
         results: list[Any] = []
-        learned: list[Charter] = []
+        learned: list[VoterSet] = []
         self._learned = learned
         try:
             self._database.execute("BEGIN IMMEDIATE")
@@ -245,16 +247,16 @@ class Acceptor:
         charter = self._charters.get(number) if number else self._charters.newest
         return [self.id, charter.number, charter.acceptors] if charter is not None else [self.id, 0, {}]
 
-    def _found(self, charter: Charter) -> None:
+    def _found(self, charter: VoterSet) -> None:
         known = self._known(charter.number)
         if known is not None and known != charter:
             raise Refused(Code.CANNOT_TELL, f"voter set {charter.number} was founded by other acceptors: fetch it again")
         if known is None:
-            data = encode_charter(charter)
+            data = encode_voter_set(charter)
             self._database.execute("INSERT INTO charters VALUES (?, ?, ?)", (charter.number, data, crc32(data)))
             self._learned.append(charter)
 
-    def _known(self, number: int) -> Charter | None:
+    def _known(self, number: int) -> VoterSet | None:
         """Return the voter set with this number, including one added by the running transaction, or None."""
         return self._charters.get(number) or next((c for c in self._learned if c.number == number), None)
 
@@ -275,16 +277,16 @@ class Acceptor:
         """Refuse to vote in a voter set of an earlier era (rule 5)."""
         known = [c for c in (self._charters.newest, *self._learned) if c is not None]
         newest = max(known, key=lambda charter: charter.number, default=None)
-        if is_given_up(number, newest):
+        if is_retired_era(number, newest):
             raise Refused(Code.DEPOSED, f"voter set {number} is disabled: a rescue has replaced it")
 
-    def _cell(self, number: int, key: str) -> Cell:
-        if not takes_part(self._known(number), self.id):
+    def _cell(self, number: int, key: str) -> AcceptorCell:
+        if not is_voter(self._known(number), self.id):
             raise Refused(Code.CANNOT_TELL, f"this acceptor does not vote in voter set {number}: it may be new or wiped")
         row = self._database.execute("SELECT cell, crc FROM cells WHERE charter = ? AND key = ?", (number, key)).fetchone()
         return EMPTY if row is None else _cell_from(self._path, number, key, *row)
 
-    def _keep(self, number: int, key: str, cell: Cell | None) -> None:
+    def _keep(self, number: int, key: str, cell: AcceptorCell | None) -> None:
         if cell is not None:
             data = msgpack.packb([number, key, *cell], use_bin_type=True)
             self._database.execute("INSERT OR REPLACE INTO cells VALUES (?, ?, ?, ?)", (number, key, data, crc32(data)))
@@ -300,7 +302,7 @@ def set_aside(directory: Path) -> None:
             path.rename(path.with_name(f"{path.name}.damaged-{int(path.stat().st_mtime)}"))
 
 
-def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, Charters]:
+def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, KnownVoterSets]:
     """Verify every row, and return the acceptor's id and its known voter sets."""
     checks = database.execute("PRAGMA quick_check(1)").fetchall()
     if checks != [("ok",)]:
@@ -310,9 +312,9 @@ def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, 
         raise _corrupt(path, f"it names {len(rows)} acceptors")
     if rows[0][1] != cluster:
         raise WrongCluster(f"{path} belongs to cluster {rows[0][1]}, not to {cluster}: give this cluster another directory")
-    charters = Charters()
+    charters = KnownVoterSets()
     for number, data, crc in database.execute("SELECT number, charter, crc FROM charters ORDER BY number"):
-        charter = decode_charter(data) if crc32(data) == crc else None
+        charter = decode_voter_set(data) if crc32(data) == crc else None
         if charter is None or charter.number != number:
             raise _corrupt(path, f"voter set {number} fails its check")
         charters.learn(charter)
@@ -321,12 +323,12 @@ def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, 
     return rows[0][0], charters
 
 
-def _cell_from(path: Path, number: int, key: str, data: bytes, crc: int) -> Cell:
+def _cell_from(path: Path, number: int, key: str, data: bytes, crc: int) -> AcceptorCell:
     try:
         if crc32(data) == crc:
             match msgpack.unpackb(data, use_list=True, raw=False):
                 case [named, name, promised, accepted, value] if (named, name) == (number, key):
-                    return Cell(Ballot(*promised), Ballot(*accepted), None if value is None else Value(*value))
+                    return AcceptorCell(Ballot(*promised), Ballot(*accepted), None if value is None else Value(*value))
     except (ValueError, TypeError):
         pass
     raise _corrupt(path, f"the cell {key!r} of voter set {number} fails its check")

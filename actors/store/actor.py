@@ -33,7 +33,7 @@ from typing import Any
 
 from trilogue.actors.config import StoreConfig, trust_of
 from trilogue.actors.host_checks import checkup
-from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.journal import (
     FenceRecord,
     FillRecord,
@@ -44,7 +44,7 @@ from trilogue.actors.journal import (
 )
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
-from trilogue.actors.net.server import Server, answer_later, answer_logs, listen_preferring
+from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.errors import (
     Corrupt,
     DataError,
@@ -53,29 +53,29 @@ from trilogue.actors.protocol.errors import (
     ServerUnusable,
     Unavailable,
 )
-from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, Code, Say
+from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, Code, MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.storage.partition_state import Interval
 from trilogue.actors.protocol.storage.store_state import (
-    AppendAsked,
+    AppendRequestEvent,
+    BackfillRequestEvent,
     Event,
-    FenceAsked,
-    FillAsked,
-    JoinAsked,
-    Tell,
+    FenceRequestEvent,
+    JoinRequestEvent,
+    RespondEffect,
     Write,
     WriteFence,
     WriteFill,
     WriteFrame,
     WriteJoin,
 )
-from trilogue.actors.protocol.timing.failure_detector import Silence
+from trilogue.actors.protocol.timing.failure_detector import FailureDetector
 from trilogue.actors.protocol.timing.log_clock import SteadyClock
 from trilogue.actors.runtime.clocks import boot_us, wall_us
-from trilogue.actors.runtime.process import end_process, guarded, settle_process, spawn, until_beat_s
+from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, settle_process, spawn
 from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, refused
+from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
 from trilogue.actors.store.reader import READS, StoreReader
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
 
@@ -105,12 +105,12 @@ class StoreActor:
         self._full = False
         self._buffers: list[bytes | FenceRecord | JoinRecord | FillRecord] = []
         self._writes: list[Write] = []
-        self._tells: list[Tell] = []
+        self._tells: list[RespondEffect] = []
         self._flush_is_due = False
         # Each partition's writer connection and failure detector (rule 7).
-        self._heard: dict[int, tuple[Connection, Silence]] = {}
+        self._heard: dict[int, tuple[Connection, FailureDetector]] = {}
         self._actors: dict[str, str] = {}  # name -> address, as last reported by a Supervisor
-        self._indexes: IndexKeeper | None = None
+        self._indexes: IndexManager | None = None
         self._reader: StoreReader | None = None
         self._scrubber: Scrubber | None = None
         self._clock = SteadyClock(wall_us(), boot_us(), config.limits)
@@ -195,7 +195,7 @@ class StoreActor:
         except DataError as problem:
             self._settle(problem)
             logger.error("refuses to serve: %s", problem)
-            watched: Watched | None = refused(self._config, problem)
+            watched: Watched | None = watch_unusable_store(self._config, problem)
         else:
             self._serve(journal)
             watched = journal
@@ -205,7 +205,7 @@ class StoreActor:
         self._journal = journal
         identity = journal.identity
         mark = f"{identity.store} {identity.log_id:x}"
-        self._indexes = IndexKeeper(journal.directory, mark, self._held.crc_at, self._limits)
+        self._indexes = IndexManager(journal.directory, mark, self._held.crc_at, self._limits)
         for partition, state in self._held.state.partitions.items():
             newest = self._indexes.catalogue.newest(partition)
             if newest is not None:  # Indexed frames are committed, so this detects a log tail lost on all stores.
@@ -235,7 +235,7 @@ class StoreActor:
     async def _reason_to_end(self, directory: tuple[int, ...], watched: Watched | None) -> str:
         """Wait until the process must restart, and return the reason. In normal operation this never returns."""
         while True:
-            await asyncio.sleep(until_beat_s(CHECK_S))
+            await asyncio.sleep(aligned_delay_s(CHECK_S))
             self._clock.read(wall_us(), boot_us())  # The clock must be read regularly (see `SteadyClock.read`).
             if directory_mark(self._config.directory) != directory:
                 return f"{self._config.directory} was removed or replaced: the data stored there is lost"
@@ -288,24 +288,24 @@ class StoreActor:
             if [*map(type, message)] == _APPEND_TYPES:
                 _, partition, epoch, writer, frames = message
                 if 0 <= partition < self._partitions and {*map(type, frames)} == _FRAMES_TYPES:
-                    self._decide(_new(AppendAsked, (connection, partition, epoch, writer, frames)))
+                    self._decide(_new(AppendRequestEvent, (connection, partition, epoch, writer, frames)))
                     return
             raise ProtocolError("an append of unknown shape")
         if message[0] == HEARTBEAT:
             self._on_heartbeat(connection, message)
             return
         match message:
-            case [Say.FENCE, int(request), int(partition), int(epoch), str(writer), str(address)]:
+            case [MessageType.FENCE, int(request), int(partition), int(epoch), str(writer), str(address)]:
                 if 0 <= partition < self._partitions and 0 < epoch < EPOCH_END:
-                    self._decide(FenceAsked(connection, request, partition, epoch, writer, address))
+                    self._decide(FenceRequestEvent(connection, request, partition, epoch, writer, address))
                     return
-            case [Say.JOIN, int(request), int(partition), int(epoch), str(writer), str(address), *asked]:
+            case [MessageType.JOIN, int(request), int(partition), int(epoch), str(writer), str(address), *asked]:
                 if 0 <= partition < self._partitions and 0 < epoch < EPOCH_END and (join := _join_of(asked)) is not None:
-                    self._decide(JoinAsked(connection, request, partition, epoch, writer, address, *join))
+                    self._decide(JoinRequestEvent(connection, request, partition, epoch, writer, address, *join))
                     return
-            case [Say.FILL, int(request), int(partition), int(epoch), str(writer), [*frames]]:
+            case [MessageType.FILL, int(request), int(partition), int(epoch), str(writer), [*frames]]:
                 if 0 <= partition < self._partitions and {*map(type, frames)} <= _FRAMES_TYPES:
-                    self._decide(FillAsked(connection, request, partition, epoch, writer, frames))
+                    self._decide(BackfillRequestEvent(connection, request, partition, epoch, writer, frames))
                     return
             case [int(), int(request), *arguments]:
                 self._on_request(connection, message[0], request, arguments)
@@ -313,38 +313,38 @@ class StoreActor:
         raise ProtocolError("a message of unknown shape to a store")
 
     def _on_request(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> None:
-        if say == Say.PING:
+        if say == MessageType.PING:
             connection.reply(request, ["store", self._config.name])
-        elif say == Say.STATUS:
-            answer_later(connection, request, self.status)
-        elif say == Say.LOGS:
-            answer_logs(connection, request, arguments)
-        elif say == Say.CHECKUP:
-            answer_later(connection, request, lambda: asyncio.to_thread(checkup, self._config.directory, self._config.tls))
-        elif say == Say.CLOCK:
+        elif say == MessageType.STATUS:
+            respond_later(connection, request, self.status)
+        elif say == MessageType.LOGS:
+            respond_with_logs(connection, request, arguments)
+        elif say == MessageType.CHECKUP:
+            respond_later(connection, request, lambda: asyncio.to_thread(checkup, self._config.directory, self._config.tls))
+        elif say == MessageType.CLOCK:
             connection.reply(request, list(self._clock.read(wall_us(), boot_us())))
         elif say in VOTES:
             self._on_vote(connection, request, say, arguments)
-        elif say == Say.WHERE:
+        elif say == MessageType.WHERE:
             if arguments and isinstance(arguments[0], dict):
                 self._actors = {str(name): str(address) for name, address in arguments[0].items()}
             connection.reply(request, self._route())
         elif self._journal is None:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
-        elif say == Say.PARTITIONS:
+        elif say == MessageType.PARTITIONS:
             connection.reply(request, self._held.partitions())
-        elif say == Say.INSPECT and len(arguments) == 1 and arguments[0] in range(self._partitions):
+        elif say == MessageType.INSPECT and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, list(self._held.state.view(arguments[0])))
-        elif say == Say.HEARD and len(arguments) == 1 and arguments[0] in range(self._partitions):
+        elif say == MessageType.HEARD and len(arguments) == 1 and arguments[0] in range(self._partitions):
             # Wait two loop iterations, so that messages the writer sent while this store was busy are read first.
             self._loop.call_soon(self._loop.call_soon, self._tell_heard, connection, request, arguments[0])
-        elif say == Say.LACKS and len(arguments) == 1 and arguments[0] in range(self._partitions):
+        elif say == MessageType.LACKS and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, self._held.state.lacks(arguments[0]))
         elif say in READS and (reader := self._reader) is not None:
             read = reader.reading(say, arguments)
             if connection.principal is not None:
                 read = partial(self._read_for_principal, read, say, *arguments[:2])
-            answer_later(connection, request, lambda: reader.answer(read, connection if say == Say.RECORDS else None))
+            respond_later(connection, request, lambda: reader.answer(read, connection if say == MessageType.RECORDS else None))
         else:
             raise ProtocolError(f"a store knows no request {say} of this shape")
 
@@ -354,7 +354,7 @@ class StoreActor:
             raise Unavailable(
                 f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
             )
-        if say != Say.SESSIONS:
+        if say != MessageType.SESSIONS:
             return read()
         sessions, above = read()
         above = next((f"{prefix}\U0010ffff" for prefix in HIDDEN if above.startswith(prefix)), above)
@@ -380,10 +380,10 @@ class StoreActor:
             self._note_heard(partition, link)
             self._reader.keep_warm(partition, warm)
             if state.bad:
-                link.send([Say.BAD_FRAMES, partition])
+                link.send([MessageType.BAD_FRAMES, partition])
         elif state.highest_epoch > epoch:
             text = f"it has seen epoch {state.highest_epoch} of partition {partition}"
-            link.send([Say.NOT_STORED, partition, epoch, int(Code.DEPOSED), text])
+            link.send([MessageType.NOT_STORED, partition, epoch, int(Code.DEPOSED), text])
             return
 
     def _note_heard(self, partition: int, link: Connection) -> None:
@@ -394,7 +394,7 @@ class StoreActor:
             heard[1].heard(now_ms)
         else:
             limits = self._limits
-            self._heard[partition] = link, Silence(limits.writer_silent_ms, limits.writer_rest_ping_ms, limits, now_ms)
+            self._heard[partition] = link, FailureDetector(limits.writer_silent_ms, limits.writer_rest_ping_ms, limits, now_ms)
 
     def _tell_heard(self, connection: Connection, request: int, partition: int) -> None:
         """Respond to HEARD with [epoch, ms since the writer's last message, heartbeat timeout in ms]. The elapsed time is -1 if
@@ -428,7 +428,7 @@ class StoreActor:
             if isinstance(effect, WriteFrame):
                 self._buffers.append(effect.frame)
                 self._writes.append(effect)
-            elif isinstance(effect, Tell):
+            elif isinstance(effect, RespondEffect):
                 if effect.after_sync:
                     self._tells.append(effect)
                     # Only the current writer gets such a response, so its request counts as a heartbeat.
@@ -445,8 +445,8 @@ class StoreActor:
     def _refuse(self, event: Event) -> None:
         code = Code.FULL if self._full else Code.CORRUPT if isinstance(self._problem, Corrupt) else Code.UNAVAILABLE
         text = f"{self._config.name} is not open: {self._state_text()}"
-        if isinstance(event, AppendAsked):
-            event.source.send([Say.NOT_STORED, event.partition, event.epoch, int(code), text])
+        if isinstance(event, AppendRequestEvent):
+            event.source.send([MessageType.NOT_STORED, event.partition, event.epoch, int(code), text])
         else:
             event.source.refuse(event.request_id, code, text)
 
@@ -474,7 +474,7 @@ class StoreActor:
         # Done last, so that responses wait only for the disk. No read can intervene within one loop iteration.
         self._held.stored(writes, positions)
 
-    def _on_full(self, tells: list[Tell]) -> None:
+    def _on_full(self, tells: list[RespondEffect]) -> None:
         """Handle a batch that did not fit: close the connections that await its responses, and refuse all further writes."""
         self._full = True
         logger.error("is %s", self._state_text())

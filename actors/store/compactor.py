@@ -20,18 +20,18 @@ from collections.abc import Callable, Container, Generator, Iterator
 from time import monotonic
 from typing import Any, Final
 
-from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.index.recent import News
+from trilogue.actors.index.recent import TrimOrEdit
 from trilogue.actors.journal import Journal, Position
 from trilogue.actors.journal.compaction import LeftOf, Moves
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.timing.log_clock import surely_ago
+from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.frame_positions import FramePlaces, MovedFrames
+from trilogue.actors.store.frame_positions import FramePositions, MovedFrames
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class Compactor:
         self,
         journal: Journal,
         held: StoreContents,
-        indexes: IndexKeeper,
+        indexes: IndexManager,
         limits: Limits,
         compacted: Callable[[int], None],
         found_bad: Callable[[int, int, str], None],
@@ -128,7 +128,7 @@ class Compactor:
             return True
         return False
 
-    def _count(self, index: PartitionIndex, counted: int, floor: int, news: list[News]) -> Iterator[None]:
+    def _count(self, index: PartitionIndex, counted: int, floor: int, news: list[TrimOrEdit]) -> Iterator[None]:
         """Count the frames from `counted + 1` to `floor` and the trims in `news`. If `counted` is -1, count all trims."""
         for frame_index in range(max(counted, 0) + 1, floor + 1):
             position = self._places[index.partition].at(frame_index)
@@ -237,7 +237,7 @@ class Compactor:
                 compaction.give_up()
                 self.damaged.discard(segment)  # The segment turned out to be fully readable.
                 return
-            ready: list[tuple[FramePlaces, MovedFrames]] = []
+            ready: list[tuple[FramePositions, MovedFrames]] = []
             for partition in moves.partitions:
                 places = self._places[partition]
                 for some in places.prepare(segment, moves.of(partition)):
@@ -293,7 +293,7 @@ class Compactor:
             if partition not in gone:
                 gone[partition] = index.gone()
             is_gone, recent = gone[partition], index.recent
-            keys_from_us = surely_ago(recent.leaps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
+            keys_from_us = expiry_cutoff_us(recent.leaps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
             return compact_frame(frame, lambda item: is_held and is_gone(frame_index, item), keys_from_us, index.erased)
 
         return left_of

@@ -23,7 +23,7 @@ from trilogue.actors.journal import (
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence
 from trilogue.actors.protocol.storage.store_state import StoreState, Write, WriteFill, WriteFrame, WriteJoin
-from trilogue.actors.store.frame_positions import FramePlaces
+from trilogue.actors.store.frame_positions import FramePositions
 
 
 class StoreContents:
@@ -31,7 +31,7 @@ class StoreContents:
 
     def __init__(self, log_id: int, limits: Limits) -> None:
         self.state = StoreState(log_id, limits)
-        self.places: dict[int, FramePlaces] = {}
+        self.places: dict[int, FramePositions] = {}
         self.frames_filled = 0  # Frames backfilled since the store was opened.
         self.filled: dict[int, set[int]] = {}  # partition -> segments with backfilled frames; consumed by the compactor
 
@@ -121,8 +121,8 @@ class StoreContents:
         if segment not in (segments := self.filled.get(partition, set())):
             self.filled[partition] = segments | {segment}  # Copy the set, because another thread may have taken it.
 
-    def _places_of(self, partition: int) -> FramePlaces:
+    def _places_of(self, partition: int) -> FramePositions:
         places = self.places.get(partition)
         if places is None:
-            places = self.places[partition] = FramePlaces()
+            places = self.places[partition] = FramePositions()
         return places

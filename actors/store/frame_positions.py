@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from trilogue.actors.journal import Position
 from trilogue.actors.protocol.format.frames import ALIGNMENT
 from trilogue.actors.protocol.invariants import require, violated
-from trilogue.actors.protocol.storage.partition_state import Interval, Row
+from trilogue.actors.protocol.storage.partition_state import Interval, TwoEndedArray
 
 _OFFSET_BITS: Final = 36
 """The width of an offset, counted in `ALIGNMENT` units. This allows 2^28 segments of up to 512 GiB each."""
@@ -37,7 +37,8 @@ _new = tuple.__new__
 
 
 class MovedFrames(NamedTuple):
-    """Frames that move within a segment: their indexes, old and new positions, and new sizes, packed as in `Places`."""
+    """Frames that move within a segment: their indexes, old and new positions, and new sizes, packed as in
+    `PackedPositions`."""
 
     indexes: array[int]
     was: array[int]
@@ -45,14 +46,14 @@ class MovedFrames(NamedTuple):
     sizes: array[int]
 
 
-class Places:
+class PackedPositions:
     """The positions of consecutive frames, packed into 12 bytes each."""
 
     __slots__ = ("_sizes", "_where")
 
-    def __init__(self, where: Row[int] | None = None, sizes: Row[int] | None = None) -> None:
-        self._where: Row[int] = where if where is not None else Row(array("Q"))
-        self._sizes: Row[int] = sizes if sizes is not None else Row(array("I"))
+    def __init__(self, where: TwoEndedArray[int] | None = None, sizes: TwoEndedArray[int] | None = None) -> None:
+        self._where: TwoEndedArray[int] = where if where is not None else TwoEndedArray(array("Q"))
+        self._sizes: TwoEndedArray[int] = sizes if sizes is not None else TwoEndedArray(array("I"))
 
     def __len__(self) -> int:
         return len(self._sizes)
@@ -119,15 +120,15 @@ class Places:
         for offset, size in ((min(offsets), min(sizes)), (max(offsets), max(sizes)), (offsets[-1], sizes[-1])):
             self._check(segment, offset, size)
         at = segment << _OFFSET_BITS
-        self._where.put_behind(Row(array("Q", [at | offset // ALIGNMENT for offset in offsets])))
-        self._sizes.put_behind(Row(array("I", [size // ALIGNMENT for size in sizes])))
+        self._where.put_behind(TwoEndedArray(array("Q", [at | offset // ALIGNMENT for offset in offsets])))
+        self._sizes.put_behind(TwoEndedArray(array("I", [size // ALIGNMENT for size in sizes])))
 
-    def put_behind(self, places: Places) -> None:
+    def put_behind(self, places: PackedPositions) -> None:
         """Append the positions in `places`."""
         self._where.put_behind(places._where)
         self._sizes.put_behind(places._sizes)
 
-    def put_before(self, places: Places) -> None:
+    def put_before(self, places: PackedPositions) -> None:
         """Prepend the positions in `places`, in time that depends only on their number."""
         self._where.put_before(places._where)
         self._sizes.put_before(places._sizes)
@@ -137,19 +138,21 @@ class Places:
         self._where.cut(at)
         self._sizes.cut(at)
 
-    def part(self, start: int, end: int) -> Places:
+    def part(self, start: int, end: int) -> PackedPositions:
         """Return a copy of the entries from `start` up to but excluding `end`."""
-        return Places(self._where.part(start, end), self._sizes.part(start, end))
+        return PackedPositions(self._where.part(start, end), self._sizes.part(start, end))
 
 
-class FramePlaces:
+class FramePositions:
     """Maps one partition's frame indexes to journal positions."""
 
     def __init__(self) -> None:
         self.base = 1
         self.last_index = 0  # The index of the chain's last frame on disk.
-        self._chain = Places()
-        self._older: list[tuple[int, Places]] = []  # (first frame index, positions) for each range below the base, in order
+        self._chain = PackedPositions()
+        self._older: list[
+            tuple[int, PackedPositions]
+        ] = []  # (first frame index, positions) for each range below the base, in order
         self._sums: dict[int, int] = {}  # index -> total bytes of the `_SUMMED_AT_ONCE` frames starting there
         self._lock = Lock()
 
@@ -188,7 +191,7 @@ class FramePlaces:
                 if held is not None:
                     held[0].move(held[1], was, now, size)
 
-    def _held(self, index: int) -> tuple[Places, int] | None:
+    def _held(self, index: int) -> tuple[PackedPositions, int] | None:
         first, places = self.base, self._chain
         if index < first:
             at = bisect_right(self._older, index, key=lambda piece: piece[0]) - 1
@@ -288,7 +291,7 @@ class FramePlaces:
                 if at <= start < at + len(places)
             ]
             require([(at, at + len(places) - 1) for at, places in self._older] == kept, "the kept frames have no positions")
-            self.base, self._chain, self.last_index = first, Places(), first - 1
+            self.base, self._chain, self.last_index = first, PackedPositions(), first - 1
             self._settle(base)
 
     def fill(self, index: int, position: Position, base: int) -> None:
@@ -304,7 +307,7 @@ class FramePlaces:
                     self._older[at][1].append(position)
                 else:
                     at += 1
-                    places = Places()
+                    places = PackedPositions()
                     places.append(position)
                     self._older.insert(at, (index, places))
                 self._connect(at)
@@ -312,7 +315,7 @@ class FramePlaces:
 
     def fill_run(self, segment: int, offsets: array[int], sizes: array[int], base: int) -> None:
         """Like `fill`, for consecutive frames of one segment that end directly below the chain and above all older frames."""
-        places = Places()
+        places = PackedPositions()
         places.extend(segment, offsets, sizes)
         with self._lock:
             self._sums.clear()

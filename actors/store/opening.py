@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal import FilesMedium, Identity, Journal, open_identity, try_lock
-from trilogue.actors.journal.media.redis_address import parse_place
+from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.errors import (
     DataError,
     DirectoryInUse,
@@ -32,7 +32,7 @@ from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.store.contents import StoreContents
 
 if TYPE_CHECKING:  # The Redis client is slow to import, and a store in files does not need it.
-    from trilogue.actors.journal.media.redis import RedisMedium, RefusedStore
+    from trilogue.actors.journal.media.redis import RedisMedium, UnusableStoreWatcher
 
 logger = logging.getLogger(__name__)
 
@@ -99,14 +99,16 @@ async def open_journal(
         await asyncio.sleep(LOOK_AGAIN_S)
 
 
-def refused(config: StoreConfig, problem: DataError) -> RefusedStore | None:
+def watch_unusable_store(config: StoreConfig, problem: DataError) -> UnusableStoreWatcher | None:
     """Return a watcher that detects when unusable Redis data has changed, or None for a file store."""
     if not config.url:
         return None
-    from trilogue.actors.journal.media.redis import RefusedStore
+    from trilogue.actors.journal.media.redis import UnusableStoreWatcher
 
     directory = Path(config.directory)
-    return RefusedStore(parse_place(config.url), config.credentials, directory, config.cluster_id, config.name, config.limits)
+    return UnusableStoreWatcher(
+        parse_redis_url(config.url), config.credentials, directory, config.cluster_id, config.name, config.limits
+    )
 
 
 def _open_redis(config: StoreConfig) -> tuple[Journal, StoreContents]:
@@ -114,7 +116,7 @@ def _open_redis(config: StoreConfig) -> tuple[Journal, StoreContents]:
     from trilogue.actors.journal.media.redis import RedisMedium
 
     medium = RedisMedium(
-        parse_place(config.url),
+        parse_redis_url(config.url),
         config.credentials,
         Path(config.directory),
         config.cluster_id,

@@ -31,27 +31,37 @@ from itertools import count
 from time import monotonic
 from typing import Any
 
-from trilogue.actors.index.disk_index import CatalogueDamaged
-from trilogue.actors.index.entries import Place, sender_crc
-from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.index.disk_index import DiskIndexDamaged
+from trilogue.actors.index.entries import RecordLocation, sender_crc
+from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.journal import Journal
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
-from trilogue.actors.protocol.format.wire_messages import Piece, Say
+from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.sequencer_events import Question
-from trilogue.actors.runtime.process import until_beat_s
+from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.frame_positions import FramePlaces
+from trilogue.actors.store.frame_positions import FramePositions
 from trilogue.actors.store.pacing import Pacing, Slice
-from trilogue.actors.store.retention_search import Expired
+from trilogue.actors.store.retention_search import RetentionSearch
 
 logger = logging.getLogger(__name__)
 
-READS = (Say.FRAMES, Say.OUTLINE, Say.STATES, Say.RUNS, Say.RECORDS, Say.SESSIONS, Say.RECALL, Say.OLD, Say.EDITS)
+READS = (
+    MessageType.FRAMES,
+    MessageType.OUTLINE,
+    MessageType.STATES,
+    MessageType.RUNS,
+    MessageType.RECORDS,
+    MessageType.SESSIONS,
+    MessageType.RECALL,
+    MessageType.OLD,
+    MessageType.EDITS,
+)
 SLICE_S = 0.002
 """The time slice for one kind of background work. A read that arrives meanwhile waits for the slice to end."""
 ASKED_SLICE_S = 0.25
@@ -77,7 +87,7 @@ class StoreReader:
         self,
         journal: Journal,
         held: StoreContents,
-        indexes: IndexKeeper,
+        indexes: IndexManager,
         found_bad: Callable[[int, int, str], None],
         limits: Limits,
     ) -> None:
@@ -92,7 +102,7 @@ class StoreReader:
         self._turn = count(1)
         self._turns: dict[int, int] = {}  # A sequence number of each partition's last indexing slice, for round robin.
         self._ahead: dict[int, ReadAhead] = {}
-        self._expired: dict[int, Expired] = {}
+        self._expired: dict[int, RetentionSearch] = {}
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
         self.compactor = Compactor(journal, held, indexes, limits, self._summarise_again, found_bad)
@@ -115,41 +125,41 @@ class StoreReader:
     def reading(self, say: int, arguments: list[Any]) -> Callable[[], Any]:
         """Return the function that serves a read request. Raises `ProtocolError` if the request is malformed."""
         match say, arguments:
-            case Say.FRAMES, [int(partition), int(first), int(last)]:
+            case MessageType.FRAMES, [int(partition), int(first), int(last)]:
                 return lambda: self._frames(partition, first, last)
-            case Say.OUTLINE, [int(partition), int(index), int(crc)]:
+            case MessageType.OUTLINE, [int(partition), int(index), int(crc)]:
                 return lambda: self._outline(partition, index, crc)
-            case Say.STATES, [int(partition), int(upto), list(asked)]:
-                sessions, senders_max = list(map(_asked_for, asked)), self._limits.senders_answered_max
+            case MessageType.STATES, [int(partition), int(upto), list(asked)]:
+                sessions, senders_max = list(map(_parse_state_query, asked)), self._limits.senders_answered_max
                 page_bytes = self._limits.history_bytes_max
                 return lambda: self._ask(
-                    partition, upto, lambda index, _: index.states(_for_a_while(sessions), senders_max, page_bytes)
+                    partition, upto, lambda index, _: index.states(_within_time_slice(sessions), senders_max, page_bytes)
                 )
-            case Say.RUNS, [int(), int(), str(), int(), int()]:
+            case MessageType.RUNS, [int(), int(), str(), int(), int()]:
                 return self.reading(say, [*arguments, self._limits.history_bytes_max])
-            case Say.RUNS, [int(partition), int(upto), str(session), int(after), int(limit), int(size)]:
+            case MessageType.RUNS, [int(partition), int(upto), str(session), int(after), int(limit), int(size)]:
                 page_bytes = min(size, self._limits.history_bytes_max)
                 return lambda: self._ask(
                     partition, upto, lambda index, read: index.runs(session, after, limit, page_bytes, read)
                 )
-            case Say.OLD, [int(partition), int(upto), int(before_us), int(size)]:
+            case MessageType.OLD, [int(partition), int(upto), int(before_us), int(size)]:
                 return lambda: self._ask(partition, upto, lambda index, _: self._old(index, upto, before_us, size))
-            case Say.RECORDS, [int(partition), int(upto), list(asked)]:
-                pieces, page_bytes = [*map(Piece.of, asked)], self._limits.history_bytes_max
+            case MessageType.RECORDS, [int(partition), int(upto), list(asked)]:
+                pieces, page_bytes = [*map(HistoryRange.of, asked)], self._limits.history_bytes_max
                 return lambda: self._ask(
-                    partition, upto, lambda index, read: index.records(pieces, _for_a_while_below(page_bytes), read)
+                    partition, upto, lambda index, read: index.records(pieces, _size_and_time_limit(page_bytes), read)
                 )
-            case Say.SESSIONS, [int(partition), int(upto), str(above)]:
+            case MessageType.SESSIONS, [int(partition), int(upto), str(above)]:
                 most = self._limits.records_sessions_max
                 return lambda: self._ask(
-                    partition, upto, lambda index, _: index.sessions(above, most, _for_a_while_below(most))
+                    partition, upto, lambda index, _: index.sessions(above, most, _size_and_time_limit(most))
                 )
-            case Say.EDITS, [int(partition), int(upto), str(session), int(revision), int() | None as frame]:
+            case MessageType.EDITS, [int(partition), int(upto), str(session), int(revision), int() | None as frame]:
                 place, page_bytes = (session, min(revision, SEQ_END)), self._limits.page_bytes_max
                 return lambda: self._ask(
-                    partition, upto, lambda index, read: index.edits(place, frame, _for_a_while_below(page_bytes), read)
+                    partition, upto, lambda index, read: index.edits(place, frame, _size_and_time_limit(page_bytes), read)
                 )
-            case Say.RECALL, [int(partition), int(upto), str(session), str(sender_id), int(first_n), int(last_n)]:
+            case MessageType.RECALL, [int(partition), int(upto), str(session), str(sender_id), int(first_n), int(last_n)]:
                 page_bytes = self._limits.history_bytes_max
                 return lambda: self._ask(
                     partition, upto, lambda index, read: index.recall(session, sender_id, first_n, last_n, read, page_bytes)
@@ -172,7 +182,7 @@ class StoreReader:
             done = await self.answer(partial(self.work_a_little, busy=busy, rest=quiet_s >= REST_S))
             rest_s = pacing.rest_s(done, clock(), busy=busy, asked=bool(self._asked_for))
             if not done.more:
-                rest_s = LOOK_AGAIN_S if quiet_s < REST_S else until_beat_s(LOOK_AT_REST_S)
+                rest_s = LOOK_AGAIN_S if quiet_s < REST_S else aligned_delay_s(LOOK_AT_REST_S)
             await asyncio.sleep(rest_s)
 
     def work_a_little(self, *, busy: bool, rest: bool) -> Slice:
@@ -192,7 +202,7 @@ class StoreReader:
             if not self._asked_for:
                 more = self._summarise(monotonic() + SLICE_S) or more
             more = more or self.compactor.work(monotonic() + SLICE_S)
-        except (CatalogueDamaged, sqlite3.Error) as damage:
+        except (DiskIndexDamaged, sqlite3.Error) as damage:
             self._discard(damage)
             more = True
         warm_frames = sum(frames for partition, frames in lacking.items() if partition in self._warm)
@@ -255,7 +265,7 @@ class StoreReader:
                 done = self._indexes.of(partition).upto
                 raise Unavailable(f"this store has indexed {done} of {upto} frames of partition {partition}: ask again")
             return query(self._indexes.of(partition), partial(self._record, partition))
-        except (CatalogueDamaged, sqlite3.Error) as damage:
+        except (DiskIndexDamaged, sqlite3.Error) as damage:
             self._discard(damage)
             raise Unavailable(f"this store is rebuilding its index of partition {partition}: ask again") from damage
 
@@ -279,7 +289,7 @@ class StoreReader:
             raise Unavailable(f"this store does not hold frame {index} of partition {partition} any more: ask another one")
         return self._read(partition, index, lambda: self._journal.read(position))
 
-    def _record(self, partition: int, session: str, place: Place) -> bytes:
+    def _record(self, partition: int, session: str, place: RecordLocation) -> bytes:
         position = self._places[partition].at(place.frame_index)
         if position is None:
             raise Unavailable(f"this store does not hold frame {place.frame_index} any more: ask another one")
@@ -289,7 +299,7 @@ class StoreReader:
         frame = self._frame(partition, place.frame_index)  # The frame is damaged, or compaction moved its records.
         record = find_record(frame, session, place.sender, place.first_n, sender_crc)
         if record is None:
-            raise CatalogueDamaged(f"frame {place.frame_index} does not match the index entry of session {session!r}")
+            raise DiskIndexDamaged(f"frame {place.frame_index} does not match the index entry of session {session!r}")
         return record
 
     def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int) -> int:
@@ -297,7 +307,7 @@ class StoreReader:
         expired = self._expired.get(partition)
         if expired is None:
             places, frame_bytes_max = self._places[partition], self._limits.frame_bytes_max
-            expired = self._expired[partition] = Expired(places, partial(self._frame, partition), frame_bytes_max)
+            expired = self._expired[partition] = RetentionSearch(places, partial(self._frame, partition), frame_bytes_max)
         return expired.upto(index.recent.floor, upto, before_us, bytes_max, monotonic() + OLD_SLICE_S)
 
     def _read(self, partition: int, index: int, read: Callable[[], bytes]) -> bytes:
@@ -337,7 +347,7 @@ class StoreReader:
 class ReadAhead:
     """Reads frames sequentially. Nearby frames are fetched in a single read, which is ten times faster."""
 
-    def __init__(self, journal: Journal, places: FramePlaces, upto: int = 0) -> None:
+    def __init__(self, journal: Journal, places: FramePositions, upto: int = 0) -> None:
         self.upto = upto  # The last frame that may be read.
         self._journal, self._places = journal, places
         self._frames: dict[int, bytes] = {}
@@ -353,7 +363,7 @@ class ReadAhead:
         return self._frames.pop(index, None)
 
 
-def _for_a_while(sessions: list[Question]) -> Iterator[Question]:
+def _within_time_slice(sessions: list[SessionStateQuery]) -> Iterator[SessionStateQuery]:
     """Yield at least one session, and more until the time slice ends, because other requests share this thread."""
     deadline = monotonic() + STATES_SLICE_S
     for k, session in enumerate(sessions):
@@ -362,15 +372,15 @@ def _for_a_while(sessions: list[Question]) -> Iterator[Question]:
         yield session
 
 
-def _for_a_while_below(bound: int) -> Callable[[int], bool]:
+def _size_and_time_limit(bound: int) -> Callable[[int], bool]:
     """Return a predicate that lets a response grow while its size is below `bound` and the time slice has not ended."""
     deadline = monotonic() + STATES_SLICE_S
     return lambda size: size < bound and monotonic() < deadline
 
 
-def _asked_for(item: Any) -> Question:
+def _parse_state_query(item: Any) -> SessionStateQuery:
     """Parse one item of a STATES request. Raises `ProtocolError` if it is malformed."""
     # Avoid `match`: it would cost the event loop 3 µs for each of thousands of items.
     if type(item) is list and [*map(type, item)] == [str, list, list] and {*map(type, item[1] + item[2])} <= {str}:
-        return Question._make(item)
+        return SessionStateQuery._make(item)
     raise ProtocolError("an item of a STATES request has an unknown shape")

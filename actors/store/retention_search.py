@@ -14,15 +14,15 @@ from collections.abc import Callable
 from time import monotonic
 
 from trilogue.actors.protocol.format.compacted_frame import holds_messages, last_stored
-from trilogue.actors.store.frame_positions import FramePlaces
+from trilogue.actors.store.frame_positions import FramePositions
 
 ReadFrame = Callable[[int], bytes]
 
 
-class Expired:
+class RetentionSearch:
     """Finds the frames of one partition that exceed the retention limits."""
 
-    def __init__(self, places: FramePlaces, read_frame: ReadFrame, frame_bytes_max: int) -> None:
+    def __init__(self, places: FramePositions, read_frame: ReadFrame, frame_bytes_max: int) -> None:
         self._places, self._frame, self._frame_bytes_max = places, read_frame, frame_bytes_max
         self._nothing = 0, 0  # Frames after the first index, up to and including the second, are known to have no messages.
 

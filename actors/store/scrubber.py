@@ -26,7 +26,7 @@ InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs a function in the reader thread."""
 
 
-class Target(NamedTuple):
+class ScrubTarget(NamedTuple):
     """A stored frame's key and position."""
 
     key: FrameKey
@@ -40,11 +40,11 @@ class CommittedFrames(Protocol):
         """Return the partitions that have frames in this store."""
         ...
 
-    def following(self, partition: int, frame_index: int) -> Target | None:
+    def following(self, partition: int, frame_index: int) -> ScrubTarget | None:
         """Return the partition's next committed frame after `frame_index`, or None."""
         ...
 
-    def stored(self, partition: int, frame_index: int) -> Target | None:
+    def stored(self, partition: int, frame_index: int) -> ScrubTarget | None:
         """Return the committed frame at `frame_index`, or None."""
         ...
 
@@ -53,7 +53,7 @@ class CommittedFrames(Protocol):
         ...
 
 
-class Places(Protocol):
+class PositionLookup(Protocol):
     """The positions of one partition's frames."""
 
     def at(self, index: int) -> Position | None:
@@ -64,7 +64,7 @@ class Places(Protocol):
 class FramesOnDisk:
     """The `CommittedFrames` of a running store."""
 
-    def __init__(self, states: Mapping[int, PartitionState], places: Mapping[int, Places]) -> None:
+    def __init__(self, states: Mapping[int, PartitionState], places: Mapping[int, PositionLookup]) -> None:
         self._states = states
         self._places = places
 
@@ -72,14 +72,14 @@ class FramesOnDisk:
         """Return the partitions that have frames in this store."""
         return [partition for partition in self._states if partition in self._places]
 
-    def following(self, partition: int, frame_index: int) -> Target | None:
+    def following(self, partition: int, frame_index: int) -> ScrubTarget | None:
         """Return the partition's next committed frame after `frame_index`, or None."""
         state = self._states.get(partition)
         if state is None:
             return None
         return self.stored(partition, max(frame_index + 1, state.base))
 
-    def stored(self, partition: int, frame_index: int) -> Target | None:
+    def stored(self, partition: int, frame_index: int) -> ScrubTarget | None:
         """Return the committed frame at `frame_index`, or None."""
         state, places = self._states.get(partition), self._places.get(partition)
         if state is None or places is None or not state.base <= frame_index <= state.committed_upto:
@@ -87,7 +87,7 @@ class FramesOnDisk:
         crc, position = state.crc_at(frame_index), places.at(frame_index)
         if crc is None or position is None:
             return None
-        return Target(FrameKey(partition, frame_index, crc), position)
+        return ScrubTarget(FrameKey(partition, frame_index, crc), position)
 
     def place_of(self, key: FrameKey) -> Position | None:
         """Return the frame's current position, or None. Thread-safe."""
@@ -110,13 +110,13 @@ class Round:
         """Return the seconds to wait before the next read."""
         return max(0.0, self._due_s - now_s)
 
-    def take(self, now_s: float) -> list[Target]:
+    def take(self, now_s: float) -> list[ScrubTarget]:
         """Return the frames to read now, or an empty list if none is due."""
         if self.wait_s(now_s):
             return []
         if self._began_s is None:
             self._began_s = now_s
-        taken: list[Target] = []
+        taken: list[ScrubTarget] = []
         cost = 0
         while cost < BATCH_BYTES:
             target = self._next()
@@ -127,7 +127,7 @@ class Round:
         self._due_s = now_s + cost / self._bytes_per_s
         return taken
 
-    def _end_round(self, now_s: float, taken: list[Target], cost: int) -> list[Target]:
+    def _end_round(self, now_s: float, taken: list[ScrubTarget], cost: int) -> list[ScrubTarget]:
         assert self._began_s is not None
         if self._partition >= 0:
             self.finished += 1
@@ -135,7 +135,7 @@ class Round:
         self._partition, self._frame_index, self._began_s = -1, 0, None
         return taken
 
-    def _next(self) -> Target | None:
+    def _next(self) -> ScrubTarget | None:
         for partition in sorted(self._frames.partitions()):
             if partition >= self._partition:
                 after = self._frame_index if partition == self._partition else 0
@@ -173,7 +173,7 @@ class Scrubber:
                 await self.scrub(batch)
             await asyncio.sleep(self._round.wait_s(now_s()))
 
-    async def scrub(self, batch: Sequence[Target]) -> None:
+    async def scrub(self, batch: Sequence[ScrubTarget]) -> None:
         """Verify these frames in the reader thread, and report the damaged ones."""
         for target, problem in await self._in_thread(partial(self._read, batch)):
             if self._frames.stored(target.key.partition, target.key.frame_index) == target:
@@ -184,8 +184,8 @@ class Scrubber:
         """Return the scrubber's progress for status output."""
         return {"rounds": self._round.finished, "frames_read": self.frames_read}
 
-    def _read(self, batch: Sequence[Target]) -> list[tuple[Target, str]]:
-        problems: list[tuple[Target, str]] = []
+    def _read(self, batch: Sequence[ScrubTarget]) -> list[tuple[ScrubTarget, str]]:
+        problems: list[tuple[ScrubTarget, str]] = []
         for target in batch:
             if self._frames.place_of(target.key) != target.position:
                 continue

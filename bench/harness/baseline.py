@@ -33,15 +33,15 @@ END: Final = b"\xff"  # a frame that starts with this byte ends the phase
 ANSWER: Final = b"\x01"
 
 
-class Floor(NamedTuple):
+class HardwareBaseline(NamedTuple):
     """Baseline latencies in ns, from sending a frame to the third response, for small and for large frames."""
 
     small_frames_ns: list[int]
     large_frames_ns: list[int]
 
-    def and_also(self, other: Floor) -> Floor:
+    def and_also(self, other: HardwareBaseline) -> HardwareBaseline:
         """Merge two baselines. One is taken before a run and one after, because machine speed drifts."""
-        return Floor(self.small_frames_ns + other.small_frames_ns, self.large_frames_ns + other.large_frames_ns)
+        return HardwareBaseline(self.small_frames_ns + other.small_frames_ns, self.large_frames_ns + other.large_frames_ns)
 
     @property
     def messages(self) -> int:
@@ -54,7 +54,7 @@ class Floor(NamedTuple):
         return sum(self.large_frames_ns) / 1e9
 
 
-def measure_floor(directory: Path, part_s: float = limits.FLOOR_PART_S) -> Floor:
+def measure_floor(directory: Path, part_s: float = limits.FLOOR_PART_S) -> HardwareBaseline:
     """Measure each frame size for `part_s` seconds in a temporary subdirectory of `directory`, which must be on a disk.
 
     Raises `Unavailable` if the measurement fails.
@@ -70,7 +70,7 @@ def measure_floor(directory: Path, part_s: float = limits.FLOOR_PART_S) -> Floor
                 sockets.append(connection)
             _all_answer(sockets)
             small, large = (_lock_step(sockets, frame_bytes, part_s) for frame_bytes in PHASES)
-            return Floor(small, large)
+            return HardwareBaseline(small, large)
         finally:
             for connection in sockets:
                 connection.close()

@@ -11,24 +11,24 @@ import numpy as np
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.harness.baseline import Floor, measure_floor
-from trilogue.bench.harness.system import System
+from trilogue.bench.harness.baseline import HardwareBaseline, measure_floor
+from trilogue.bench.harness.system import MeasuredSystem
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import commit, machine_facts
-from trilogue.bench.load.subprocesses import Word, Worker
+from trilogue.bench.load.subprocesses import BenchSubprocess, ProgressUpdate
 from trilogue.bench.load.workload import Ints
-from trilogue.bench.output.report import CpuUs, FloorFigures, Latency, Progress, Result
+from trilogue.bench.output.report import BaselineFigures, BenchResult, CpuUs, Latency, Progress
 
 ReportType = TypeVar("ReportType", bound=Report)
 Value = TypeVar("Value")
 
 
 @dataclass(frozen=True, slots=True)
-class Run(Generic[ReportType]):
+class MeasuredRun(Generic[ReportType]):
     """One measured run and its context. `failovers` counts replaced SessionActors, or is None if no Supervisor reported it."""
 
     report: ReportType
-    floor: Floor
+    floor: HardwareBaseline
     machine: Mapping[str, Any]
     settings: Mapping[str, Any]
     failovers: int | None = None
@@ -38,13 +38,13 @@ class Run(Generic[ReportType]):
         """The baseline latencies of small frames."""
         return np.array(self.floor.small_frames_ns)
 
-    def result(self, command: str, **own: Any) -> Result:
+    def result(self, command: str, **own: Any) -> BenchResult:
         """Return the result that `--json` writes. `own` holds the keys specific to this command."""
         report, floor = self.report, self.floor
         used = {
             role: None if cpu_s is None else round(cpu_s / report.messages * 1e6, 3) for role, cpu_s in report.cpu_s.items()
         }
-        return Result(
+        return BenchResult(
             command=command,
             commit=commit(),
             machine=self.machine,
@@ -57,20 +57,20 @@ class Run(Generic[ReportType]):
             duplicated=report.verdict.duplicated,
             reordered=report.verdict.reordered,
             cpu_us_per_message=CpuUs(used.get("client"), used.get("session"), used.get("store")),
-            floor=FloorFigures(Latency.of(self.floor_ns).p50, round(floor.messages / floor.seconds, 1)),
+            floor=BaselineFigures(Latency.of(self.floor_ns).p50, round(floor.messages / floor.seconds, 1)),
             own=own,
         )
 
 
 def measure(
-    system: System,
+    system: MeasuredSystem,
     progress: Progress,
     settings: Mapping[str, Any],
     work: Callable[..., Coroutine[Any, Any, ReportType]],
     *arguments: Any,
-    attend: Callable[[Worker, Progress], Any] | None = None,
+    attend: Callable[[BenchSubprocess, Progress], Any] | None = None,
     **options: Any,
-) -> Run[ReportType]:
+) -> MeasuredRun[ReportType]:
     """Measure ``work(parent, system.target, *arguments, **options)`` in a subprocess, which `attend` monitors.
 
     Raises `Unavailable` if the work fails.
@@ -78,7 +78,7 @@ def measure(
     progress.phase("measuring the floor")
     floor = measure_floor(system.scratch)
     failovers = system.status().get("failovers")
-    report = carry_out(progress, work, system.target, *arguments, attend=attend, **options)
+    report = run_in_subprocess(progress, work, system.target, *arguments, attend=attend, **options)
     system.check_members()
     after = system.status().get("failovers")
     progress.phase("measuring the floor")
@@ -86,7 +86,7 @@ def measure(
     about = {"partitions": system.partitions, "copies": system.target.copies, "nodes": system.nodes}
     if system.on_redis:
         about["stores_on_redis"] = len(system.on_redis)
-    return Run(
+    return MeasuredRun(
         report=report,
         floor=floor,
         machine=machine_facts(system.scratch),
@@ -95,25 +95,25 @@ def measure(
     )
 
 
-def carry_out(
+def run_in_subprocess(
     progress: Progress,
     work: Callable[..., Coroutine[Any, Any, Value]],
     *arguments: Any,
-    attend: Callable[[Worker, Progress], Any] | None = None,
+    attend: Callable[[BenchSubprocess, Progress], Any] | None = None,
     **options: Any,
 ) -> Value:
     """Run ``work(parent, *arguments, **options)`` in a subprocess and return its result."""
-    with Worker(work, *arguments, **options) as worker:
-        (attend or show_words)(worker, progress)
+    with BenchSubprocess(work, *arguments, **options) as worker:
+        (attend or show_progress)(worker, progress)
         result: Value = worker.result
         return result
 
 
-def show_words(worker: Worker, progress: Progress) -> None:
+def show_progress(worker: BenchSubprocess, progress: Progress) -> None:
     """Show the worker's progress until it finishes. Raises `Unavailable` after `STUCK_S` without progress."""
     seen, since = None, time.monotonic()
     for word in worker.words():
-        assert isinstance(word, Word)
+        assert isinstance(word, ProgressUpdate)
         progress.phase(word.phase, word.done, word.total)
         if word != seen:
             seen, since = word, time.monotonic()

@@ -23,18 +23,18 @@ from typing import Any, Final
 
 import psutil
 
-from trilogue.actors.journal.media.redis_address import parse_place
+from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, LaunchError, TrilogueError, Unavailable
 from trilogue.actors.runtime.locks import filesystem_of, lock_directory
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.bench import limits
-from trilogue.bench.load.driver import Target
+from trilogue.bench.load.driver import LoadTarget
 from trilogue.bench.output.report import Progress
 from trilogue.client.connection.discovery import RAY_NAMESPACE
-from trilogue.client.paths import whole_path
+from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.settings import redis_credentials
 from trilogue.cluster.files import data_home, data_run_file, read_record, read_run_file, store_name, store_names
-from trilogue.cluster.locate import Known, locate
+from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.on_ray.head import (
     OBJECT_STORE_BYTES,
     ensure_ray_token,
@@ -55,7 +55,7 @@ SCRATCH_MARK: Final = "made-by-trilogue-bench"  # marker file that allows a dire
 
 
 @dataclass(frozen=True, slots=True)
-class Where:
+class SystemOptions:
     """The system to measure: the one at `address`, or a new one under `data`. `stores` are the URLs of its Redis copies."""
 
     address: str | None = None
@@ -66,14 +66,14 @@ class Where:
 
 
 @dataclass(frozen=True, slots=True)
-class System:
+class MeasuredSystem:
     """A running system. `scratch` is on the stores' file system, if that is known. `status` fetches the current status.
 
     `prefix` starts every session name. It is empty for a new system, so that the seed determines sessions and partitions, and
     unique for a shared system, to avoid other users' sessions.
     """
 
-    target: Target
+    target: LoadTarget
     partitions: int
     nodes: int
     scratch: Path
@@ -102,7 +102,7 @@ def pids_by_role(status: Status) -> dict[str, list[int]]:
 
 
 @contextlib.contextmanager
-def running_system(where: Where, progress: Progress) -> Iterator[System]:
+def running_system(where: SystemOptions, progress: Progress) -> Iterator[MeasuredSystem]:
     """Yield the system to measure. If it was started here, it is stopped and its files are removed on exit."""
     with scratch_directory(where) as directory:
         if where.address is not None:
@@ -119,8 +119,8 @@ def running_system(where: Where, progress: Progress) -> Iterator[System]:
             launch(partitions=where.partitions, copies=limits.COPIES, stores=urls, data=data) as cluster,
         ):
             status = cluster.status()
-            yield System(
-                target=Target(cluster.address, cluster.token, limits.COPIES, pids_by_role(status)),
+            yield MeasuredSystem(
+                target=LoadTarget(cluster.address, cluster.token, limits.COPIES, pids_by_role(status)),
                 partitions=where.partitions,
                 nodes=where.nodes,
                 scratch=directory,
@@ -150,10 +150,10 @@ def _removed_from_redis(stores: Sequence[str], data: Path) -> Iterator[None]:
 
             for name in store_names(record):
                 if url := record.server_of(name):
-                    remove_store(parse_place(url), redis_credentials(), record.cluster, name)
+                    remove_store(parse_redis_url(url), redis_credentials(), record.cluster, name)
 
 
-def _found(address: str, scratch: Path) -> System:
+def _found(address: str, scratch: Path) -> MeasuredSystem:
     """Connect to the running system at `address`. Raises `Unavailable` or `NotAuthorized`."""
     known = locate(address, None)
     status = run(gather(known))
@@ -162,8 +162,8 @@ def _found(address: str, scratch: Path) -> System:
     for role, expected in (("session", len(status["partitions"])), ("store", copies)):
         if len(pids[role]) < expected:
             pids[role] = []  # counting only the local processes would understate the role's CPU time
-    return System(
-        target=Target(address, known.token, copies, pids, known.tls),
+    return MeasuredSystem(
+        target=LoadTarget(address, known.token, copies, pids, known.tls),
         partitions=len(status["partitions"]),
         nodes=len({store["address"].rpartition(":")[0] for store in status["stores"]}),
         scratch=scratch,
@@ -176,13 +176,13 @@ def _found(address: str, scratch: Path) -> System:
 
 
 @contextlib.contextmanager
-def scratch_directory(where: Where) -> Iterator[Path]:
+def scratch_directory(where: SystemOptions) -> Iterator[Path]:
     """Yield a temporary directory under `where.data`, or next to the default data directory.
 
     Raises `DirectoryUnusable` if it cannot be created or is on an in-memory file system, where fdatasync has no effect.
     """
     check_platform()
-    base = whole_path(where.data) if where.data is not None else data_home()
+    base = absolute_data_path(where.data) if where.data is not None else data_home()
     made = [path for path in (base, *base.parents) if not path.exists()]
     directory = base / f"bench-{secrets.token_hex(4)}"
     try:
@@ -224,7 +224,7 @@ def _remove_remains(base: Path) -> None:
 
 
 @contextlib.contextmanager
-def ray_nodes(where: Where, progress: Progress) -> Iterator[None]:
+def ray_nodes(where: SystemOptions, progress: Progress) -> Iterator[None]:
     """Run the simulated Ray nodes that all systems in the block share, if `where.nodes` is more than 1.
 
     They are started only once, because a process keeps its first Ray cluster's token and cannot join a second cluster.
@@ -275,7 +275,7 @@ def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
 # ------------------------------------------------------------------ a system that outlives the commands that start it
 
 
-class Standing:
+class RestartableSystem:
     """A system run by `trilogue up` in a directory. All its processes can be killed at once, as in a power failure."""
 
     def __init__(self, directory: Path, partitions: int) -> None:
@@ -287,7 +287,7 @@ class Standing:
         """Start `trilogue up` without waiting, and return the process to pass to `up`."""
         return self._trilogue("up", "--partitions", str(self._partitions), "--copies", str(limits.COPIES))
 
-    def up(self, beginning: subprocess.Popen[str] | None = None) -> System:
+    def up(self, beginning: subprocess.Popen[str] | None = None) -> MeasuredSystem:
         """Start the system and return it once it is healthy. Raises `Unavailable` if it cannot be started."""
         _until_done("up", beginning or self.begin())
         deadline = time.monotonic() + limits.WHOLE_TIMEOUT_S
@@ -296,8 +296,8 @@ class Standing:
                 status = self._status()
                 if healthy(dict(status)):
                     known = self._known()
-                    target = Target(known.addresses[0], known.token, limits.COPIES, pids_by_role(status))
-                    return System(target, self._partitions, 1, self._directory, self._status)
+                    target = LoadTarget(known.addresses[0], known.token, limits.COPIES, pids_by_role(status))
+                    return MeasuredSystem(target, self._partitions, 1, self._directory, self._status)
             time.sleep(limits.POLL_S)
         raise Unavailable(f"the system in {self._data} did not become healthy within {limits.WHOLE_TIMEOUT_S:.0f} s")
 
@@ -324,7 +324,7 @@ class Standing:
             env=self._environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         )  # fmt: skip
 
-    def _known(self) -> Known:
+    def _known(self) -> LocatedSystem:
         return locate(None, self._data)
 
     def _status(self) -> Status:
@@ -332,10 +332,10 @@ class Standing:
 
 
 @contextlib.contextmanager
-def standing_system(where: Where, progress: Progress) -> Iterator[Standing]:
-    """Yield a `Standing` system that is not started yet, and stop it on exit."""
+def restartable_system(where: SystemOptions, progress: Progress) -> Iterator[RestartableSystem]:
+    """Yield a `RestartableSystem` system that is not started yet, and stop it on exit."""
     with scratch_directory(where) as directory:
-        system = Standing(directory, where.partitions)
+        system = RestartableSystem(directory, where.partitions)
         try:
             yield system
         finally:

@@ -13,14 +13,14 @@ import numpy as np
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.harness.baseline import Floor
-from trilogue.bench.harness.measure import Run, show_words
-from trilogue.bench.load.callers import Job, Sample, Shape, serve
+from trilogue.bench.harness.baseline import HardwareBaseline
+from trilogue.bench.harness.measure import MeasuredRun, show_progress
+from trilogue.bench.load.callers import CallerJob, CallerSample, Shape, serve
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.endpoint import Endpoint
 from trilogue.bench.load.machine import CpuMeter, machine_facts
-from trilogue.bench.load.subprocesses import Worker
+from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import Ints
 from trilogue.bench.output.report import Latency, Progress
 
@@ -82,7 +82,7 @@ class Trial:
         self._pids, self._progress, self._prefix = pids, progress, prefix
         self._measurements: dict[str, Measurement] = {}
         progress.phase("connecting")
-        self._workers = [stack.enter_context(Worker(serve, endpoint, k, processes, seed)) for k in range(processes)]
+        self._workers = [stack.enter_context(BenchSubprocess(serve, endpoint, k, processes, seed)) for k in range(processes)]
         self._responses(limits.STUCK_S)
 
     def run(self, shape: Shape, seconds: float, victims: Sequence[int] = ()) -> Measurement:
@@ -90,10 +90,10 @@ class Trial:
         self._progress.phase(shape.title)
         prefix = f"{self._prefix}w{len(self._measurements)}-"
         meter = CpuMeter(self._pids)
-        job = Job(shape, prefix, time.monotonic_ns() + limits.START_NOTICE_NS, seconds, victims)
+        job = CallerJob(shape, prefix, time.monotonic_ns() + limits.START_NOTICE_NS, seconds, victims)
         for worker in self._workers:
             worker.send(job)
-        samples: list[Sample] = self._responses(seconds + limits.STUCK_S)
+        samples: list[CallerSample] = self._responses(seconds + limits.STUCK_S)
         cpu_s = meter.stop() | {"client": sum(sample.cpu_s for sample in samples)}
         self._responses(limits.STUCK_S)  # each client reports that it is ready for the next job
         self._measurements[prefix] = Measurement(
@@ -113,7 +113,7 @@ class Trial:
         for worker in self._workers:
             worker.send(None)
         for worker in self._workers:
-            show_words(worker, self._progress)
+            show_progress(worker, self._progress)
             for prefix, verdict in worker.result.items():
                 self._measurements[prefix].verdict.add(verdict)
                 total.add(verdict)
@@ -127,8 +127,8 @@ class Trial:
 
 
 def combined(
-    measurements: Sequence[Measurement], verdict: Verdict, floor: Floor, scratch: Path, settings: Mapping[str, Any]
-) -> Run[Report]:
+    measurements: Sequence[Measurement], verdict: Verdict, floor: HardwareBaseline, scratch: Path, settings: Mapping[str, Any]
+) -> MeasuredRun[Report]:
     """Return the totals of all measurements, which fill the keys that every benchmark's JSON has."""
     latencies_ns = np.concatenate([one.latencies_ns for one in measurements])
     cpu_s: dict[str, float | None] = {}
@@ -139,4 +139,4 @@ def combined(
         messages=sum(one.operations for one in measurements), seconds=sum(one.seconds for one in measurements),
         cpu_s=cpu_s, verdict=verdict, handed_ns=np.zeros_like(latencies_ns), acked_ns=latencies_ns,
     )  # fmt: skip
-    return Run(report, floor, machine_facts(scratch), settings)
+    return MeasuredRun(report, floor, machine_facts(scratch), settings)

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.load import open_loop
 from trilogue.bench.load.checker import Verdict
-from trilogue.bench.load.endpoint import Connection, Endpoint
+from trilogue.bench.load.endpoint import Endpoint, LogConnection
 from trilogue.bench.load.receipts import Receipts
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Noise
@@ -42,7 +42,7 @@ class Shape:
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class CallerJob:
     """A request to each client process to run its share of `shape`. A failover job kills the PIDs `victims` after `seconds`."""
 
     shape: Shape
@@ -53,7 +53,7 @@ class Job:
 
 
 @dataclass(slots=True)
-class Sample:
+class CallerSample:
     """What one process measured in one job."""
 
     operations: int = 0
@@ -67,8 +67,10 @@ class Sample:
 class Share:
     """One process's part of one job."""
 
-    def __init__(self, connection: Connection, receipts: Receipts, job: Job, process: int, processes: int, seed: int) -> None:
-        self.sample = Sample()
+    def __init__(
+        self, connection: LogConnection, receipts: Receipts, job: CallerJob, process: int, processes: int, seed: int
+    ) -> None:
+        self.sample = CallerSample()
         self._connection, self._receipts, self._job, self._seed = connection, receipts, job, seed + process
         shape = job.shape
         self._sessions_by_caller = [
@@ -77,7 +79,7 @@ class Share:
         ]
         self._end_ns = job.start_ns + int(job.seconds * 1e9)
 
-    async def run(self) -> Sample:
+    async def run(self) -> CallerSample:
         """Wait for the common start, and run until every message is acked."""
         await asyncio.sleep(max(0.0, (self._job.start_ns - time.monotonic_ns()) / 1e9))
         before_s = time.process_time()

@@ -107,7 +107,7 @@ def _before(values: Ints, groups: Ints) -> Ints:
     return before
 
 
-class Rows(NamedTuple):
+class MessageColumns(NamedTuple):
     """Consecutive messages of one session, as columns."""
 
     seqs: list[int]
@@ -116,9 +116,9 @@ class Rows(NamedTuple):
     bodies: list[bytes]
 
 
-def rows_of(messages: Sequence[Message]) -> Rows:
+def rows_of(messages: Sequence[Message]) -> MessageColumns:
     """Convert messages to columns."""
-    return Rows(
+    return MessageColumns(
         [message.seq for message in messages],
         [message.sender for message in messages],
         [message.n for message in messages],
@@ -149,7 +149,7 @@ class Ledger:
 
 
 class Expected:
-    """The expected rows of one session, which several `Reading` objects may share."""
+    """The expected rows of one session, which several `ReadChecker` objects may share."""
 
     def __init__(self, workload: Workload, index: int, numbers: Ints, seqs: Ints, ns: Ints) -> None:
         self.name: str = workload.names[index]
@@ -157,21 +157,21 @@ class Expected:
         self._workload, self._numbers, self._ns = workload, numbers, ns
         self._ready = self._make(0, len(seqs)) if len(seqs) <= limits.ROWS_READY_MAX else None
 
-    def rows(self, first: int, last: int) -> Rows:
+    def rows(self, first: int, last: int) -> MessageColumns:
         """Return the rows from offset `first` up to but excluding `last`."""
         if self._ready is None:
             return self._make(first, last)
         seqs, senders, ns, bodies = self._ready
-        return Rows(seqs[first:last], senders[first:last], ns[first:last], bodies[first:last])
+        return MessageColumns(seqs[first:last], senders[first:last], ns[first:last], bodies[first:last])
 
-    def _make(self, first: int, last: int) -> Rows:
+    def _make(self, first: int, last: int) -> MessageColumns:
         numbers = self._numbers[first:last]
         senders = self._workload.senders(numbers)
         bodies = self._workload.bodies(numbers.tolist())
-        return Rows(self.seqs[first:last].tolist(), senders, self._ns[first:last].tolist(), bodies)
+        return MessageColumns(self.seqs[first:last].tolist(), senders, self._ns[first:last].tolist(), bodies)
 
 
-class Reading:
+class ReadChecker:
     """Incrementally checks the messages that one reader receives against a session's expected rows."""
 
     def __init__(self, expected: Expected, verdict: Verdict) -> None:
@@ -179,7 +179,7 @@ class Reading:
         self._expected, self._verdict = expected, verdict
         self._missing: set[int] = set()  # seqs that were skipped and have not arrived since
 
-    def take(self, rows: Rows) -> None:
+    def take(self, rows: MessageColumns) -> None:
         """Check the next messages. Correct ones cost 0.2 µs each, since readers receive millions per second."""
         if rows == self._expected.rows(self.at, self.at + len(rows.seqs)):
             self.at += len(rows.seqs)

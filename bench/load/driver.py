@@ -22,7 +22,7 @@ import numpy as np
 
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Acks, Ledger, Reading, Rows, Verdict, rows_of
+from trilogue.bench.load.checker import Acks, Ledger, MessageColumns, ReadChecker, Verdict, rows_of
 from trilogue.bench.load.machine import CpuMeter
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import SENDER, Ints, Workload
@@ -30,7 +30,7 @@ from trilogue.client import Ack, Client, Message
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class LoadTarget:
     """The system under load. `pids` are the PIDs of its local SessionActors and stores, by role."""
 
     address: str
@@ -86,13 +86,13 @@ def hold_garbage() -> None:
         gc.disable()
 
 
-class Load:
+class ClientLoad:
     """A client together with the timings and acks of its messages. Use it as an async context manager."""
 
     def __init__(
         self,
         parent: Parent,
-        target: Target,
+        target: LoadTarget,
         workload: Workload,
         *,
         outbox: str | None = None,
@@ -112,7 +112,7 @@ class Load:
         self.first = self.began_ns = 0  # message number and time at which measurement started
         self._ended_ns = self._span_ns = 0
 
-    async def __aenter__(self) -> Load:
+    async def __aenter__(self) -> ClientLoad:
         self._parent.enter("connecting")
         await self.client.__aenter__()
         return self
@@ -295,7 +295,7 @@ async def read_back(
     ledger: Ledger,
     sessions: Iterable[int],
     verdict: Verdict,
-    rows: Callable[[Sequence[Any]], Rows] = rows_of,
+    rows: Callable[[Sequence[Any]], MessageColumns] = rows_of,
 ) -> None:
     """Read these sessions in full, without assuming a page size, and check them against the ledger."""
     left = iter(sessions)
@@ -303,7 +303,7 @@ async def read_back(
     async def some() -> None:
         for session in left:
             expected, after = ledger.session(session), 0
-            reading = Reading(expected, verdict)
+            reading = ReadChecker(expected, verdict)
             while page := await client.history(expected.name, after, limits.PAGE_MESSAGES):
                 reading.take(rows(page))
                 parent.done += len(page)
@@ -320,7 +320,7 @@ async def read_back(
 
 async def send_all(
     parent: Parent,
-    target: Target,
+    target: LoadTarget,
     workload: Workload,
     *,
     warm_up: int = 0,
@@ -331,7 +331,7 @@ async def send_all(
 ) -> Report:
     """Send the whole workload. The first `warm_up` messages are verified but not measured."""
     every = 1 if one_by_one else None
-    async with Load(parent, target, workload, outbox=outbox, burst_messages=burst_messages, timed_every=every) as load:
+    async with ClientLoad(parent, target, workload, outbox=outbox, burst_messages=burst_messages, timed_every=every) as load:
         parent.enter("warming up", warm_up)
         await load.pour(warm_up)
         async with load.clock("sending", workload.messages - warm_up):
@@ -340,16 +340,16 @@ async def send_all(
         return load.report(Report)
 
 
-async def send_on(parent: Parent, target: Target, workload: Workload, per_s: int, in_flight_max: int) -> SteadyReport:
+async def send_steadily(parent: Parent, target: LoadTarget, workload: Workload, per_s: int, in_flight_max: int) -> SteadyReport:
     """Send `per_s` messages per second until the parent requests a stop."""
-    async with Load(parent, target, workload, timed_every=1) as load:
+    async with ClientLoad(parent, target, workload, timed_every=1) as load:
         async with load.clock("sending"):
             await load.pace(per_s, limits.MESSAGES_MAX, lambda: parent.is_enough, in_flight_max)
         await load.verify()
         return load.report(SteadyReport, numbers=np.array(load.numbers), epochs=np.array(load.acks.epochs))
 
 
-async def first_ack(parent: Parent, target: Target) -> int:
+async def first_ack(parent: Parent, target: LoadTarget) -> int:
     """Send one message as soon as the system accepts it, and return the monotonic time of its ack, in ns."""
     parent.enter("waiting for the first ack")
     while True:
@@ -362,7 +362,7 @@ async def first_ack(parent: Parent, target: Target) -> int:
             await asyncio.sleep(limits.TICK_S)
 
 
-class Woken(NamedTuple):
+class ColdAccessReport(NamedTuple):
     """The latencies of the first read and the first send of cold sessions, and the totals read back afterwards."""
 
     pages_ns: Ints
@@ -373,8 +373,8 @@ class Woken(NamedTuple):
 
 
 async def wake(
-    parent: Parent, target: Target, workload: Workload, filled: int, asked: Sequence[int], also: Sequence[int]
-) -> Woken:
+    parent: Parent, target: LoadTarget, workload: Workload, filled: int, asked: Sequence[int], also: Sequence[int]
+) -> ColdAccessReport:
     """Time the first access to sessions that have not been used since the system started.
 
     The workload's first `filled` messages are already stored. Reads the first page of each session in `asked`, and sends each
@@ -385,7 +385,7 @@ async def wake(
     held = np.bincount(workload.order, minlength=len(workload.names)).tolist()
     woken = workload.order[filled:].tolist()
 
-    def rows(page: Sequence[Message]) -> Rows:
+    def rows(page: Sequence[Message]) -> MessageColumns:
         by_columns = rows_of(page)
         return by_columns._replace(ns=by_columns.seqs)  # two clients have sent, and each numbered its messages from 1
 
@@ -398,7 +398,7 @@ async def wake(
             began_ns = time.monotonic_ns()
             page = await client.history(expected.name)
             pages_ns.append(time.monotonic_ns() - began_ns)
-            reading = Reading(expected, verdict)
+            reading = ReadChecker(expected, verdict)
             reading.take(rows(page))
             reading.end()
             parent.done += 1
@@ -423,4 +423,4 @@ async def wake(
         parent.enter("reading back")
         sessions = [*asked, *woken, *also]
         await read_back(parent, client, Ledger(workload, workload.messages), sessions, verdict, rows)
-    return Woken(np.array(pages_ns), np.array(sends_ns), len(sessions), parent.done, verdict)
+    return ColdAccessReport(np.array(pages_ns), np.array(sends_ns), len(sessions), parent.done, verdict)

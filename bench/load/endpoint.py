@@ -15,7 +15,7 @@ from typing import Final, Protocol
 from trilogue.actors.protocol.errors import Overloaded
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.bench import limits
-from trilogue.bench.load.driver import Target
+from trilogue.bench.load.driver import LoadTarget
 from trilogue.client import Ack, Client
 
 TOO_FEW_COPIES: Final = 0  # the position recorded for an ack with fewer copies than requested
@@ -24,7 +24,7 @@ Outgoing = tuple[str, int, bytes]  # the session, a number that is unique within
 Visitor = Callable[[str, int, bytes], None]  # receives the session, position and body of a stored message
 
 
-class Connection(Protocol):
+class LogConnection(Protocol):
     """One client of a log."""
 
     burst_messages: int
@@ -53,7 +53,7 @@ class Endpoint(Protocol):
     def counts_from_one(self) -> bool:
         """Whether the log promises that each session's positions are 1, 2, 3, …"""
 
-    def connect(self) -> AbstractAsyncContextManager[Connection]:
+    def connect(self) -> AbstractAsyncContextManager[LogConnection]:
         """Open a client."""
 
 
@@ -61,11 +61,11 @@ class Endpoint(Protocol):
 class TrilogueEndpoint:
     """The endpoint of a running trilogue system."""
 
-    target: Target
+    target: LoadTarget
     counts_from_one: bool = True
 
     @asynccontextmanager
-    async def connect(self) -> AsyncIterator[Connection]:
+    async def connect(self) -> AsyncIterator[LogConnection]:
         async with self.target.client() as client:
             yield _TrilogueConnection(client, self.target.copies)
 

@@ -31,7 +31,7 @@ from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageErr
 from trilogue.bench import limits
 
 
-class Word(NamedTuple):
+class ProgressUpdate(NamedTuple):
     """A progress report. If the load tracks acks, all messages submitted up to `acked_upto_ns` are acked."""
 
     phase: str
@@ -40,7 +40,7 @@ class Word(NamedTuple):
     acked_upto_ns: int
 
 
-class Result(NamedTuple):
+class SubprocessResult(NamedTuple):
     """A subprocess's final message: its function's return value or error."""
 
     value: Any
@@ -66,7 +66,7 @@ class Parent:
             os._exit(1)
 
     async def receive(self) -> Any:
-        """Wait for the object of the next `Worker.send`. Exits this process if the parent has died."""
+        """Wait for the object of the next `BenchSubprocess.send`. Exits this process if the parent has died."""
         loop, readable = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(self._pipe.fileno(), readable.set)
         try:
@@ -94,10 +94,10 @@ class Parent:
         while True:
             await asyncio.sleep(limits.TELL_S)
             if self.phase:
-                self.say(Word(self.phase, self.done, self.total, self.acked_upto_ns))
+                self.say(ProgressUpdate(self.phase, self.done, self.total, self.acked_upto_ns))
 
 
-class Worker:
+class BenchSubprocess:
     """Runs ``await work(parent, *arguments, **options)`` in a subprocess. `work` must be a module-level function."""
 
     def __init__(self, work: Callable[..., Coroutine[Any, Any, Any]], *arguments: object, **options: object) -> None:
@@ -125,7 +125,7 @@ class Worker:
             except (EOFError, OSError):
                 self.ended = True
                 raise Unavailable(f"a benchmark subprocess exited early ({self._how_it_ended()}): see above") from None
-            if isinstance(word, Result):
+            if isinstance(word, SubprocessResult):
                 self.ended, self.result = True, word.value
                 if word.error is not None:
                     raise word.error
@@ -152,7 +152,7 @@ class Worker:
         self.ended = True
         return words
 
-    def __enter__(self) -> Worker:
+    def __enter__(self) -> BenchSubprocess:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -184,9 +184,9 @@ def main(descriptor: int) -> None:
             telling.cancel()
 
     try:
-        result = Result(uvloop.run(carry_out()), None)
+        result = SubprocessResult(uvloop.run(carry_out()), None)
     except (UsageError, Unavailable) as error:
-        result = Result(None, error)
+        result = SubprocessResult(None, error)
     except TrilogueError as error:
-        result = Result(None, Unavailable(f"{type(error).__name__}: {error}"))
+        result = SubprocessResult(None, Unavailable(f"{type(error).__name__}: {error}"))
     parent.say(result)

@@ -179,7 +179,7 @@ def _parsed(line: str, where: str) -> Line:
         raise UsageError(f"{where}: {named}{first['msg']}") from None
 
 
-def said_by(lines: Sequence[Line], prefix: str = "") -> Workload:
+def conversation_workload(lines: Sequence[Line], prefix: str = "") -> Workload:
     """Return the workload in which one client sends the conversation on behalf of all its senders."""
     sessions = {name: k for k, name in enumerate(dict.fromkeys(line.session for line in lines))}
     speakers = {name: k for k, name in enumerate(dict.fromkeys(line.sender for line in lines))}

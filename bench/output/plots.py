@@ -24,7 +24,7 @@ from matplotlib.ticker import FixedFormatter, FixedLocator, FuncFormatter, MaxNL
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench.load.workload import Floats, Ints
-from trilogue.bench.output.report import Outcome, Result
+from trilogue.bench.output.report import BenchOutcome, BenchResult
 from trilogue.bench.output.report import figure as format_figure
 
 INK, QUIET, GRID = "#1f2733", "#6b7684", "#e4e8ed"
@@ -47,7 +47,7 @@ MARKED: Final = (50.0, 99.0, 99.9)
 Panel = Callable[[Axes], None]
 
 
-def save(outcome: Outcome, path: Path) -> None:
+def save(outcome: BenchOutcome, path: Path) -> None:
     """Save the outcome's panels with the headline above and the machine details below. Raises `UsageError`."""
     height = outcome.height
     with mpl.rc_context(STYLE):
@@ -143,7 +143,7 @@ def _mark(axes: Axes, x: float, milliseconds: float, colour: str, *, above: bool
 # ------------------------------------------------------------------ rates, bars
 
 
-def over_time(result: Result, acked_at_s: Floats, messages_each: int) -> Panel:
+def over_time(result: BenchResult, acked_at_s: Floats, messages_each: int) -> Panel:
     """Plot the rate over time from sampled ack times, each of which represents `messages_each` messages."""
 
     def draw(axes: Axes) -> None:
@@ -217,7 +217,7 @@ def ranking(title: str, values: Mapping[str, float | None], colours: Sequence[st
     return draw
 
 
-def cpu_by_partitions(rows: Sequence[Result]) -> Panel:
+def cpu_by_partitions(rows: Sequence[BenchResult]) -> Panel:
     """Plot CPU time per message by role, for each partition count."""
     names = [str(row.own["partitions"]) for row in rows]
     used = {role: [getattr(row.cpu_us_per_message, role) or 0.0 for row in rows] for role in ROLE_COLOURS}
@@ -236,7 +236,7 @@ def cpu_by_partitions(rows: Sequence[Result]) -> Panel:
     return draw
 
 
-def rate_by_partitions(rows: Sequence[Result]) -> Panel:
+def rate_by_partitions(rows: Sequence[BenchResult]) -> Panel:
     """Plot the rate for each partition count."""
 
     def draw(axes: Axes) -> None:

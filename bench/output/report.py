@@ -22,7 +22,7 @@ from rich.text import Text
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.workload import Ints
-from trilogue.cluster.commands.show import Paper
+from trilogue.cluster.commands.show import OutputConsole
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class CpuUs:
 
 
 @dataclass(frozen=True, slots=True)
-class FloorFigures:
+class BaselineFigures:
     """The hardware baseline measured in the same run."""
 
     latency_ms_p50: float
@@ -71,7 +71,7 @@ class FloorFigures:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class BenchResult:
     """The result that `--json` writes. `seconds` runs from the first send to the last ack; `own` has command-specific keys."""
 
     command: str
@@ -86,8 +86,8 @@ class Result:
     duplicated: int
     reordered: int
     cpu_us_per_message: CpuUs
-    floor: FloorFigures
-    rows: Sequence[Result] = ()
+    floor: BaselineFigures
+    rows: Sequence[BenchResult] = ()
     own: Mapping[str, Any] = field(default_factory=dict)
 
     def as_json(self) -> dict[str, Any]:
@@ -119,7 +119,7 @@ def _plain(value: Any) -> Any:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class BenchOutcome:
     """A result and its human-readable presentation.
 
     `answer` is the headline, and `read` describes what was verified. `rows` are (name, value, explanation) and precede the
@@ -127,7 +127,7 @@ class Outcome:
     counts additional anomalies. `panels` are plotted from left to right, and a nested list is stacked vertically.
     """
 
-    result: Result
+    result: BenchResult
     answer: str
     read: str = ""
     rows: Sequence[tuple[str, str | Text, str]] = ()
@@ -156,7 +156,7 @@ class Outcome:
         return f"{self.answer} · {self.read}: {verdict}" if self.read else self.answer
 
 
-def write_json(result: Result, path: Path) -> None:
+def write_json(result: BenchResult, path: Path) -> None:
     """Write the result as one JSON object. Raises `UsageError` if the file cannot be written."""
     try:
         path.write_text(json.dumps(result.as_json(), indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
@@ -164,7 +164,7 @@ def write_json(result: Result, path: Path) -> None:
         raise UsageError(f"{path} cannot be written: {error.strerror}") from None
 
 
-def show(outcome: Outcome, console: Console) -> None:
+def show(outcome: BenchOutcome, console: Console) -> None:
     """Print the outcome."""
     result = outcome.result
     console.print(Text(outcome.headline, "bold red" if outcome.failed else "bold green"), soft_wrap=True)
@@ -191,7 +191,7 @@ def machine_line(machine: Mapping[str, Any]) -> str:
     )
 
 
-def _one(outcome: Outcome) -> Table:
+def _one(outcome: BenchOutcome) -> Table:
     table = Table(show_header=False, box=None, pad_edge=False, padding=(0, 3, 0, 0))
     for row in outcome.rows:
         table.add_row(*row)
@@ -210,7 +210,7 @@ def _one(outcome: Outcome) -> Table:
     return table
 
 
-def _several(rows: Sequence[Result]) -> Table:
+def _several(rows: Sequence[BenchResult]) -> Table:
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     for heading in ("partitions", "messages/s", "× floor", "client", "session", "store", "sum µs", "lost/dup/reord"):
         table.add_column(heading, justify="right", no_wrap=True)
@@ -256,7 +256,7 @@ class Progress:
     """A one-line progress bar on stderr, shown only on a terminal. Use it as a context manager."""
 
     def __init__(self) -> None:
-        console = Paper(stderr=True)
+        console = OutputConsole(stderr=True)
         columns = SpinnerColumn(), TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
         self._bars = Bars(*columns, console=console, transient=True, disable=not console.is_terminal)
         self._task: TaskID | None = None

@@ -13,7 +13,7 @@ from trilogue.bench.harness.system import scratch_directory
 from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined
 from trilogue.bench.load.callers import BODY_BYTES, Shape
 from trilogue.bench.load.checker import Verdict
-from trilogue.bench.output.report import Outcome
+from trilogue.bench.output.report import BenchOutcome
 from trilogue.bench.peers import output
 from trilogue.bench.peers.on_kafka import KAFKA
 from trilogue.bench.peers.on_nats import NATS
@@ -33,7 +33,7 @@ BEFORE_KILL_S: Final = 1.0
 def compare(
     bench: Bench, *, peers: Collection[str] | None, configurations: Collection[str], workloads: Collection[str], seconds: int,
     warm_up: int | None,
-) -> Outcome:  # fmt: skip
+) -> BenchOutcome:  # fmt: skip
     """Compare the named systems, or all that are installed. Raises `Unavailable` if a named one is not installed."""
     chosen = [peer for peer in PEERS if peers is None or peer.name in peers]
     missing = {peer.name: advice for peer in chosen if (advice := peer.missing())}

@@ -18,9 +18,9 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST
-from trilogue.bench.load.endpoint import Connection, Outgoing, Visitor
+from trilogue.bench.load.endpoint import LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import PARTITIONS, Deployment, Peer, free_ports, missing_library, server, wait_until
+from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment, free_ports, missing_library, server, wait_until
 
 TOPIC: Final = "chat"
 # The heap and collector settings of Kafka's own start script. That script would also open a JMX port on every interface.
@@ -157,7 +157,7 @@ class KafkaEndpoint:
         return {"bootstrap.servers": ",".join(f"{HOST}:{port}" for port in self.ports), **CLIENT_SETTINGS}
 
     @asynccontextmanager
-    async def connect(self) -> AsyncIterator[Connection]:
+    async def connect(self) -> AsyncIterator[LogConnection]:
         with closing(_KafkaConnection(self.settings)) as connection:
             yield connection
 
@@ -221,7 +221,7 @@ def _leaders(admin: Any, *, syncs: bool) -> list[int]:
 
 
 @contextmanager
-def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[Deployment]:
+def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[PeerDeployment]:
     from confluent_kafka.admin import AdminClient
 
     jar, java, free = _main_jar(), _java(), free_ports(2 * limits.COPIES)
@@ -250,7 +250,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
             return [pids[wait_until(lambda: _leaders(admin, syncs=configuration == "syncing"), "Kafka's topic", servers)[0]]]
 
         leader()
-        yield Deployment(endpoint, jar.stem.partition("-")[2], {"server": pids}, leader)
+        yield PeerDeployment(endpoint, jar.stem.partition("-")[2], {"server": pids}, leader)
 
 
 KAFKA: Final = Peer(

@@ -15,9 +15,9 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST, find_server
-from trilogue.bench.load.endpoint import Connection, Outgoing, Visitor
+from trilogue.bench.load.endpoint import LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import Deployment, Peer, free_ports, is_program, missing_library, server, wait_until
+from trilogue.bench.peers.peer import Peer, PeerDeployment, free_ports, is_program, missing_library, server, wait_until
 
 STREAM: Final = "chat"
 ATOMIC_BATCHES_SINCE: Final = (2, 12)
@@ -111,7 +111,7 @@ class NatsEndpoint:
     counts_from_one: bool = False
 
     @asynccontextmanager
-    async def connect(self) -> AsyncIterator[Connection]:
+    async def connect(self) -> AsyncIterator[LogConnection]:
         async with _client(self.ports) as client:
             yield _NatsConnection(client)
 
@@ -146,7 +146,7 @@ def _configuration(k: int, ports: Sequence[int], routes: Sequence[int], director
 
 
 @contextmanager
-def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[Deployment]:
+def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[PeerDeployment]:
     binary, free = find_server("nats-server"), free_ports(2 * limits.COPIES)
     assert binary is not None
     ports, routes = free[: limits.COPIES], free[limits.COPIES :]
@@ -163,7 +163,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
         leader, version = describe()
         pids = [one.process.pid for one in servers]
         endpoint = NatsEndpoint(ports[leader:] + ports[:leader])
-        yield Deployment(endpoint, version, {"server": pids}, lambda: [pids[describe()[0]]])
+        yield PeerDeployment(endpoint, version, {"server": pids}, lambda: [pids[describe()[0]]])
 
 
 def _missing() -> list[str]:

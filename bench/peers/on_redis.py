@@ -14,9 +14,9 @@ import redis.asyncio
 
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST, RedisServer, find_server
-from trilogue.bench.load.endpoint import TOO_FEW_COPIES, Connection, Outgoing, Visitor
+from trilogue.bench.load.endpoint import TOO_FEW_COPIES, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import Deployment, Peer, is_program, wait_until
+from trilogue.bench.peers.peer import Peer, PeerDeployment, is_program, wait_until
 
 REPLICAS: Final = limits.COPIES - 1
 CONNECTIONS_MAX: Final = 1_000  # WAIT blocks its connection, so each caller needs its own
@@ -79,7 +79,7 @@ class RedisEndpoint:
     counts_from_one: bool = False
 
     @asynccontextmanager
-    async def connect(self) -> AsyncIterator[Connection]:
+    async def connect(self) -> AsyncIterator[LogConnection]:
         # A socket timeout would cost a timer per command; the benchmark has its own deadline.
         async with redis.asyncio.Redis(
             host=HOST, port=self.port, max_connections=CONNECTIONS_MAX, socket_timeout=None
@@ -97,7 +97,7 @@ def _missing() -> list[str]:
 
 
 @contextmanager
-def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[Deployment]:
+def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[PeerDeployment]:
     binary, settings = _binary(), SETTINGS[configuration]
     assert binary is not None
     with ExitStack() as stack:
@@ -112,7 +112,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
         wait_until(is_replicating, "Redis replication")
         about = client.info("server")
         version = f"Valkey {about['valkey_version']}" if "valkey_version" in about else str(about["redis_version"])
-        yield Deployment(RedisEndpoint(servers[0].port), version, {"server": [one.pid for one in servers]})
+        yield PeerDeployment(RedisEndpoint(servers[0].port), version, {"server": [one.pid for one in servers]})
 
 
 REDIS: Final = Peer(

@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.release import RELEASE
-from trilogue.bench.harness.system import Where, running_system
+from trilogue.bench.harness.system import SystemOptions, running_system
 from trilogue.bench.load.endpoint import TrilogueEndpoint
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import PARTITIONS, Deployment, Peer
+from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment
 
 
 @contextmanager
-def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[Deployment]:
-    with running_system(Where(data=directory, partitions=PARTITIONS), progress) as system:
+def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[PeerDeployment]:
+    with running_system(SystemOptions(data=directory, partitions=PARTITIONS), progress) as system:
 
         def leader() -> list[int]:
             """A peer's leader also holds a copy, so one store dies together with the SessionActor."""
@@ -24,7 +24,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
             partition = status["partitions"][0]
             return [status["actors"][name]["pid"] for name in (partition["actor"], partition["stores"][0])]
 
-        yield Deployment(TrilogueEndpoint(system.target), RELEASE, system.target.pids, leader)
+        yield PeerDeployment(TrilogueEndpoint(system.target), RELEASE, system.target.pids, leader)
 
 
 TRILOGUE: Final = Peer("trilogue", acks={"default": "three copies, all synced"}, missing=list, deploy=_deploy)

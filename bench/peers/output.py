@@ -11,13 +11,13 @@ from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.bench.harness.measure import Run
+from trilogue.bench.harness.measure import MeasuredRun
 from trilogue.bench.harness.trial import LONE, Measurement
 from trilogue.bench.load.callers import Shape
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import Report
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import Outcome, figure, table_of, verdict_cell
+from trilogue.bench.output.report import BenchOutcome, figure, table_of, verdict_cell
 from trilogue.bench.peers.peer import Peer
 
 COLOURS: Final = {"default": "#b4bcc6", "syncing": plots.QUIET}
@@ -51,9 +51,9 @@ class SystemResult:
 
 
 def outcome(
-    run: Run[Report], shapes: Sequence[Shape], results: Sequence[SystemResult], missing: Mapping[str, Sequence[str]],
+    run: MeasuredRun[Report], shapes: Sequence[Shape], results: Sequence[SystemResult], missing: Mapping[str, Sequence[str]],
     failures: Mapping[str, str],
-) -> Outcome:  # fmt: skip
+) -> BenchOutcome:  # fmt: skip
     """Build the outcome. `missing` has install advice for each absent system, and `failures` each failed system's error."""
     result = run.result("peers", systems=[one.as_json() for one in results], not_installed=missing, failures=failures)
     notes = [Text(f"{name} was skipped. {line}", "yellow") for name, advice in missing.items() for line in advice]
@@ -62,7 +62,7 @@ def outcome(
     names = list(dict.fromkeys(one.peer.name for one in results))
     panels = [_panel(shape, results) for shape in shapes]
     columns: list[Any] = [panels[0::2], panels[1::2]] if len(panels) > 1 else panels
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=f"The same work on {', '.join(names)}",
         read=f"{counted(result.messages, 'message')} read back",

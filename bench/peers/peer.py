@@ -27,7 +27,7 @@ Value = TypeVar("Value")
 
 
 @dataclass(frozen=True, slots=True)
-class Deployment:
+class PeerDeployment:
     """A running system. `pids` are its servers by role. `leader` returns the processes that a failover test kills."""
 
     endpoint: Endpoint
@@ -48,7 +48,7 @@ class Peer:
     name: str
     acks: Mapping[str, str]
     missing: Callable[[], list[str]]
-    deploy: Callable[[Path, str, Progress], AbstractContextManager[Deployment]]
+    deploy: Callable[[Path, str, Progress], AbstractContextManager[PeerDeployment]]
     unsupported: Mapping[str, str] = field(default_factory=dict)
     warm_up_s_min: int = 0
 
@@ -69,7 +69,7 @@ def free_ports(count: int) -> list[int]:
     return [free_port(candidates, HOST) for _ in range(count)]
 
 
-class Server:
+class PeerServer:
     """A child process that writes its output to `log`."""
 
     def __init__(self, command: Sequence[str | Path], log: Path) -> None:
@@ -90,9 +90,9 @@ class Server:
 
 
 @contextmanager
-def server(command: Sequence[str | Path], log: Path) -> Iterator[Server]:
+def server(command: Sequence[str | Path], log: Path) -> Iterator[PeerServer]:
     """Run a server until the block ends."""
-    started = Server(command, log)
+    started = PeerServer(command, log)
     try:
         yield started
     finally:
@@ -100,7 +100,7 @@ def server(command: Sequence[str | Path], log: Path) -> Iterator[Server]:
         started.process.wait()
 
 
-def wait_until(probe: Callable[[], Value | None], what: str, servers: Sequence[Server] = ()) -> Value:
+def wait_until(probe: Callable[[], Value | None], what: str, servers: Sequence[PeerServer] = ()) -> Value:
     """Return the first true result of `probe`. Raises `Unavailable` if a server exits or `UP_TIMEOUT_S` passes."""
     deadline = time.monotonic() + limits.UP_TIMEOUT_S
     while not (result := probe()):

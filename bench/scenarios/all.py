@@ -26,31 +26,31 @@ from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.bench import limits
 from trilogue.bench.harness.baseline import MESSAGE_BYTES, RATE_FRAME_BYTES, measure_floor
-from trilogue.bench.harness.measure import Run, carry_out, measure
+from trilogue.bench.harness.measure import MeasuredRun, measure, run_in_subprocess
 from trilogue.bench.harness.redis_process import HOST, RedisServer, find_server
 from trilogue.bench.harness.system import (
     ROLES,
-    Standing,
-    System,
-    Where,
+    MeasuredSystem,
+    RestartableSystem,
+    SystemOptions,
     ray_nodes,
+    restartable_system,
     running_system,
     scratch_directory,
-    standing_system,
 )
 from trilogue.bench.load.checker import Verdict
-from trilogue.bench.load.driver import Report, first_ack, send_all, send_on, wake
+from trilogue.bench.load.driver import Report, first_ack, send_all, send_steadily, wake
 from trilogue.bench.load.machine import cpu_s_of, machine_facts
-from trilogue.bench.load.subprocesses import Worker
-from trilogue.bench.load.workload import at_random, evenly, in_rounds, over_partitions, read_conversation, said_by
+from trilogue.bench.load.subprocesses import BenchSubprocess
+from trilogue.bench.load.workload import at_random, conversation_workload, evenly, in_rounds, over_partitions, read_conversation
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import Latency, Outcome, Progress, Result, microseconds, spread
+from trilogue.bench.output.report import BenchOutcome, BenchResult, Latency, Progress, microseconds, spread
 from trilogue.bench.scenarios import gateway as http
 from trilogue.bench.scenarios import handlers as handled
-from trilogue.bench.scenarios.failover import BEFORE_MS, STEP_MS, Faults, felt
+from trilogue.bench.scenarios.failover import BEFORE_MS, STEP_MS, Faults, measure_impact
 from trilogue.bench.scenarios.fanout import DeliveryReport, catch_up, fan_out
 from trilogue.bench.scenarios.redis_recipe import DEDUPE_S, count_losses, crash, send_by_recipe
-from trilogue.client.paths import whole_path
+from trilogue.client.paths import absolute_data_path
 
 BODY_BYTES: Final = 256
 
@@ -59,11 +59,11 @@ BODY_BYTES: Final = 256
 class Bench:
     """The arguments common to all scenarios: where to measure, the workload seed, and the progress display."""
 
-    where: Where
+    where: SystemOptions
     seed: int
     progress: Progress
 
-    def system(self) -> contextlib.AbstractContextManager[System]:
+    def system(self) -> contextlib.AbstractContextManager[MeasuredSystem]:
         """Return a context manager that provides the system to measure."""
         return running_system(self.where, self.progress)
 
@@ -73,11 +73,11 @@ def _warm_up_of(messages: int) -> int:
     return min(limits.WARM_UP_MESSAGES, max(1, messages // 10))
 
 
-def _rate_outcome(run: Run[Report], result: Result, read: str = "") -> Outcome:
+def _rate_outcome(run: MeasuredRun[Report], result: BenchResult, read: str = "") -> BenchOutcome:
     """Build the outcome of a load that was sent at the maximum rate."""
     report = run.report
     acked_at_s = (report.acked_ns - report.began_ns) / 1e9
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=f"{result.messages_per_s:,.0f} messages/s, {result.of_the_floor:.2f} × the floor",
         read=f"{read or counted(result.messages, 'message')} read back",
@@ -93,7 +93,7 @@ def _rate_outcome(run: Run[Report], result: Result, read: str = "") -> Outcome:
 # ------------------------------------------------------------------ sending
 
 
-def throughput(bench: Bench, *, messages: int, sessions: int, body_bytes: int, outbox: str = "memory") -> Outcome:
+def throughput(bench: Bench, *, messages: int, sessions: int, body_bytes: int, outbox: str = "memory") -> BenchOutcome:
     """Measure the maximum send rate of one client, with a future per message."""
     warm_up = _warm_up_of(messages)
     settings = {
@@ -106,7 +106,7 @@ def throughput(bench: Bench, *, messages: int, sessions: int, body_bytes: int, o
     return _rate_outcome(run, run.result("throughput"))
 
 
-def latency(bench: Bench, *, messages: int) -> Outcome:
+def latency(bench: Bench, *, messages: int) -> BenchOutcome:
     """Measure the time from send to ack with one message in flight."""
     warm_up = 500
     settings = {"sessions": 1, "body_bytes": BODY_BYTES, "outbox": "memory", "in_flight": 1, "seed": bench.seed}
@@ -116,7 +116,7 @@ def latency(bench: Bench, *, messages: int) -> Outcome:
     result = run.result("latency")
     ratio = result.latency_ms.p50 / result.floor.latency_ms_p50
     curves = {"trilogue, one message in flight": run.report.waits_ns, "floor, one frame in flight": run.floor_ns}
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=f"{result.latency_ms.p50:.3f} ms (p50) from send to ack on three disks, {ratio:.2f} × the floor",
         read=f"{counted(messages, 'message')} read back",
@@ -125,13 +125,13 @@ def latency(bench: Bench, *, messages: int) -> Outcome:
     )
 
 
-def replay(bench: Bench, *, file: Path) -> Outcome:
+def replay(bench: Bench, *, file: Path) -> BenchOutcome:
     """Replay a recorded conversation through one client, which sends on behalf of all its senders."""
     lines = read_conversation(file)
     sessions, senders = len({line.session for line in lines}), len({line.sender for line in lines})
     settings = {"file": file.name, "sessions": sessions, "senders": senders, "outbox": "memory", "seed": bench.seed}
     with bench.system() as system:
-        run = measure(system, bench.progress, settings, send_all, said_by(lines, system.prefix))
+        run = measure(system, bench.progress, settings, send_all, conversation_workload(lines, system.prefix))
     result = run.result("replay", failovers=run.failovers)
     read = f"{counted(len(lines), 'message')} of {counted(senders, 'sender')} in {counted(sessions, 'session')}"
     outcome = _rate_outcome(run, result, read)
@@ -149,7 +149,7 @@ def replay(bench: Bench, *, file: Path) -> Outcome:
     return replace(outcome, rows=rows, panels=panels, widths=(3, 2), height=6.4)
 
 
-def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) -> Outcome:
+def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) -> BenchOutcome:
     """Run the same load on a fresh system for each partition count."""
     # Filling the outbox before yielding keeps the batch size independent of the partition count. With small bursts, more
     # partitions would mean smaller batches, and the rows would compare batch sizes.
@@ -157,7 +157,7 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
     settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "outbox": "memory", "burst_messages": burst, "seed": bench.seed}
     warm_up = _warm_up_of(messages)
     workload = at_random(warm_up + messages, sessions, BODY_BYTES, bench.seed)
-    runs: list[Run[Report]] = []
+    runs: list[MeasuredRun[Report]] = []
     with ray_nodes(bench.where, bench.progress):
         for count in counts:
             bench.progress.about = f"{counted(count, 'partition')}: "
@@ -173,7 +173,7 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
     answer = f"{result.messages_per_s:,.0f} messages/s over {partitions}"
     if len(rows) > 1 and first is not None and last is not None:
         answer = f"{last / first - 1:+.1%} CPU time per message from {partitions}"
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=answer,
         read=f"{counted(result.messages, 'message')} read back",
@@ -184,7 +184,7 @@ def scale(bench: Bench, *, counts: Sequence[int], messages: int, sessions: int) 
     )
 
 
-def _together(runs: Sequence[Run[Report]], settings: Mapping[str, Any]) -> Result:
+def _together(runs: Sequence[MeasuredRun[Report]], settings: Mapping[str, Any]) -> BenchResult:
     """Merge the runs into one result, with totals, per-message means and the percentiles of all timed acks."""
     verdict, floor, cpu_s = Verdict(), runs[0].floor, dict[str, float | None]()
     for run in runs:
@@ -198,7 +198,7 @@ def _together(runs: Sequence[Run[Report]], settings: Mapping[str, Any]) -> Resul
         messages=sum(run.report.messages for run in runs), seconds=sum(run.report.seconds for run in runs),
         cpu_s=cpu_s, verdict=verdict, handed_ns=np.zeros_like(waits_ns), acked_ns=waits_ns,
     )  # fmt: skip
-    return Run(report, floor, runs[0].machine, {**runs[0].settings, **settings}).result("scale")
+    return MeasuredRun(report, floor, runs[0].machine, {**runs[0].settings, **settings}).result("scale")
 
 
 @contextlib.contextmanager
@@ -207,7 +207,7 @@ def _new_outbox(path: str) -> Iterator[str | None]:
     if path == "memory":
         yield None
         return
-    file = whole_path(path)
+    file = absolute_data_path(path)
     if file.exists():
         raise UsageError(f"--outbox {path} exists: name a new file, which is removed afterwards")
     if not os.access(file.parent, os.W_OK):
@@ -222,7 +222,7 @@ def _new_outbox(path: str) -> Iterator[str | None]:
 # ------------------------------------------------------------------ reading
 
 
-def fanout(bench: Bench, *, readers: int, processes: int, messages: int, body_bytes: int, rate: int) -> Outcome:
+def fanout(bench: Bench, *, readers: int, processes: int, messages: int, body_bytes: int, rate: int) -> BenchOutcome:
     """Measure live delivery from one session to many readers."""
     if processes > readers:
         raise UsageError(f"--processes {processes}: must not exceed --readers ({readers})")
@@ -249,7 +249,7 @@ def fanout(bench: Bench, *, readers: int, processes: int, messages: int, body_by
     )  # fmt: skip
 
 
-def catchup(bench: Bench, *, messages: int, body_bytes: int, rate: int) -> Outcome:
+def catchup(bench: Bench, *, messages: int, body_bytes: int, rate: int) -> BenchOutcome:
     """Measure how fast a lagging reader catches up while a writer keeps sending."""
     settings = {"behind_messages": messages, "body_bytes": body_bytes, "offered_messages_per_s": rate, "seed": bench.seed}
     with bench.system() as system:
@@ -266,7 +266,7 @@ def catchup(bench: Bench, *, messages: int, body_bytes: int, rate: int) -> Outco
     )  # fmt: skip
 
 
-def _reading(run: Run[DeliveryReport], command: str, readers: int, processes: int, **own: Any) -> Result:
+def _reading(run: MeasuredRun[DeliveryReport], command: str, readers: int, processes: int, **own: Any) -> BenchResult:
     """Build the result of a reading benchmark. `deliveries` covers the timed span, which ends with the last delivery. `lag_ms`
     is the time from submission to receipt by the reader's code, for the oldest message of each batch."""
     report, cpu_s = run.report, run.report.cpu_s
@@ -294,18 +294,22 @@ def _reading(run: Run[DeliveryReport], command: str, readers: int, processes: in
 
 
 def _reading_outcome(
-    run: Run[DeliveryReport], result: Result, answer: str, rows: Sequence[tuple[str, str, str]], panels: Sequence[plots.Panel]
-) -> Outcome:
+    run: MeasuredRun[DeliveryReport],
+    result: BenchResult,
+    answer: str,
+    rows: Sequence[tuple[str, str, str]],
+    panels: Sequence[plots.Panel],
+) -> BenchOutcome:
     own = result.own
     deliveries = ("deliveries", f"{own['deliveries_per_s']:,.0f} /s", f"{own['deliveries']:,}; each reader's messages compared")
     shares = ", ".join(f"{role} {microseconds(used)}" for role, used in own["cpu_us_per_delivery"].items())
-    return Outcome(
+    return BenchOutcome(
         result=result, answer=answer, read=f"{own['deliveries']:,} deliveries checked",
         rows=[deliveries, *rows, ("per delivery", "", shares)], examples=run.report.verdict.examples, panels=panels,
     )  # fmt: skip
 
 
-def table(bench: Bench, *, messages: int, body_bytes: int) -> Outcome:
+def table(bench: Bench, *, messages: int, body_bytes: int) -> BenchOutcome:
     """Measure reading one session into an Arrow table from a warm store."""
     from trilogue.bench.scenarios.bulk_reads import read_tables  # only `table` and `export` need Arrow
 
@@ -316,7 +320,7 @@ def table(bench: Bench, *, messages: int, body_bytes: int) -> Outcome:
     seconds = (run.report.waits_ns / 1e9).tolist()
     result = run.result("table", tables=len(seconds), table_s=spread(seconds))
     slowest = f"{messages / max(seconds):,.0f} in the slowest of {len(seconds)}"
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=f"{result.messages_per_s:,.0f} messages/s into Arrow tables ({slowest})",
         read=f"{counted(result.messages, 'message')} read back",
@@ -325,7 +329,7 @@ def table(bench: Bench, *, messages: int, body_bytes: int) -> Outcome:
     )
 
 
-def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Outcome:
+def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> BenchOutcome:
     """Measure a full export to Parquet files on the stores' disk, run in a separate process."""
     from trilogue.bench.scenarios.bulk_reads import export_all
 
@@ -335,7 +339,7 @@ def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Ou
     settings = {"sessions": sessions, "body_bytes": body_bytes, "seed": bench.seed}
     with bench.system() as system, tempfile.TemporaryDirectory(dir=system.scratch, prefix="export-") as directory:
         workload = in_rounds(each, sessions, body_bytes, bench.seed, system.prefix)
-        filled = carry_out(bench.progress, send_all, system.target, workload, is_read_back=False)
+        filled = run_in_subprocess(bench.progress, send_all, system.target, workload, is_read_back=False)
         by_name = bench.where.address is not None
         run = measure(system, bench.progress, settings, export_all, workload, directory, by_name=by_name)
     report = run.report
@@ -343,7 +347,7 @@ def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Ou
     grew_mib = round(report.grew_bytes / (1 << 20), 1)
     result = run.result("export", grew_mib=grew_mib, files=report.files, file_bytes=report.file_bytes)
     files = counted(report.files, "Parquet file")
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=f"{result.messages_per_s:,.0f} messages/s into {files}, {grew_mib:,.0f} MiB above start",
         read=f"{counted(result.messages, 'message')} read back",
@@ -359,7 +363,7 @@ def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Ou
 # ------------------------------------------------------------------ faults
 
 
-def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> Outcome:
+def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcome:
     """Measure how long acks stall when actors are killed in turn while one client keeps sending."""
     settings = {
         "kill": kill, "pause_s": limits.PAUSE_S if pause else 0, "sessions": 64, "body_bytes": BODY_BYTES, "outbox": "memory",
@@ -369,8 +373,8 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> Outcome:
         faults = Faults(system, kill, kills, pause=pause, seed=bench.seed)
         workload = over_partitions(system.partitions, 64, BODY_BYTES, bench.seed, system.prefix)
         pace = (limits.OFFERED_PER_S, limits.IN_FLIGHT_MAX)
-        run = measure(system, bench.progress, settings, send_on, workload, *pace, attend=faults)
-    how = felt(faults.made, run.report, np.arange(system.partitions), paused=pause)
+        run = measure(system, bench.progress, settings, send_steadily, workload, *pace, attend=faults)
+    how = measure_impact(faults.made, run.report, np.arange(system.partitions), paused=pause)
     stalls = [
         {
             "victim": fault.victim.name, "victim_epoch": fault.victim.epoch or None, "partitions": fault.victim.partitions,
@@ -404,7 +408,7 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> Outcome:
         taken = sum(epoch > fault.victim.epoch for fault, epoch in zip(faults.made, how.ended_by, strict=True))
         rows.append(("taken over", f"{taken} of {kills}", "pauses in which another writer took over"))
     word = "pause" if pause else "kill"
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=f"{stall['p50']:,.0f} ms stall (p50), {stall['max']:,.0f} ms at most, after {what}",
         read=f"{counted(result.messages, 'message')} read back",
@@ -430,7 +434,7 @@ class Empty:
         return os.getpid()
 
 
-def idle(bench: Bench, *, seconds: int, after: int) -> Outcome:
+def idle(bench: Bench, *, seconds: int, after: int) -> BenchOutcome:
     """Measure an idle system's CPU use against the same number of empty actors, on the same Ray at the same time."""
     settings = {"idle_s": seconds, "after_s": after, "seed": bench.seed}
     with bench.system() as system:
@@ -442,13 +446,13 @@ def idle(bench: Bench, *, seconds: int, after: int) -> Outcome:
     result = run.result("idle", actors=len(pids), actors_percent=actors_percent, empty_percent=empty_percent)
     more = f"{actors_percent - empty_percent:.1f} % of a core more than as many empty Ray actors"
     rest = f"of a core, all {len(pids)} actors; as many empty ones: {empty_percent:.2f} %; for {seconds} s"
-    return Outcome(
+    return BenchOutcome(
         result=result, answer=f"{len(pids)} idle actors use {more}", read=f"{counted(result.messages, 'message')} read back",
         rows=[("at rest", f"{actors_percent:.2f} %", rest)], examples=run.report.verdict.examples,
     )  # fmt: skip
 
 
-def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: int, seconds: int) -> Outcome:
+def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: int, seconds: int) -> BenchOutcome:
     """Measure the same load with and without a handler group of two workers, one active and one standby."""
     warm_up, progress = _warm_up_of(messages), bench.progress
     settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "workers": 2, "seed": bench.seed}
@@ -456,17 +460,17 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
     with bench.system() as system:
         target = system.target
         with handled.app.start(workers=2):
-            waits_ns = carry_out(progress, handled.waits, target, probes)
-            stalls_ns = carry_out(progress, handled.stalls, target, kills)
+            waits_ns = run_in_subprocess(progress, handled.waits, target, probes)
+            stalls_ns = run_in_subprocess(progress, handled.stalls, target, kills)
             idle_percent = _idle_group(system, progress, seconds)
             run = measure(system, progress, settings, handled.pour, load, warm_up)
         began_s = time.monotonic()
         with handled.app.start(workers=2):
-            carry_out(progress, handled.first_handled, target)
+            run_in_subprocess(progress, handled.first_handled, target)
             restart_s = time.monotonic() - began_s
         _until_idle(system, progress)
         idle_percent["system_alone"] = _percents(progress, seconds, [[*_pids(system).values()]])[0]
-        sent = carry_out(progress, send_all, target, plain, warm_up=warm_up, is_read_back=False)
+        sent = run_in_subprocess(progress, send_all, target, plain, warm_up=warm_up, is_read_back=False)
     run.report.verdict.add(sent.verdict)
     curves = {name: np.array(waits) for name, waits in waits_ns.items()}
     result = run.result(
@@ -477,16 +481,16 @@ def handlers(bench: Bench, *, messages: int, sessions: int, probes: int, kills: 
     return _handlers_outcome(result, run.report.verdict, curves)
 
 
-def _idle_group(system: System, progress: Progress, seconds: int) -> dict[str, float]:
+def _idle_group(system: MeasuredSystem, progress: Progress, seconds: int) -> dict[str, float]:
     """Return the CPU use, in percent of a core, of two idle workers, two empty Ray actors, and the system's actors."""
     with _empty_actors(2) as empty:
-        workers = carry_out(progress, handled.first_handled, system.target)
+        workers = run_in_subprocess(progress, handled.first_handled, system.target)
         _until_idle(system, progress)
         used = _percents(progress, seconds, [workers, empty, [*chain(*system.target.pids.values())]])
     return dict(zip(("workers", "empty", "system"), used, strict=True))
 
 
-def _handlers_outcome(result: Result, verdict: Verdict, curves: Mapping[str, Any]) -> Outcome:
+def _handlers_outcome(result: BenchResult, verdict: Verdict, curves: Mapping[str, Any]) -> BenchOutcome:
     own = result.own
     one, beside = own["one_ms"]["handled"], own["one_ms"]["beside"]
     stall, idle, memory = own["stall_ms"], own["idle_percent"], own["memory_mib"]
@@ -515,7 +519,7 @@ def _handlers_outcome(result: Result, verdict: Verdict, curves: Mapping[str, Any
     names = {"plain": "a plain send", "handled": "handled", "beside": "handled, beside a parked and a slow session"}
     percentiles = plots.percentiles({label: curves[name] for name, label in names.items()})
     share = result.messages_per_s / own["plain_per_s"]
-    return Outcome(
+    return BenchOutcome(
         result=result, rows=rows, examples=verdict.examples, span=f"in {counted(own['commits'], 'commit')}",
         answer=f"{result.messages_per_s:,.0f} messages/s handled, {share:.2f} × plain sends",
         read="all states read back", panels=[[percentiles, plots.memory(memory)]], height=7.5,
@@ -548,7 +552,7 @@ def _wait(progress: Progress, seconds: int, what: str) -> None:
         time.sleep(1.0)
 
 
-def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> Outcome:
+def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> BenchOutcome:
     """Measure the cost of many idle sessions: memory, the time of a full restart, and the latency of a first access.
 
     Memory is each process's unique set size while idle. A restart is timed from `trilogue up`, after all processes were killed,
@@ -562,10 +566,10 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> Outcome:
     more = replace(workload, order=np.concatenate([workload.order, drawn[asked : 2 * asked]]))
     settings = {"sessions": sessions, "messages_each": each, "body_bytes": body_bytes, "outbox": "memory", "seed": bench.seed}
     progress = bench.progress
-    with standing_system(bench.where, progress) as place:
+    with restartable_system(bench.where, progress) as place:
         progress.phase("starting the system")
         system = place.up()
-        carry_out(progress, first_ack, system.target)
+        run_in_subprocess(progress, first_ack, system.target)
         system, empty_s = _restart(place, system, progress, "an empty log")
         _until_idle(system, progress)
         moments = [_own_mib(system)]
@@ -575,7 +579,7 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> Outcome:
         system, full_s = _restart(place, system, progress, f"{sessions:,} sessions")
         _until_idle(system, progress)
         moments.append(_own_mib(system))
-        woken = carry_out(progress, wake, system.target, more, filled, drawn[:asked], drawn[2 * asked :])
+        woken = run_in_subprocess(progress, wake, system.target, more, filled, drawn[:asked], drawn[2 * asked :])
         moments.append(_own_mib(system))
         roles = {name: one["role"] for name, one in system.status()["actors"].items()}
     run.report.verdict.add(woken.verdict)
@@ -588,13 +592,13 @@ def sessions(bench: Bench, *, sessions: int, body_bytes: int) -> Outcome:
 
 
 def _sessions_outcome(
-    run: Run[Report],
+    run: MeasuredRun[Report],
     woken: Any,
     memory: list[dict[str, Any]],
     idle_after_s: float,
     restart_s: tuple[float, float],
     sessions: int,
-) -> Outcome:
+) -> BenchOutcome:
     grew = {
         one["name"]: round(max(one["full_mib"], one["restarted_mib"], one["read_mib"]) - one["empty_mib"], 1) for one in memory
     }
@@ -620,7 +624,7 @@ def _sessions_outcome(
         rows.append((f"cold {name}", f"{ms.p50:.2f} ms p50", what))
     grown = f"{most['session']:+,.0f} MiB a SessionActor, {most['store']:+,.0f} MiB a store"
     colours = [plots.ROLE_COLOURS[one["role"]] for one in memory]
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=f"{sessions:,} idle sessions: {grown}, {full_s - empty_s:+.1f} s at a restart",
         read=f"{woken.messages:,} messages of {woken.sessions:,} sessions, and all heads, read back",
@@ -633,11 +637,11 @@ def _sessions_outcome(
     )
 
 
-def _restart(place: Standing, system: System, progress: Progress, what: str) -> tuple[System, float]:
+def _restart(place: RestartableSystem, system: MeasuredSystem, progress: Progress, what: str) -> tuple[MeasuredSystem, float]:
     """Kill all processes and restart the system. Return the system and the seconds until the first ack."""
     progress.phase(f"killing everything: {what}")
     place.kill()
-    with Worker(first_ack, system.target) as client:
+    with BenchSubprocess(first_ack, system.target) as client:
         next(client.words())  # wait until the client has started retrying
         progress.phase(f"restarting with {what}")
         began_ns = time.monotonic_ns()
@@ -651,18 +655,18 @@ def _restart(place: Standing, system: System, progress: Progress, what: str) -> 
             beginning.communicate()
 
 
-def _pids(system: System) -> dict[str, int]:
+def _pids(system: MeasuredSystem) -> dict[str, int]:
     """Return the current PIDs of the SessionActors and stores, by name. They change when an actor is replaced."""
     actors = system.status()["actors"]
     return {name: int(one["pid"]) for name, one in actors.items() if one.get("role") in ROLES and one.get("pid")}
 
 
-def _own_mib(system: System) -> dict[str, float]:
+def _own_mib(system: MeasuredSystem) -> dict[str, float]:
     """Return each actor's unique set size in MiB, which excludes shared libraries."""
     return {name: psutil.Process(pid).memory_full_info().uss / (1 << 20) for name, pid in _pids(system).items()}
 
 
-def _until_idle(system: System, progress: Progress) -> float:
+def _until_idle(system: MeasuredSystem, progress: Progress) -> float:
     """Wait until the actors have been idle for `QUIET_S`, or for `IDLE_TIMEOUT_S`. Return the seconds that they stayed busy."""
     pids = _pids(system).values()
     quiet_since = began = time.monotonic()
@@ -681,16 +685,16 @@ def _until_idle(system: System, progress: Progress) -> float:
 # ------------------------------------------------------------------ HTTP
 
 
-def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: int, seconds: int) -> Outcome:
+def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: int, seconds: int) -> BenchOutcome:
     """Measure one gateway with token authentication enabled."""
     settings = {"body_bytes": BODY_BYTES, "in_flight": 1, "idle": idle, "readers": readers, "sessions": sessions}
     with bench.system() as system, http.running(system.target, system.scratch) as served:
         target, progress = system.target, bench.progress
         _until_idle(system, progress)
         run = measure(system, progress, settings, http.post_in_turn, served, at_random(messages, 1, BODY_BYTES, bench.seed))
-        kib, percent, of_idle = carry_out(progress, http.idle_readers, target, served, idle, seconds)
-        crowd_ns, of_crowd = carry_out(progress, http.fan_out, served, readers, limits.CROWD_MESSAGES)
-        unread_ns, of_unread = carry_out(progress, http.unread, target, served, sessions, limits.UNREAD_TIMES)
+        kib, percent, of_idle = run_in_subprocess(progress, http.idle_readers, target, served, idle, seconds)
+        crowd_ns, of_crowd = run_in_subprocess(progress, http.fan_out, served, readers, limits.CROWD_MESSAGES)
+        unread_ns, of_unread = run_in_subprocess(progress, http.unread, target, served, sessions, limits.UNREAD_TIMES)
     for verdict in (of_idle, of_crowd, of_unread):
         run.report.verdict.add(verdict)
     curves = {
@@ -708,7 +712,7 @@ def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: i
         ("crowd", f"{crowd.p50:.0f} ms p50", f"p99 {crowd.p99:.0f}; from a POST to each of {readers:,} readers"),
         ("unread", f"{unread.p50:.1f} ms p50", f"p99 {unread.p99:.1f}; {sessions:,} sessions in one call"),
     ]
-    return Outcome(
+    return BenchOutcome(
         result=result, rows=rows, examples=run.report.verdict.examples, widths=(1, 1),
         panels=[plots.percentiles(dict([*curves.items()][at : at + 2])) for at in (0, 2)],
         answer=f"{post.p50:.2f} ms (p50) for a POST, {post.p50 - send.p50:+.2f} ms versus a plain send",
@@ -719,7 +723,7 @@ def gateway(bench: Bench, *, messages: int, idle: int, readers: int, sessions: i
 # ------------------------------------------------------------------ points of comparison
 
 
-def floor(bench: Bench) -> Outcome:
+def floor(bench: Bench) -> BenchOutcome:
     """Measure only the hardware baseline."""
     with scratch_directory(bench.where) as directory:
         bench.progress.phase("measuring the floor")
@@ -732,14 +736,14 @@ def floor(bench: Bench) -> Outcome:
     settings = {
         "copies": limits.COPIES, "latency_frame_bytes": MESSAGE_BYTES, "rate_frame_bytes": RATE_FRAME_BYTES, "seed": bench.seed,
     }  # fmt: skip
-    result = Run(report, measured, machine, settings).result("floor")
+    result = MeasuredRun(report, measured, machine, settings).result("floor")
     answer = f"The floor: {result.floor.latency_ms_p50:.3f} ms (p50), {result.messages_per_s:,.0f} messages/s"
-    return Outcome(result=result, answer=answer, panels=[plots.percentiles({"one frame": small_ns})])
+    return BenchOutcome(result=result, answer=answer, panels=[plots.percentiles({"one frame": small_ns})])
 
 
 def redis_recipe(
     bench: Bench, *, messages: int, sessions: int, body_bytes: int, wait: int, crashes: int, compare: bool
-) -> Outcome:
+) -> BenchOutcome:
     """Measure the Redis recipe's speed and crash losses on private servers. Raises `Unavailable` if Redis is not installed."""
     binary = find_server()
     if binary is None:
@@ -754,7 +758,9 @@ def redis_recipe(
         before = measure_floor(directory)
         with _redis_servers(binary, directory, wait) as servers:
             url, version = servers[0].url, _version(servers[0])
-            report = carry_out(progress, send_by_recipe, url, wait, [one.pid for one in servers], workload, warm_up, lonely)
+            report = run_in_subprocess(
+                progress, send_by_recipe, url, wait, [one.pid for one in servers], workload, warm_up, lonely
+            )
             lost, wrong = None, list[str]()
             if crashes:
                 told = crash(
@@ -770,7 +776,7 @@ def redis_recipe(
         "dedupe_s": DEDUPE_S, "copies": 1 + wait, "seed": bench.seed,
     }  # fmt: skip
     single = Latency.of(report.lonely_ns)
-    result = Run(report, floor, machine, settings).result(
+    result = MeasuredRun(report, floor, machine, settings).result(
         "redis-recipe", server=version, lonely_ms=single, crash=lost, unexplained=len(wrong), trilogue=beside
     )
     what = "one server" if not wait else f"a primary and {counted(wait, 'replica')}, WAIT {wait}"
@@ -791,7 +797,7 @@ def redis_recipe(
         alone = beside["lonely_ms"]
         same = f"the same load, three copies; one in flight {alone.p50:.2f} ms p50, p99 {alone.p99:.2f}"
         rows.append(("trilogue", f"{beside['messages_per_s']:,.0f} messages/s", same))
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=f"{result.messages_per_s:,.0f} messages/s, {result.of_the_floor:.2f} × the floor",
         read=f"{counted(messages, 'message')} read back",

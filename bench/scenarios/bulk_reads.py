@@ -17,12 +17,12 @@ import pyarrow as pa
 from pyarrow.dataset import dataset, field
 
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Expected, Ledger, Reading, Rows, Verdict
-from trilogue.bench.load.driver import Load, Report, Target
+from trilogue.bench.load.checker import Expected, Ledger, MessageColumns, ReadChecker, Verdict
+from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
-from trilogue.cluster.export.exporting import Chosen, export
-from trilogue.cluster.locate import Known
+from trilogue.cluster.export.exporting import ExportSelection, export
+from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import gather
 
 COLUMNS = ["seq", "sender", "n", "body"]
@@ -38,9 +38,9 @@ class ExportReport(Report):
     file_bytes: int
 
 
-async def read_tables(parent: Parent, target: Target, workload: Workload) -> Report:
+async def read_tables(parent: Parent, target: LoadTarget, workload: Workload) -> Report:
     """Populate the workload's single session, then read it as a table `TABLES` times and check each table."""
-    async with Load(parent, target, workload) as load:
+    async with ClientLoad(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
         await load.pour(workload.messages)
         expected = Ledger(workload, workload.messages, await load.judged_acks()).session(0)
@@ -56,15 +56,15 @@ async def read_tables(parent: Parent, target: Target, workload: Workload) -> Rep
         return load.report(Report, messages=limits.TABLES * workload.messages)
 
 
-async def export_all(parent: Parent, target: Target, workload: Workload, directory: str, *, by_name: bool) -> ExportReport:
+async def export_all(parent: Parent, target: LoadTarget, workload: Workload, directory: str, *, by_name: bool) -> ExportReport:
     """Time and verify an export. `by_name` restricts it to the workload's sessions, for a shared system."""
-    known = Known(target.address.split(","), target.token or "", None, tls=target.tls)
-    chosen = Chosen(workload.names.tolist() if by_name else [], None, 0)
+    known = LocatedSystem(target.address.split(","), target.token or "", None, tls=target.tls)
+    chosen = ExportSelection(workload.names.tolist() if by_name else [], None, 0)
 
     def moved(_: object) -> None:
         parent.done += 1
 
-    async with Load(parent, target, workload) as load:
+    async with ClientLoad(parent, target, workload) as load:
         parent.enter("waiting for the stores to finish indexing")
         await _until_indexed(known)
         async with load.clock("exporting"):
@@ -72,7 +72,7 @@ async def export_all(parent: Parent, target: Target, workload: Workload, directo
             told = await export(known, directory, chosen, moved)
         grew_bytes = _memory_bytes("VmHWM") - before
         files = sorted(Path(directory).glob("partition=*/*.parquet"))
-        judge_files(parent, workload, files, load.verdict)
+        verify_parquet_files(parent, workload, files, load.verdict)
         if told["messages"] != workload.messages:
             load.verdict.found(
                 "lost", f"{told['messages']} of {workload.messages} messages were exported, according to the export"
@@ -83,7 +83,7 @@ async def export_all(parent: Parent, target: Target, workload: Workload, directo
         )
 
 
-def judge_files(parent: Parent, workload: Workload, files: list[Path], verdict: Verdict) -> None:
+def verify_parquet_files(parent: Parent, workload: Workload, files: list[Path], verdict: Verdict) -> None:
     """Compare the rows of Parquet files, session by session, with what was sent."""
     parent.enter("reading the files back", len(workload.names))
     if not files:
@@ -100,13 +100,13 @@ def judge_files(parent: Parent, workload: Workload, files: list[Path], verdict: 
 
 def compare(expected: Expected, batches: Iterable[pa.RecordBatch], verdict: Verdict) -> None:
     """Check one session's record batches against its expected rows."""
-    reading = Reading(expected, verdict)
+    reading = ReadChecker(expected, verdict)
     for batch in batches:
-        reading.take(Rows(*(batch.column(name).to_pylist() for name in COLUMNS)))
+        reading.take(MessageColumns(*(batch.column(name).to_pylist() for name in COLUMNS)))
     reading.end()
 
 
-async def _until_indexed(known: Known) -> None:
+async def _until_indexed(known: LocatedSystem) -> None:
     """Wait until every store has indexed its committed frames, for at most `STORES_REST_TIMEOUT_S`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(limits.STORES_REST_TIMEOUT_S):

@@ -14,14 +14,14 @@ from trilogue.bench.harness.trial import CALLERS, CLOSED_LOOPS, LONE, WARM_UP, M
 from trilogue.bench.load.callers import BODY_BYTES, Shape
 from trilogue.bench.load.endpoint import TrilogueEndpoint
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import Latency, Outcome, figure, table_of, verdict_cell
+from trilogue.bench.output.report import BenchOutcome, Latency, figure, table_of, verdict_cell
 from trilogue.bench.scenarios.all import Bench
 
 LOAD_PERCENTS: Final = (10, 50, 80)
 ROLES: Final = ("client", "session", "store")
 
 
-def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: int) -> Outcome:
+def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: int) -> BenchOutcome:
     """Run the named workloads. `open-loop` also runs `lone` and `callers`, which its figures refer to."""
     is_open = "open-loop" in workloads
     shapes = [shape for shape in CLOSED_LOOPS if shape.name in workloads or (is_open and shape in (LONE, CALLERS))]
@@ -51,7 +51,7 @@ def chat(bench: Bench, *, workloads: Collection[str], seconds: int, processes: i
     answer = f"{first.per_s:,.0f}/s ({first.shape.title})"
     if ratio is not None:
         answer += f"; at half that rate, p99 is {ratio:.1f} × a lone send's p50"
-    return Outcome(
+    return BenchOutcome(
         result=result,
         answer=answer,
         read=f"{counted(result.messages, 'message')} read back",

@@ -28,10 +28,10 @@ import psutil
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.bench import limits
-from trilogue.bench.harness.measure import show_words
-from trilogue.bench.harness.system import LOOPBACK, Status, System, is_here
+from trilogue.bench.harness.measure import show_progress
+from trilogue.bench.harness.system import LOOPBACK, MeasuredSystem, Status, is_here
 from trilogue.bench.load.driver import SteadyReport
-from trilogue.bench.load.subprocesses import Worker
+from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import Ints
 from trilogue.bench.output.report import Progress
 
@@ -42,7 +42,7 @@ AFTER_MS: Final = (400.0, 20_000.0)  # minimum and maximum time plotted after a 
 MARGIN_NS: Final = 250 * MS  # long enough for every partition to be sent a message
 
 
-class Victim(NamedTuple):
+class FaultTarget(NamedTuple):
     """The target of a fault: its process, the partitions it serves, and its epoch if it is a writer (otherwise 0)."""
 
     name: str
@@ -54,7 +54,7 @@ class Victim(NamedTuple):
 class Fault(NamedTuple):
     """A signal sent between `before_ns` and `after_ns`. Recovery took `whole_s` from the kill or from the end of the pause."""
 
-    victim: Victim
+    victim: FaultTarget
     before_ns: int
     after_ns: int
     whole_s: float = 0.0
@@ -63,7 +63,7 @@ class Fault(NamedTuple):
 # ------------------------------------------------------------------ injecting faults
 
 
-def choose(status: Status, kind: str, turn: int) -> Victim:
+def choose(status: Status, kind: str, turn: int) -> FaultTarget:
     """Return the victim of fault number `turn`, cycling through all writers or all replicas.
 
     Raises `Unavailable` if no actor of this kind exists now, and `UsageError` if the victim runs on another machine.
@@ -87,10 +87,10 @@ def choose(status: Status, kind: str, turn: int) -> Victim:
         raise UsageError(f"{name} does not run on this machine: failover sends signals, and can only send them here")
     if not is_here(actor):
         raise Unavailable(f"{name}, process {actor.get('pid')}, has exited, or runs in another container")
-    return Victim(name, actor["pid"], serves[name], int(actor.get("epoch") or 0) if kind == "session" else 0)
+    return FaultTarget(name, actor["pid"], serves[name], int(actor.get("epoch") or 0) if kind == "session" else 0)
 
 
-def lacks(status: Status, before: Status, copies: int, killed_pid: int = 0) -> str:
+def recovery_problem(status: Status, before: Status, copies: int, killed_pid: int = 0) -> str:
     """Describe the first way in which the system has not recovered to `before`, or return "" if it has recovered."""
     actors = status["actors"].values()
     if missing := sorted(set(status["missing"]) - set(before["missing"])):
@@ -112,7 +112,7 @@ def lacks(status: Status, before: Status, copies: int, killed_pid: int = 0) -> s
     return ""
 
 
-def strike(victim: Victim, number: signal.Signals) -> Fault:
+def signal_victim(victim: FaultTarget, number: signal.Signals) -> Fault:
     """Send the signal and record the time before and after. Raises `Unavailable` unless the process is a Ray actor."""
     with contextlib.suppress(psutil.Error):
         if not "".join(psutil.Process(victim.pid).cmdline()[:1]).startswith("ray::"):
@@ -128,13 +128,13 @@ def strike(victim: Victim, number: signal.Signals) -> Fault:
 class Faults:
     """Injects faults while it monitors a load. `made` lists the faults so far."""
 
-    def __init__(self, system: System, kind: str, count: int, *, pause: bool, seed: int) -> None:
+    def __init__(self, system: MeasuredSystem, kind: str, count: int, *, pause: bool, seed: int) -> None:
         self.made: list[Fault] = []
         self._system, self._kind, self._count, self._pause = system, kind, count, pause
         self._random = random.Random(seed)
         self._acked_upto_ns = 0
 
-    def __call__(self, worker: Worker, progress: Progress) -> None:
+    def __call__(self, worker: BenchSubprocess, progress: Progress) -> None:
         """Inject all faults. Raises `Unavailable` if the system does not recover."""
         status = self._system.status()
         progress.phase("waiting for the first acks")
@@ -154,9 +154,9 @@ class Faults:
             self._until_whole(worker, status, what, fault.after_ns, 0 if self._pause else fault.victim.pid)
             self.made.append(fault._replace(whole_s=(time.monotonic_ns() - since_ns) / 1e9))
         worker.enough()
-        show_words(worker, progress)
+        show_progress(worker, progress)
 
-    def _wait(self, worker: Worker, seconds: float) -> None:
+    def _wait(self, worker: BenchSubprocess, seconds: float) -> None:
         """Wait while reading the load's progress reports, so that a failed load raises here."""
         until = time.monotonic() + seconds
         while (left := until - time.monotonic()) > 0:
@@ -166,7 +166,7 @@ class Faults:
                 self._acked_upto_ns = word.acked_upto_ns
                 break
 
-    def _looks(self, worker: Worker) -> Iterator[bool]:
+    def _looks(self, worker: BenchSubprocess) -> Iterator[bool]:
         """Yield once per poll until the recovery timeout. Only the last value is True."""
         deadline = time.monotonic() + limits.WHOLE_TIMEOUT_S
         while time.monotonic() < deadline:
@@ -174,21 +174,21 @@ class Faults:
             self._wait(worker, limits.POLL_S)
         yield True
 
-    def _strike_next(self, worker: Worker, turn: int) -> Fault:
+    def _strike_next(self, worker: BenchSubprocess, turn: int) -> Fault:
         """Signal the next victim. Retry if the status, still stale from the last fault, names no victim or a dead one."""
         for is_last in self._looks(worker):
             try:
                 victim = choose(self._system.status(), self._kind, turn)
-                return strike(victim, signal.SIGSTOP if self._pause else signal.SIGKILL)
+                return signal_victim(victim, signal.SIGSTOP if self._pause else signal.SIGKILL)
             except Unavailable:
                 if is_last:
                     raise
         raise AssertionError("the last poll returns or raises")
 
-    def _until_whole(self, worker: Worker, before: Status, what: str, since_ns: int, killed_pid: int = 0) -> None:
+    def _until_whole(self, worker: BenchSubprocess, before: Status, what: str, since_ns: int, killed_pid: int = 0) -> None:
         for is_last in self._looks(worker):
             try:
-                why = lacks(self._system.status(), before, self._system.target.copies, killed_pid)
+                why = recovery_problem(self._system.status(), before, self._system.target.copies, killed_pid)
             except TrilogueError as error:
                 why = str(error)
             if not why and self._acked_upto_ns > since_ns + MARGIN_NS:
@@ -202,7 +202,7 @@ class Faults:
 
 
 @dataclass(frozen=True, slots=True)
-class Felt:
+class FaultImpact:
     """The impact of the faults. For each, `stalls_ms` has the stall and `ended_by` the epoch of the ack that ended it.
 
     `strips` are ack counts per `STEP_MS`, from `BEFORE_MS` before each fault, and NaN after the next fault. `epochs` lists the
@@ -217,7 +217,7 @@ class Felt:
     stale: list[str]
 
 
-def felt(faults: Sequence[Fault], report: SteadyReport, partition_of: Ints, *, paused: bool = False) -> Felt:
+def measure_impact(faults: Sequence[Fault], report: SteadyReport, partition_of: Ints, *, paused: bool = False) -> FaultImpact:
     """Compute the stalls and find stale acks. Message k went to partition ``partition_of[k % len(partition_of)]``.
 
     Raises `Unavailable` if a partition acked no message submitted after one of the faults.
@@ -238,7 +238,7 @@ def felt(faults: Sequence[Fault], report: SteadyReport, partition_of: Ints, *, p
         falls = epochs[acks] < np.maximum.accumulate(epochs[acks])
         stale += [f"stale ack: partition {partition}: epoch {epoch} after a higher one" for epoch in epochs[acks][falls]]
     stalls_ms = [round(float(acked_ns[end] - fault.before_ns) / MS, 3) for fault, end in zip(faults, ends, strict=True)]
-    return Felt(
+    return FaultImpact(
         stalls_ms=stalls_ms,
         ended_by=[int(epochs[end]) for end in ends],
         strips=_strips(faults, partitions, acked_ns, max(stalls_ms, default=0.0)),

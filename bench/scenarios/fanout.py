@@ -21,9 +21,9 @@ from typing import NamedTuple
 import numpy as np
 
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Ledger, Reading, Verdict, rows_of
-from trilogue.bench.load.driver import Load, Report, Target, hold_garbage
-from trilogue.bench.load.subprocesses import Parent, Worker
+from trilogue.bench.load.checker import Ledger, ReadChecker, Verdict, rows_of
+from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, hold_garbage
+from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
 from trilogue.bench.load.workload import Ints, Workload
 from trilogue.client import Subscription
 
@@ -43,14 +43,14 @@ class DeliveryReport(Report):
     alone_ns: Ints
 
 
-class At(NamedTuple):
+class ReaderProgress(NamedTuple):
     """The progress of one reader process: its slowest reader's offset, and its total deliveries."""
 
     at: int
     deliveries: int
 
 
-class Found(NamedTuple):
+class ReaderResult(NamedTuple):
     """The final result of one reader process. `got` is each reader's message count.
 
     `taken` holds the number of the oldest message in each batch, and `taken_ns` the time at which a reader received it.
@@ -64,14 +64,14 @@ class Found(NamedTuple):
     last_ns: int
 
 
-async def read_live(parent: Parent, target: Target, workload: Workload, messages: int, readers: int) -> Found:
+async def read_live(parent: Parent, target: LoadTarget, workload: Workload, messages: int, readers: int) -> ReaderResult:
     """Run `readers` subscriptions to the session until each has all messages or the parent requests a stop."""
     verdict = Verdict()
     expected = Ledger(workload, messages).session(0)
-    readings = [Reading(expected, verdict) for _ in range(readers)]
+    readings = [ReadChecker(expected, verdict) for _ in range(readers)]
     taken, taken_ns, last_ns, deliveries = array("q"), array("q"), 0, 0
 
-    async def follow(subscription: Subscription, reading: Reading) -> None:
+    async def follow(subscription: Subscription, reading: ReadChecker) -> None:
         nonlocal last_ns, deliveries
         while reading.at < messages:
             batch = await subscription.batch()
@@ -87,28 +87,30 @@ async def read_live(parent: Parent, target: Target, workload: Workload, messages
         for subscription in subscriptions:
             await subscription.__aenter__()
         hold_garbage()
-        parent.say(At(0, 0))
+        parent.say(ReaderProgress(0, 0))
         began_ns = time.process_time_ns()
         all_read = asyncio.gather(*map(follow, subscriptions, readings))
         while not all_read.done() and not parent.is_enough:
             await asyncio.wait([all_read], timeout=limits.READERS_TELL_S)
-            parent.say(At(min(reading.at for reading in readings), deliveries))
+            parent.say(ReaderProgress(min(reading.at for reading in readings), deliveries))
         cpu_s = (time.process_time_ns() - began_ns) / 1e9
         all_read.cancel()
         with suppress(asyncio.CancelledError):
             await all_read
-    return Found([reading.got for reading in readings], verdict, np.array(taken), np.array(taken_ns), cpu_s, last_ns)
+    return ReaderResult([reading.got for reading in readings], verdict, np.array(taken), np.array(taken_ns), cpu_s, last_ns)
 
 
-class Crowd:
+class ReaderPool:
     """Manages all reader processes. Use it as a context manager."""
 
-    def __init__(self, parent: Parent, target: Target, workload: Workload, messages: int, readers: int, processes: int) -> None:
+    def __init__(
+        self, parent: Parent, target: LoadTarget, workload: Workload, messages: int, readers: int, processes: int
+    ) -> None:
         self.progress: list[tuple[int, int]] = []  # (time in ns, the slowest reader's offset)
         self._parent, self._ends = parent, ExitStack()
         shares = [readers // processes + (number < readers % processes) for number in range(processes)]
-        self._workers = [Worker(read_live, target, workload, messages, share) for share in shares]
-        self._ats: list[At | None] = [None] * processes
+        self._workers = [BenchSubprocess(read_live, target, workload, messages, share) for share in shares]
+        self._ats: list[ReaderProgress | None] = [None] * processes
 
     @property
     def is_ready(self) -> bool:
@@ -130,7 +132,7 @@ class Crowd:
                     self.progress.append((time.monotonic_ns(), self.at))
             self._parent.done = sum(one.deliveries for one in self._ats if one is not None)
 
-    async def found(self) -> list[Found]:
+    async def found(self) -> list[ReaderResult]:
         """Return the results of all processes, once they have received everything or have stopped making progress."""
         seen, since = -1, time.monotonic()
 
@@ -151,7 +153,7 @@ class Crowd:
         for worker in self._workers:
             worker.enough()
 
-    def __enter__(self) -> Crowd:
+    def __enter__(self) -> ReaderPool:
         for worker in self._workers:
             self._ends.enter_context(worker)
         return self
@@ -161,12 +163,12 @@ class Crowd:
 
 
 async def fan_out(
-    parent: Parent, target: Target, workload: Workload, *, warm_up: int, readers: int, processes: int, per_s: int
+    parent: Parent, target: LoadTarget, workload: Workload, *, warm_up: int, readers: int, processes: int, per_s: int
 ) -> DeliveryReport:
     """Send to a session with many live readers, at `per_s` messages per second, or at the slowest reader's pace if 0."""
     messages = workload.messages
-    with Crowd(parent, target, workload, messages, readers, processes) as crowd:
-        async with Load(parent, target, workload, burst_messages=32) as load:
+    with ReaderPool(parent, target, workload, messages, readers, processes) as crowd:
+        async with ClientLoad(parent, target, workload, burst_messages=32) as load:
             parent.enter("starting readers")
             await crowd.until(lambda: crowd.is_ready)
 
@@ -184,9 +186,9 @@ async def fan_out(
             return _delivered(load, crowd, found, (messages - warm_up) * readers, delivery_s)
 
 
-async def catch_up(parent: Parent, target: Target, workload: Workload, *, per_s: int) -> DeliveryReport:
+async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, per_s: int) -> DeliveryReport:
     """Populate a session, then time a writer at `per_s`, first alone and then while one reader catches up."""
-    async with Load(parent, target, workload) as load:
+    async with ClientLoad(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
         await load.pour(workload.messages)
         load.take_acks()
@@ -199,7 +201,7 @@ async def catch_up(parent: Parent, target: Target, workload: Workload, *, per_s:
         alone_ns = load.waits_ns
         behind = load.handed
         most = behind + min(per_s * limits.MEANWHILE_S, limits.MEANWHILE_MESSAGES_MAX)
-        with Crowd(parent, target, workload, most, 1, 1) as crowd:
+        with ReaderPool(parent, target, workload, most, 1, 1) as crowd:
             # Start the reader's process before the timed span, so that interpreter startup is not measured.
             pace = asyncio.create_task(load.pace(per_s, most, lambda: crowd.at >= behind))
             await crowd.until(lambda: crowd.is_ready)
@@ -214,7 +216,9 @@ async def catch_up(parent: Parent, target: Target, workload: Workload, *, per_s:
         return replace(report, messages=workload.messages, behind_messages_max=behind, alone_ns=alone_ns)
 
 
-def _delivered(load: Load, crowd: Crowd, found: list[Found], deliveries: int, delivery_s: float) -> DeliveryReport:
+def _delivered(
+    load: ClientLoad, crowd: ReaderPool, found: list[ReaderResult], deliveries: int, delivery_s: float
+) -> DeliveryReport:
     """Combine the writer's and the readers' results into one report."""
     for number, one in enumerate(found):
         load.verdict.add(one.verdict)

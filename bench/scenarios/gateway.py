@@ -26,10 +26,10 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import KIB
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Verdict
-from trilogue.bench.load.driver import Load, Report, Target, hold_garbage
+from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, hold_garbage
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
-from trilogue.cluster.admin.gateway_launcher import wish_of
+from trilogue.cluster.admin.gateway_launcher import parse_gateway_options
 from trilogue.cluster.files import write_whole
 
 ENDLESS: Final = 10**9
@@ -37,7 +37,7 @@ _LENGTH: Final = re.compile(rb"content-length: (\d+)")
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
+class RunningGateway:
     """A running gateway and a token for it."""
 
     pid: int
@@ -46,12 +46,12 @@ class Served:
 
 
 @contextlib.contextmanager
-def running(target: Target, scratch: Path) -> Iterator[Served]:
+def running(target: LoadTarget, scratch: Path) -> Iterator[RunningGateway]:
     """Run `trilogue gateway` with a new key for the duration of the block, and issue a token without limits."""
     secret, key, token_file = secrets.token_hex(32), scratch / "gateway.key", scratch / "gateway.token"
     for file, text in ((key, secret), (token_file, target.token or "")):
         write_whole(file, text.encode(), mode=0o600)
-    wish_of("0", [key], None)
+    parse_gateway_options("0", [key], None)
     import jwt
 
     rights = {"read": ["*"], "write": ["*"], **dict.fromkeys(("requests_per_s", "bytes_per_s", "connections_max"), ENDLESS)}
@@ -63,7 +63,7 @@ def running(target: Target, scratch: Path) -> Iterator[Served]:
         try:
             if process.stdout is None or not (said := process.stdout.readline()):
                 raise Unavailable("the gateway has not started")
-            yield Served(process.pid, int(said.rpartition(b":")[2]), token)
+            yield RunningGateway(process.pid, int(said.rpartition(b":")[2]), token)
         finally:
             process.kill()
 
@@ -71,7 +71,7 @@ def running(target: Target, scratch: Path) -> Iterator[Served]:
 class Http:
     """A minimal HTTP/1.1 client connection."""
 
-    async def open(self, served: Served) -> Http:
+    async def open(self, served: RunningGateway) -> Http:
         """Connect to the gateway."""
         self._reader, self._writer = await asyncio.open_connection("127.0.0.1", served.port)
         self._headers = f"host: bench\r\nauthorization: Bearer {served.token}\r\ncontent-type: application/json\r\n"
@@ -99,7 +99,7 @@ class Http:
         return [value for line in lines if line.startswith(b"data:[") for value in json.loads(line[5:])]
 
 
-def judge_numbers(who: str, got: list[int], count: int, verdict: Verdict) -> None:
+def verify_numbers(who: str, got: list[int], count: int, verdict: Verdict) -> None:
     """Record anomalies in `got`, which should equal ``range(count)``."""
     if lost := len({*range(count)} - {*got}):
         verdict.found("lost", f"{who} lacks {lost} of {count}", lost)
@@ -116,11 +116,11 @@ class PostedReport(Report):
     sends_ns: list[int]
 
 
-async def post_in_turn(parent: Parent, target: Target, served: Served, workload: Workload) -> PostedReport:
+async def post_in_turn(parent: Parent, target: LoadTarget, served: RunningGateway, workload: Workload) -> PostedReport:
     """Alternate between batches of `send` calls and of producer POSTs, with one message in flight."""
     http, count, clock, sends_ns = await Http().open(served), workload.messages, time.monotonic_ns, list[int]()
     await http.ask("PUT", "stream/posted")
-    async with Load(parent, target, workload, timed_every=1) as load:
+    async with ClientLoad(parent, target, workload, timed_every=1) as load:
         for first in range(0, count, limits.PROBES_IN_A_TURN):
             numbers = range(first, min(count, first + limits.PROBES_IN_A_TURN))
             bodies = [b'{"number":%9d,"text":"%b"}' % (number, b"x" * 226) for number in numbers]
@@ -136,12 +136,12 @@ async def post_in_turn(parent: Parent, target: Target, served: Served, workload:
                     load.timed(began_ns)
         for session in ("posted", "sent"):
             stored = await load.client.history(session, limit=2 * count)
-            judge_numbers(session, [json.loads(one.body)["number"] for one in stored], count, load.verdict)
+            verify_numbers(session, [json.loads(one.body)["number"] for one in stored], count, load.verdict)
         return load.report(PostedReport, messages=count, sends_ns=sends_ns)
 
 
 @contextlib.asynccontextmanager
-async def _readers(parent: Parent, served: Served, sessions: list[str]) -> AsyncIterator[list[Http]]:
+async def _readers(parent: Parent, served: RunningGateway, sessions: list[str]) -> AsyncIterator[list[Http]]:
     parent.enter("connecting readers", len(sessions))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with contextlib.ExitStack() as stack:
@@ -155,7 +155,7 @@ async def _readers(parent: Parent, served: Served, sessions: list[str]) -> Async
 
 
 async def idle_readers(
-    parent: Parent, target: Target, served: Served, count: int, seconds: int
+    parent: Parent, target: LoadTarget, served: RunningGateway, count: int, seconds: int
 ) -> tuple[float, float, Verdict]:
     """Hold one idle reader per session. Return the gateway's KiB per reader, its CPU use in percent, and the verdict."""
     process, verdict = psutil.Process(served.pid), Verdict()
@@ -171,11 +171,11 @@ async def idle_readers(
         for k, reader in enumerate(readers):
             while not (got := await reader.values()):
                 pass
-            judge_numbers(f"idle reader {k}", got, 1, verdict)
+            verify_numbers(f"idle reader {k}", got, 1, verdict)
     return round(kib, 1), percent, verdict
 
 
-async def fan_out(parent: Parent, served: Served, count: int, messages: int) -> tuple[list[int], Verdict]:
+async def fan_out(parent: Parent, served: RunningGateway, count: int, messages: int) -> tuple[list[int], Verdict]:
     """POST to a session with `count` readers. Return each delivery's latency in ns from the start of its POST."""
     waits_ns, verdict = list[int](), Verdict()
     hold_garbage()
@@ -186,7 +186,7 @@ async def fan_out(parent: Parent, served: Served, count: int, messages: int) -> 
             for value in await reader.values():
                 got.append(value["number"])
                 waits_ns.append(time.monotonic_ns() - value["ns"])
-        judge_numbers(f"reader {k}", got, messages, verdict)
+        verify_numbers(f"reader {k}", got, messages, verdict)
 
     async def write(http: Http) -> None:
         parent.enter("one session, many readers", messages)
@@ -199,7 +199,9 @@ async def fan_out(parent: Parent, served: Served, count: int, messages: int) -> 
     return waits_ns, verdict
 
 
-async def unread(parent: Parent, target: Target, served: Served, count: int, times: int) -> tuple[list[int], Verdict]:
+async def unread(
+    parent: Parent, target: LoadTarget, served: RunningGateway, count: int, times: int
+) -> tuple[list[int], Verdict]:
     """Time `GET /v1/unread` in ns. Before each request, one message is sent and one read position advances."""
     parent.enter("unread", times)
     heads, positions = {f"room-{k}": 1 + k % 3 for k in range(count)}, {f"room-{k}": k % 2 for k in range(count)}

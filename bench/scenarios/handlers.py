@@ -22,21 +22,21 @@ from trilogue.actors.protocol.errors import ProofOfLoss, SessionParked
 from trilogue.actors.protocol.limits import MIB
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Verdict
-from trilogue.bench.load.driver import Load, Report, Target, hold_garbage
+from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, hold_garbage
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
 from trilogue.client import Client
 from trilogue.client.handlers import operating
-from trilogue.client.handlers.access import Access
+from trilogue.client.handlers.access import PartitionAccess
 from trilogue.client.handlers.calls import Context, Event
-from trilogue.client.handlers.commits import Names, commit_of, unpack
-from trilogue.client.reading.bulk import Span
+from trilogue.client.handlers.commits import GroupSessionNames, commit_of, unpack
+from trilogue.client.reading.bulk import SeqRange
 from trilogue.cluster.app import App
 
 PREFIX: Final = "handled/"
 PROBE: Final = f"{PREFIX}probe"
 BODY: Final = bytes(256)
-NAMES: Final = Names("bench", 0, 1)  # the system has one partition
+NAMES: Final = GroupSessionNames("bench", 0, 1)  # the system has one partition
 
 app = App(NAMES.group, begin="now")
 
@@ -66,15 +66,15 @@ class HandledReport(Report):
 async def worker_pids(client: Client) -> list[int]:
     """Wait for both workers and return their PIDs, the active worker's first."""
     while True:
-        workers = await operating.workers_of(Access(client, 0), NAMES)
+        workers = await operating.workers_of(PartitionAccess(client, 0), NAMES)
         if sorted(workers.values()) == [False, True]:
             return [int(name.rpartition(":")[2]) for name in sorted(workers, key=workers.__getitem__, reverse=True)]
         await asyncio.sleep(limits.POLL_S)
 
 
-async def pour(parent: Parent, target: Target, workload: Workload, warm_up: int) -> HandledReport:
+async def pour(parent: Parent, target: LoadTarget, workload: Workload, warm_up: int) -> HandledReport:
     """Send like `load.send_all`, wait until all messages are handled, and check each state against what was sent."""
-    async with Load(parent, target, workload) as load:
+    async with ClientLoad(parent, target, workload) as load:
         worker = psutil.Process((await worker_pids(load.client))[0])
         roles = {"worker": [worker.pid], **target.pids}
         memory_mib: dict[str, list[float]] = {role: [] for role in roles}
@@ -99,7 +99,7 @@ async def pour(parent: Parent, target: Target, workload: Workload, warm_up: int)
             seconds = time.time() - began_s
         watching.cancel()
         await load.judged_acks()
-        commits, last_us = await _judge(parent, load.client, workload, load.verdict)
+        commits, last_us = await _verify_states(parent, load.client, workload, load.verdict)
         seconds = max(seconds, last_us / 1e6 - began_s)  # the probe may have overtaken sessions that were behind
         return load.report(HandledReport, seconds=seconds, commits=commits, memory_mib=memory_mib)
 
@@ -112,29 +112,29 @@ def _memory_mib(pid: int) -> float:
     return 0.0
 
 
-async def _judge(parent: Parent, client: Client, workload: Workload, verdict: Verdict) -> tuple[int, int]:
+async def _verify_states(parent: Parent, client: Client, workload: Workload, verdict: Verdict) -> tuple[int, int]:
     """Check all states against the workload. Return the number of commits and the time of the last one, in µs."""
     parent.enter("reading the states", len(workload.names))
     wanted: dict[str, tuple[int, int]] = {}
     for session, body, _ in workload.items(0, workload.messages):
         messages, crc = wanted.get(session, (0, 0))
         wanted[session] = messages + 1, crc32(body[: limits.BODY_BYTES_MIN], crc)
-    access, left, commits, last_us = Access(client, 0), sorted(wanted), 0, 0
+    access, left, commits, last_us = PartitionAccess(client, 0), sorted(wanted), 0, 0
     while left:  # if a session never finishes, the progress timeout stops the benchmark
         some = {NAMES.commits(session): session for session in left[-limits.HEADS_SESSIONS :]}
         del left[-len(some) :]
         heads = await access.heads(some)
-        for runs in await access.read([Span(name, head - 1, head) for name, head in heads.items() if head]):
+        for runs in await access.read([SeqRange(name, head - 1, head) for name, head in heads.items() if head]):
             if runs and (commit := commit_of(runs[0].bodies[0])).cursor >= wanted[some[runs[0].session]][0]:
                 session = some.pop(runs[0].session)
-                judge_state(session, unpack(commit.state), *wanted[session], verdict)
+                verify_state(session, unpack(commit.state), *wanted[session], verdict)
                 commits, last_us = commits + runs[0].first_seq, max(last_us, runs[0].stored_at_us)
                 parent.done += 1
         left += some.values()
     return commits, last_us
 
 
-def judge_state(session: str, state: dict[str, int], messages: int, crc: int, verdict: Verdict) -> None:
+def verify_state(session: str, state: dict[str, int], messages: int, crc: int, verdict: Verdict) -> None:
     """Record anomalies in a state that should have this message count and CRC."""
     if more := state["count"] - messages:
         verdict.found("duplicated" if more > 0 else "lost", f"{session} has counted {state['count']} of {messages}", abs(more))
@@ -172,7 +172,7 @@ async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: i
     return waits_ns
 
 
-async def waits(parent: Parent, target: Target, probes: int) -> dict[str, list[int]]:
+async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, list[int]]:
     """Return latencies in ns: to the ack (`plain`), to the commit (`handled`), and to the commit `beside` a parked and a slow
     session. Messages are sent back to back, except in the `_alone` series, where each one reaches an idle system."""
     parent.enter("handling one by one")
@@ -208,7 +208,7 @@ async def waits(parent: Parent, target: Target, probes: int) -> dict[str, list[i
     return found
 
 
-async def stalls(parent: Parent, target: Target, kills: int) -> list[int]:
+async def stalls(parent: Parent, target: LoadTarget, kills: int) -> list[int]:
     """Repeatedly kill the active worker, and return the time in ns until a later message is handled."""
     parent.enter("killing workers")
     stalls_ns: list[int] = []
@@ -221,7 +221,7 @@ async def stalls(parent: Parent, target: Target, kills: int) -> list[int]:
     return stalls_ns
 
 
-async def first_handled(parent: Parent, target: Target) -> list[int]:
+async def first_handled(parent: Parent, target: LoadTarget) -> list[int]:
     """Wait until a new message is handled, and return the workers' PIDs."""
     parent.enter("waiting for the workers")
     async with target.client() as client, _prober(client) as probe:

@@ -27,10 +27,10 @@ from redis.exceptions import RedisError
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Acks, Ledger, Reading, Rows
+from trilogue.bench.load.checker import Acks, Ledger, MessageColumns, ReadChecker
 from trilogue.bench.load.driver import Report, hold_garbage
 from trilogue.bench.load.machine import CpuMeter
-from trilogue.bench.load.subprocesses import Parent, Worker
+from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
 from trilogue.bench.load.workload import SENDER, Ints, Noise, Workload
 from trilogue.client import Ack
 
@@ -40,7 +40,7 @@ CLAIMED, NUMBERED, AT_RANDOM = "claimed", "numbered", ""
 CRASHES: Final = "crashes"  # the session of the second run
 
 
-class Parcel(NamedTuple):
+class RecipeMessage(NamedTuple):
     """A message to send. `n` is its sender's number for it within the session."""
 
     session: str
@@ -48,7 +48,7 @@ class Parcel(NamedTuple):
     body: bytes
 
 
-class Stored(NamedTuple):
+class RecipeAck(NamedTuple):
     """The result of storing a message. `seq` is 0 for a duplicate, because the recipe cannot find the original's seq."""
 
     seq: int
@@ -56,7 +56,7 @@ class Stored(NamedTuple):
     duplicate: bool
 
 
-class Entry(NamedTuple):
+class StreamEntry(NamedTuple):
     """One entry of a Redis stream."""
 
     seq: int
@@ -72,12 +72,12 @@ class Recipe:
         self._client: Any = client
         self._replicas = replicas
 
-    async def store(self, parcels: Sequence[Parcel], reached: Callable[[str], None] = lambda _: None) -> list[Stored]:
+    async def store(self, parcels: Sequence[RecipeMessage], reached: Callable[[str], None] = lambda _: None) -> list[RecipeAck]:
         """Store a batch, calling `reached` after SET NX and after INCR. Raises `Unavailable` if WAIT times out."""
         claims = await self._ask([("SET", _dedupe(one.session, one.n), 1, "NX", "EX", DEDUPE_S) for one in parcels])
         new = [parcel for parcel, claimed in zip(parcels, claims, strict=True) if claimed]
         if not new:
-            return [Stored(0, 0, duplicate=True)] * len(parcels)
+            return [RecipeAck(0, 0, duplicate=True)] * len(parcels)
         reached(CLAIMED)
         seqs = await self._ask([("INCR", f"seq:{one.session}") for one in new])
         reached(NUMBERED)
@@ -92,16 +92,16 @@ class Recipe:
             raise Unavailable(f"WAIT: {answers[-1]} of {self._replicas} replicas acknowledged the write {after}")
         numbered = iter(seqs)
         return [
-            Stored(next(numbered), 1 + self._replicas, duplicate=False) if claimed else Stored(0, 0, duplicate=True)
+            RecipeAck(next(numbered), 1 + self._replicas, duplicate=False) if claimed else RecipeAck(0, 0, duplicate=True)
             for claimed in claims
         ]
 
-    async def read_all(self, session: str) -> list[Entry]:
+    async def read_all(self, session: str) -> list[StreamEntry]:
         """Return all entries of a session's stream, reading page by page."""
-        entries: list[Entry] = []
+        entries: list[StreamEntry] = []
         after = "-"
         while page := await self._client.xrange(f"stream:{session}", after, "+", PAGE_ENTRIES):
-            entries += [Entry(int(fields[b"seq"]), int(fields[b"n"]), fields[b"body"]) for _, fields in page]
+            entries += [StreamEntry(int(fields[b"seq"]), int(fields[b"n"]), fields[b"body"]) for _, fields in page]
             after = f"({page[-1][0].decode()}"
         return entries
 
@@ -155,8 +155,8 @@ async def send_by_recipe(
     parent: Parent, url: str, replicas: int, pids: Sequence[int], workload: Workload, warm_up: int, lonely: int
 ) -> RecipeReport:
     """Send the workload in batches, except its last `lonely` messages, which go one at a time. Then verify all of them."""
-    parcels = parcels_of(workload)
-    answers: dict[int, Stored] = {}
+    parcels = recipe_messages_of(workload)
+    answers: dict[int, RecipeAck] = {}
     last = workload.messages - lonely
 
     async def share(recipe: Recipe, numbers: Sequence[int]) -> list[Ints]:
@@ -193,7 +193,7 @@ async def send_by_recipe(
         ledger, verdict = Ledger(workload, workload.messages, acks), acks.judge()
         parent.enter("reading back", len(workload.names))
         for index, name in enumerate(workload.names):
-            reading = Reading(ledger.session(index), verdict)
+            reading = ReadChecker(ledger.session(index), verdict)
             reading.take(rows_in(await recipes[0].read_all(name)))
             reading.end()
             parent.done += 1
@@ -204,17 +204,17 @@ async def send_by_recipe(
     )  # fmt: skip
 
 
-def parcels_of(workload: Workload) -> list[Parcel]:
+def recipe_messages_of(workload: Workload) -> list[RecipeMessage]:
     """Return the workload's messages in order, numbered within each session."""
     last: Counter[str] = Counter()
     parcels = []
     for session, body, _ in workload.items(0, workload.messages):
         last[session] += 1
-        parcels.append(Parcel(session, last[session], body))
+        parcels.append(RecipeMessage(session, last[session], body))
     return parcels
 
 
-def acks_of(workload: Workload, parcels: Sequence[Parcel], answers: dict[int, Stored], copies: int) -> Acks:
+def acks_of(workload: Workload, parcels: Sequence[RecipeMessage], answers: dict[int, RecipeAck], copies: int) -> Acks:
     """Convert the recipe's responses to acks for the checker."""
     acks = Acks(workload, copies)
     acks.add([
@@ -224,9 +224,9 @@ def acks_of(workload: Workload, parcels: Sequence[Parcel], answers: dict[int, St
     return acks
 
 
-def rows_in(entries: Sequence[Entry]) -> Rows:
+def rows_in(entries: Sequence[StreamEntry]) -> MessageColumns:
     """Convert stream entries to rows for the checker."""
-    return Rows(
+    return MessageColumns(
         [one.seq for one in entries], [SENDER] * len(entries), [one.n for one in entries], [one.body for one in entries]
     )
 
@@ -234,7 +234,7 @@ def rows_in(entries: Sequence[Entry]) -> Rows:
 # ------------------------------------------------------------------ the second run: its sender is killed
 
 
-class Job(NamedTuple):
+class SenderJob(NamedTuple):
     """A request to send messages `first` to `last`, and to halt at `halt_step` of message `halt_at` (0 to never halt)."""
 
     url: str
@@ -247,7 +247,7 @@ class Job(NamedTuple):
     halt_step: str = AT_RANDOM
 
 
-async def send_until_killed(parent: Parent, job: Job) -> None:
+async def send_until_killed(parent: Parent, job: SenderJob) -> None:
     """Send messages one at a time, notifying the parent before each message's first command and after its response."""
     bodies = Noise(job.body_bytes, job.seed)
     async with connected(job.url, job.replicas) as recipe:
@@ -260,12 +260,12 @@ async def send_until_killed(parent: Parent, job: Job) -> None:
                         time.sleep(limits.TICK_S)
 
             parent.say(("handed", n))
-            (stored,) = await recipe.store([Parcel(CRASHES, n, bodies([n])[0])], reached)
+            (stored,) = await recipe.store([RecipeMessage(CRASHES, n, bodies([n])[0])], reached)
             parent.say(("duplicate" if stored.duplicate else "stored", n))
 
 
 @dataclass(slots=True)
-class Told:
+class SenderReports:
     """The combined reports of all senders: the last submitted message number, and the message numbers by report kind.
 
     `killed_at` has one entry per kill: the message left without a response (0 if none), and the step if the kill was targeted.
@@ -289,16 +289,16 @@ class Told:
         return kind
 
 
-def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, killed: Callable[[int], object]) -> Told:
+def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, killed: Callable[[int], object]) -> SenderReports:
     """Start and kill `kills` senders in turn, then let a final one finish. `killed` is called with the count so far."""
-    told, choose = Told(), random.Random(seed)
+    told, choose = SenderReports(), random.Random(seed)
     for number in range(kills):
         killed(number)
         step = (CLAIMED, AT_RANDOM, NUMBERED, AT_RANDOM)[number % 4]
         answers, delay_s = choose.randint(1, limits.CRASH_ANSWERS_MAX), choose.uniform(0, limits.CRASH_DELAY_S_MAX)
         first = told.answered_upto + 1
-        job = Job(url, replicas, body_bytes, seed, first, limits.MESSAGES_MAX, first + answers if step else 0, step)
-        with Worker(send_until_killed, job) as sender:
+        job = SenderJob(url, replicas, body_bytes, seed, first, limits.MESSAGES_MAX, first + answers if step else 0, step)
+        with BenchSubprocess(send_until_killed, job) as sender:
             for word in sender.words():
                 answers -= told.hear(word) in ("stored", "duplicate")
                 if word[0] == "halted" or (not step and answers <= 0):
@@ -308,13 +308,15 @@ def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, kille
             for word in sender.kill():
                 told.hear(word)
         told.killed_at.append((told.handed_upto if told.handed_upto > told.answered_upto else 0, step))
-    with Worker(send_until_killed, Job(url, replicas, body_bytes, seed, told.answered_upto + 1, told.handed_upto)) as sender:
+    with BenchSubprocess(
+        send_until_killed, SenderJob(url, replicas, body_bytes, seed, told.answered_upto + 1, told.handed_upto)
+    ) as sender:
         for word in sender.words():
             told.hear(word)
     return told
 
 
-async def count_losses(url: str, told: Told, body_bytes: int, seed: int) -> tuple[dict[str, int], list[str]]:
+async def count_losses(url: str, told: SenderReports, body_bytes: int, seed: int) -> tuple[dict[str, int], list[str]]:
     """Return the losses caused by the kills, and any anomalies that a crash cannot explain."""
     async with connected(url) as reader:
         entries, numbered_upto = await reader.read_all(CRASHES), await reader.numbered_upto(CRASHES)
@@ -322,7 +324,7 @@ async def count_losses(url: str, told: Told, body_bytes: int, seed: int) -> tupl
     return losses(told, entries, numbered_upto, claimed), unexplained(told, entries, claimed, Noise(body_bytes, seed))
 
 
-def losses(told: Told, entries: Sequence[Entry], numbered_upto: int, claimed: Collection[int]) -> dict[str, int]:
+def losses(told: SenderReports, entries: Sequence[StreamEntry], numbered_upto: int, claimed: Collection[int]) -> dict[str, int]:
     """Count the losses caused by the kills, for the `crash` key of `--json`.
 
     A submitted message is permanently lost if it has a dedupe key but is not in the stream, because every retry is then treated
@@ -343,7 +345,10 @@ def losses(told: Told, entries: Sequence[Entry], numbered_upto: int, claimed: Co
 
 
 def unexplained(
-    told: Told, entries: Sequence[Entry], claimed: Collection[int], bodies: Callable[[Sequence[int]], list[bytes]]
+    told: SenderReports,
+    entries: Sequence[StreamEntry],
+    claimed: Collection[int],
+    bodies: Callable[[Sequence[int]], list[bytes]],
 ) -> list[str]:
     """Describe the anomalies that a crash cannot explain. Any such anomaly invalidates the loss counts."""
     times = Counter(entry.n for entry in entries)

@@ -17,9 +17,9 @@ from collections.abc import Callable, Mapping
 from time import monotonic, time
 from typing import Any
 
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import Client
-from trilogue.client.agents.entries import Entry, Reference
+from trilogue.client.agents.entries import CheckpointEntry, Reference
 from trilogue.client.agents.threads import Thread
 
 INLINE_BYTES_MAX = 1024
@@ -56,7 +56,7 @@ class SharedValues:
         self._references: OrderedDict[tuple[str, str, str | None], Mapping[str, Reference]] = OrderedDict()
         self._age_s_max, self._refreshed_at = 0.0, -math.inf
 
-    def remember(self, thread: Thread, entry: Entry) -> None:
+    def remember(self, thread: Thread, entry: CheckpointEntry) -> None:
         """Note a stored checkpoint, which may become a parent. Its references must have spans."""
         if entry.references:
             key = thread.session, entry.ns, entry.id
@@ -65,7 +65,7 @@ class SharedValues:
             if len(self._references) > CACHED_CHECKPOINTS_MAX:
                 self._references.popitem(last=False)
 
-    async def share(self, client: Client, thread: Thread, entry: Entry, unchanged: set[str]) -> Entry:
+    async def share(self, client: Client, thread: Thread, entry: CheckpointEntry, unchanged: set[str]) -> CheckpointEntry:
         """Return the entry without the values that it can share with its parent."""
         parent = self._references.get((thread.session, entry.ns, entry.parent), {})
         by_digest = {one.digest: one for one in parent.values()}
@@ -85,7 +85,7 @@ class SharedValues:
     async def _age_limit_s(self, client: Client) -> float:
         if monotonic() - self._refreshed_at > RETENTION_REFRESH_S:
             links = client._open_history().links
-            keep_s, keep_bytes = await links.ask(0, lambda status: (status["keep_s"], status["keep_bytes"]), Say.STATUS)
+            keep_s, keep_bytes = await links.ask(0, lambda status: (status["keep_s"], status["keep_bytes"]), MessageType.STATUS)
             limit_s = SHARE_UNDER_SIZE_RETENTION_S_MAX if keep_bytes else SHARE_S_MAX
             self._age_s_max, self._refreshed_at = min(limit_s, keep_s * SHARE_OF_RETENTION_PERIOD or math.inf), monotonic()
         return self._age_s_max

@@ -1,4 +1,4 @@
-"""The records of a LangGraph thread. Each is a list of `Entry`. Rules:
+"""The records of a LangGraph thread. Each is a list of `CheckpointEntry`. Rules:
 
 1. The latest checkpoint is the one that was stored last, regardless of timestamps.
 2. A task's writes may be stored before their checkpoint. So a record is marked with the ids of the checkpoints that it refers
@@ -19,7 +19,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from trilogue.client import ConflictingRetry
-from trilogue.client.agents.threads import Record, Span, Thread, View
+from trilogue.client.agents.threads import RecordSpan, Thread, ThreadRecord, View
 
 INTERRUPT, RESUME = "__interrupt__", "__resume__"  # These are LangGraph's names of the two channels.
 
@@ -30,10 +30,10 @@ class Reference(NamedTuple):
     digest: bytes
     stored_at_s: float
     version: Any
-    span: Span | None = None  # None means the record of the checkpoint itself.
+    span: RecordSpan | None = None  # None means the record of the checkpoint itself.
 
 
-class Entry(NamedTuple):
+class CheckpointEntry(NamedTuple):
     """A checkpoint, its pending writes, or both. Values are in serialized form."""
 
     ns: str
@@ -47,15 +47,15 @@ class Entry(NamedTuple):
 
 
 async def append(
-    thread: Thread, entries: Sequence[Entry], view: View | None, *, mark: str = "", replaces: bool = False
-) -> Span:
+    thread: Thread, entries: Sequence[CheckpointEntry], view: View | None, *, mark: str = "", replaces: bool = False
+) -> RecordSpan:
     """Store the entries as one record, in the lowest format that can hold them."""
     rows = [(*one[:6], dict(one.references), [*one.values.items()]) if one.references else one[:6] for one in entries]
     version = 2 if any(one.references for one in entries) else 1
     return (await thread.append(rows, view, mark=mark, replaces=replaces, version=version)).span
 
 
-async def append_for_run(thread: Thread, entry: Entry, view: View | None, mark: str) -> Span | None:
+async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | None, mark: str) -> RecordSpan | None:
     """Store one entry of a run, tolerating the race of rule 5. Return None for an interrupt that was already resumed."""
     try:
         return await append(thread, [entry], view, mark=mark)
@@ -72,9 +72,9 @@ async def append_for_run(thread: Thread, entry: Entry, view: View | None, mark: 
         raise
 
 
-async def _written_by_others(view: View, records: AsyncIterator[Record]) -> list[Entry] | None:
+async def _written_by_others(view: View, records: AsyncIterator[ThreadRecord]) -> list[CheckpointEntry] | None:
     """Return the entries that follow the run's read or its last write, or None if that point is no longer stored."""
-    others: list[Entry] = []
+    others: list[CheckpointEntry] = []
     async for record in records:
         if record.writer == view.writer or record.n == view.n:
             return others
@@ -82,34 +82,36 @@ async def _written_by_others(view: View, records: AsyncIterator[Record]) -> list
     return None
 
 
-def _is_interrupt(entry: Entry) -> bool:
+def _is_interrupt(entry: CheckpointEntry) -> bool:
     return not entry.checkpoint and {row[3] for row in entry.writes} == {INTERRUPT}
 
 
-def entries_of(record: Record) -> list[Entry]:
+def entries_of(record: ThreadRecord) -> list[CheckpointEntry]:
     """Decode a record."""
     entries = []
     for row in record.value:
         references, values = row[6:] or ({}, ())
-        decoded = {name: Reference(*fields)._replace(span=span and Span(*span)) for name, (*fields, span) in references.items()}
-        entries.append(Entry(*row[:6])._replace(references=decoded, values=dict(values)))
+        decoded = {
+            name: Reference(*fields)._replace(span=span and RecordSpan(*span)) for name, (*fields, span) in references.items()
+        }
+        entries.append(CheckpointEntry(*row[:6])._replace(references=decoded, values=dict(values)))
     return entries
 
 
-def values_of(record: Record) -> dict[bytes, Any]:
+def values_of(record: ThreadRecord) -> dict[bytes, Any]:
     """Return the large values that a record has, by digest."""
     return {digest: value for one in entries_of(record) for digest, value in one.values.items()}
 
 
-def located(references: Mapping[str, Reference], own: Span) -> dict[str, Reference]:
+def located(references: Mapping[str, Reference], own: RecordSpan) -> dict[str, Reference]:
     """Give a span to the references that point into their own record."""
     return {name: one._replace(span=one.span or own) for name, one in references.items()}
 
 
-async def checkpoints(records: AsyncIterator[Record], ns: str | None, oldest: str = "") -> AsyncIterator[Entry]:
+async def checkpoints(records: AsyncIterator[ThreadRecord], ns: str | None, oldest: str = "") -> AsyncIterator[CheckpointEntry]:
     """Yield the checkpoints of one namespace (or all) with their writes, from the latest back to the id `oldest`."""
     writes: defaultdict[tuple[str, str], list[Any]] = defaultdict(list)
-    waiting: deque[Entry] = deque()  # Checkpoints that may still have writes in earlier records.
+    waiting: deque[CheckpointEntry] = deque()  # Checkpoints that may still have writes in earlier records.
     seen = set()
     async for record in records:
         while waiting and record.mark < waiting[0].id:
@@ -132,9 +134,9 @@ class Resolver:
 
     def __init__(self, thread: Thread) -> None:
         self._thread = thread
-        self._read: dict[Span, Mapping[bytes, Any]] = {}
+        self._read: dict[RecordSpan, Mapping[bytes, Any]] = {}
 
-    async def complete(self, entry: Entry) -> Entry | None:
+    async def complete(self, entry: CheckpointEntry) -> CheckpointEntry | None:
         """Return an entry from `checkpoints` with all its values, or None if one of them was trimmed."""
         values = {}
         for digest, _, _, span in entry.references.values():
@@ -146,7 +148,7 @@ class Resolver:
         return entry._replace(values=values) if all(values.values()) else None
 
 
-def self_contained(entries: Sequence[Entry], now_s: float) -> list[Entry]:
+def self_contained(entries: Sequence[CheckpointEntry], now_s: float) -> list[CheckpointEntry]:
     """Prepare complete entries to be stored as one record, which then has each of their values once."""
     result, stored = [], set[bytes]()
     for one in entries:
@@ -157,9 +159,9 @@ def self_contained(entries: Sequence[Entry], now_s: float) -> list[Entry]:
     return result
 
 
-def relocated(entry: Entry, copies: Mapping[Span, Span]) -> Entry:
+def relocated(entry: CheckpointEntry, copies: Mapping[RecordSpan, RecordSpan]) -> CheckpointEntry:
     """Point an entry's references to the copies of their records. A reference to a trimmed record stays unresolvable."""
     references = {
-        name: one._replace(span=one.span and copies.get(one.span, Span(0, 0))) for name, one in entry.references.items()
+        name: one._replace(span=one.span and copies.get(one.span, RecordSpan(0, 0))) for name, one in entry.references.items()
     }
     return entry._replace(references=references)

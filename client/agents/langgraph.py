@@ -17,7 +17,7 @@ from typing import Any
 from trilogue.client import Client, SyncClient, UsageError
 from trilogue.client.agents.channels import SharedValues, next_text_version, split, unify_versions
 from trilogue.client.agents.entries import (
-    Entry,
+    CheckpointEntry,
     Resolver,
     append,
     append_for_run,
@@ -28,7 +28,7 @@ from trilogue.client.agents.entries import (
     self_contained,
 )
 from trilogue.client.agents.pending import let_queued_writes_start, pending_writes
-from trilogue.client.agents.threads import Record, Result, Span, Thread, View, new_id, run_on
+from trilogue.client.agents.threads import RecordSpan, Result, Thread, ThreadRecord, View, new_id, run_on
 from trilogue.client.extras import install_advice
 from trilogue.client.sync import with_client
 
@@ -55,7 +55,7 @@ VIEW = "__trilogue_view"  # LangGraph excludes keys that start with two undersco
 CACHED_THREADS_MAX = 4096
 
 Work = Callable[[Client], Coroutine[Any, Any, Result]]
-Records = AsyncIterator[Record]
+Records = AsyncIterator[ThreadRecord]
 Histories = Mapping[str, DeltaChannelHistory]
 
 
@@ -161,7 +161,10 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
     @contextmanager
     def _writing(
-        self, config: RunnableConfig, checkpoint_id: str | None, serialize: Callable[[RunnableConfig], tuple[Entry, set[str]]]
+        self,
+        config: RunnableConfig,
+        checkpoint_id: str | None,
+        serialize: Callable[[RunnableConfig], tuple[CheckpointEntry, set[str]]],
     ) -> Iterator[Work[RunnableConfig]]:
         """Yield the work that stores an entry. The write counts as pending for local readers before it is serialized."""
         with pending_writes(self._prefix + _place(config)[0]).writing(checkpoint_id or "") as finish:
@@ -201,7 +204,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
         thread = self._thread(client, thread_id)
 
-        async def first(records: Records) -> tuple[Entry | None, Entry | None]:
+        async def first(records: Records) -> tuple[CheckpointEntry | None, CheckpointEntry | None]:
             found = await anext((one async for one in checkpoints(records, ns, oldest) if not wanted or one.id == wanted), None)
             return found, found and await Resolver(thread).complete(found)
 
@@ -218,7 +221,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             self._shared.remember(thread, entry)
         return self._tuple(thread_id, entry) if entry else None
 
-    async def _put(self, config: RunnableConfig, entry: Entry, unchanged: set[str], client: Client) -> RunnableConfig:
+    async def _put(self, config: RunnableConfig, entry: CheckpointEntry, unchanged: set[str], client: Client) -> RunnableConfig:
         thread_id, ns = _place(config)
         view = config["configurable"].get(VIEW, {}).get(self._prefix + thread_id)
         mark = max([entry.id, *(config["configurable"].get("checkpoint_map") or {}).values()])
@@ -240,7 +243,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         thread_id, wanted, below = _place(config)[0], get_checkpoint_id(config), get_checkpoint_id(before) if before else None
         thread = self._thread(client, thread_id)
 
-        async def matching(records: Records) -> Sequence[Entry]:
+        async def matching(records: Records) -> Sequence[CheckpointEntry]:
             found, resolver = [], Resolver(thread)
             async for one in checkpoints(records, config["configurable"].get("checkpoint_ns"), wanted or ""):
                 if (not wanted or one.id == wanted) and (not below or one.id < below):
@@ -290,7 +293,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         if isinstance(thread_ids, str) or strategy not in ("keep_latest", "delete"):
             raise UsageError('prune takes a list of thread ids, and strategy="keep_latest" or "delete"')
 
-        async def latest(thread_id: str, records: Records) -> Sequence[Entry]:
+        async def latest(thread_id: str, records: Records) -> Sequence[CheckpointEntry]:
             kept, resolver = [], Resolver(self._thread(client, thread_id))
             needed: dict[str, str | None] = {}  # by namespace
             async for one in checkpoints(records, None):
@@ -309,14 +312,14 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
                 await append(thread, self_contained(kept, time()), View(new_id(), n), replaces=True)
 
     async def _copy(self, source_id: str, target_id: str, client: Client) -> None:
-        async def whole(records: Records) -> Sequence[Record]:
+        async def whole(records: Records) -> Sequence[ThreadRecord]:
             return [record async for record in records if record.value]
 
         target = self._thread(client, target_id)
         there, n = await target.read(whole)
         if there:
             raise UsageError(f"thread {target_id!r} is not empty: delete it first, or copy to another one")
-        view, copies = View(new_id(), n), dict[Span, Span]()
+        view, copies = View(new_id(), n), dict[RecordSpan, RecordSpan]()
         for record in reversed((await self._read(self._thread(client, source_id), whole))[0]):
             entries = [relocated(one, copies) for one in entries_of(record)]
             copies[record.span] = await append(target, entries, view, mark=record.mark)
@@ -325,22 +328,22 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
     def _of_checkpoint(
         self, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions, config: RunnableConfig
-    ) -> tuple[Entry, set[str]]:
+    ) -> tuple[CheckpointEntry, set[str]]:
         dump, metadata = self.serde.dumps_typed, get_checkpoint_metadata(config, metadata)
         rest, references, values, unchanged = (
             (checkpoint, {}, {}, set[str]()) if self._whole_checkpoints else split(checkpoint, new_versions, dump)
         )
         ns, parent = _place(config)[1], get_checkpoint_id(config)
-        return Entry(ns, checkpoint["id"], (), dump(rest), dump(metadata), parent, references, values), unchanged
+        return CheckpointEntry(ns, checkpoint["id"], (), dump(rest), dump(metadata), parent, references, values), unchanged
 
     def _of_writes(
         self, writes: Sequence[tuple[str, Any]], task_id: str, path: str, config: RunnableConfig
-    ) -> tuple[Entry, set[str]]:
+    ) -> tuple[CheckpointEntry, set[str]]:
         dump = self.serde.dumps_typed
         rows = [(path, task_id, WRITES_IDX_MAP.get(name, k), name, dump(value)) for k, (name, value) in enumerate(writes)]
-        return Entry(_place(config)[1], config["configurable"]["checkpoint_id"], rows), set()
+        return CheckpointEntry(_place(config)[1], config["configurable"]["checkpoint_id"], rows), set()
 
-    def _tuple(self, thread_id: str, entry: Entry) -> CheckpointTuple:
+    def _tuple(self, thread_id: str, entry: CheckpointEntry) -> CheckpointTuple:
         rows: dict[tuple[str, int], Any] = {}
         for row in entry.writes:  # Keep a task's first result, but its last error, interrupt or resume.
             _, task_id, index, _, _ = row
@@ -358,7 +361,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
             [(task_id, channel, self._load(value)) for _, task_id, _, channel, value in sorted(rows.values())],
         )
 
-    def _has_deltas(self, entry: Entry) -> bool:
+    def _has_deltas(self, entry: CheckpointEntry) -> bool:
         """Whether a DeltaChannel needs this checkpoint's parent."""
         return bool(self._load(entry.metadata).get("counters_since_delta_snapshot"))
 

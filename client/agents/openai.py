@@ -16,7 +16,7 @@ from itertools import dropwhile
 from typing import TYPE_CHECKING, Any
 
 from trilogue.client import Client, ConflictingRetry, SyncClient
-from trilogue.client.agents.threads import Record, Thread, View, new_id, run_on
+from trilogue.client.agents.threads import Thread, ThreadRecord, View, new_id, run_on
 
 if TYPE_CHECKING:
     from agents import SessionSettings, TResponseInputItem
@@ -157,7 +157,7 @@ class TrilogueSession:
         texts, n = await run_on(self._client, lambda client: self._thread(client).read(partial(self._newest, limit)))
         return [json.loads(text) for text in reversed(texts)], View(self._view.writer, n)
 
-    async def _newest(self, limit: int | None, records: AsyncIterator[Record]) -> list[str]:
+    async def _newest(self, limit: int | None, records: AsyncIterator[ThreadRecord]) -> list[str]:
         """Return up to `limit` items, newest first."""
         cached_seq, cached = self._cache
         texts: list[str] = []
@@ -180,7 +180,7 @@ class TrilogueSession:
         return texts
 
 
-async def _added_after(n: int, records: AsyncIterator[Record]) -> list[str] | None:
+async def _added_after(n: int, records: AsyncIterator[ThreadRecord]) -> list[str] | None:
     """Return the items that were appended after number `n`, or None if items were also popped or replaced."""
     added: list[str] = []
     async for record in records:

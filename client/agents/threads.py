@@ -38,14 +38,14 @@ class View(NamedTuple):
     exact: bool = False  # If true, even a later message of the same writer is a conflict.
 
 
-class Span(NamedTuple):
+class RecordSpan(NamedTuple):
     """The seqs of a record's first and last message."""
 
     first: int
     last: int
 
 
-class Part(NamedTuple):
+class RecordPart(NamedTuple):
     """One message of a record."""
 
     record_id: str
@@ -57,10 +57,10 @@ class Part(NamedTuple):
     data: bytes
 
 
-class Record(NamedTuple):
+class ThreadRecord(NamedTuple):
     """A decoded record. `mark` is the greatest mark passed to `append` so far, which lets a reader stop early."""
 
-    span: Span
+    span: RecordSpan
     n: int  # The number of the record's last message.
     writer: str
     mark: str
@@ -68,7 +68,7 @@ class Record(NamedTuple):
     value: Any
 
 
-class End(NamedTuple):
+class ThreadHead(NamedTuple):
     """A thread's last message. `seq` is 0 if the thread has no stored message."""
 
     n: int = 0
@@ -82,17 +82,17 @@ class Thread:
 
     def __init__(self, client: Client, session: str) -> None:
         self._client, self.session = client, session
-        self._end: End | None = None
+        self._end: ThreadHead | None = None
         self._turn = asyncio.Lock()
 
-    async def read(self, take: Callable[[AsyncIterator[Record]], Awaitable[Result]]) -> tuple[Result, int]:
+    async def read(self, take: Callable[[AsyncIterator[ThreadRecord]], Awaitable[Result]]) -> tuple[Result, int]:
         """Pass the records to `take`, newest first. Return its result and the last message number, for a `View`."""
         while True:
             end = self._end = await self._find_end()
             with contextlib.suppress(HistoryTrimmed):  # The thread was replaced meanwhile, so read it again.
                 return await take(self._records(end.seq)), end.n
 
-    async def record_at(self, span: Span) -> Record | None:
+    async def record_at(self, span: RecordSpan) -> ThreadRecord | None:
         """Return the record that was stored at `span`, or None if a part of it was trimmed."""
         with contextlib.suppress(HistoryTrimmed):
             async for record in self._records(span.last, max(span.first - 1, 0)):
@@ -108,26 +108,26 @@ class Thread:
 
     async def append(
         self, value: object, view: View | None, *, mark: str = "", replaces: bool = False, version: int = 1
-    ) -> Record:
+    ) -> ThreadRecord:
         """Store a record, or raise `ConflictingRetry` (rule 1). Without a view, it is attributed to the last writer."""
         data = msgpack.packb(value)
         pieces = [data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)]
         async with self._turn:
             while True:
                 end = await self._end_for(view)
-                part = Part(new_id(), (view or end).writer, max(mark, end.mark), replaces, 0, len(pieces), b"")
+                part = RecordPart(new_id(), (view or end).writer, max(mark, end.mark), replaces, 0, len(pieces), b"")
                 self._end = None
                 with contextlib.suppress(ConflictingRetry):
                     parts = (part._replace(place=k, data=one) for k, one in enumerate(pieces))
                     seqs = [await self._write(end.n + 1 + one.place, version, one) for one in parts]
-                    self._end = End(end.n + len(seqs), seqs[-1], part.writer, part.mark)
+                    self._end = ThreadHead(end.n + len(seqs), seqs[-1], part.writer, part.mark)
                     break
         if replaces:
             await self._client.trim(self.session, before=seqs[0])
-        return Record(Span(seqs[0], seqs[-1]), end.n + len(seqs), part.writer, part.mark, replaces, value)
+        return ThreadRecord(RecordSpan(seqs[0], seqs[-1]), end.n + len(seqs), part.writer, part.mark, replaces, value)
 
-    async def _end_for(self, view: View | None) -> End:
-        def admits(end: End) -> bool:
+    async def _end_for(self, view: View | None) -> ThreadHead:
+        def admits(end: ThreadHead) -> bool:
             return view is None or view.n in (None, end.n) or (view.writer == end.writer and not view.exact)
 
         end = self._end if self._end and admits(self._end) else await self._find_end()
@@ -136,7 +136,7 @@ class Thread:
             raise ConflictingRetry(f"{text}: this step was not stored. Run the turn again")
         return end
 
-    async def _write(self, n: int, version: int, part: Part) -> int:
+    async def _write(self, n: int, version: int, part: RecordPart) -> int:
         body = msgpack.packb([version, *part])
         for _ in range(WRITE_ATTEMPTS_MAX - 1):
             with contextlib.suppress(Unavailable):
@@ -147,19 +147,19 @@ class Thread:
             text = f"the system does not respond, and this step of {self.session!r} may be stored"
             raise Unavailable(f"{text}: see `trilogue status`, and read the thread before you repeat it") from error
 
-    async def _find_end(self) -> End:
+    async def _find_end(self) -> ThreadHead:
         n, seen = 0, 0
         while (head := (await self._client.heads([self.session]))[self.session]) != seen:
             with contextlib.suppress(HistoryTrimmed):
                 async for last_n, seq, part in self._parts(head):
-                    return End(last_n, seq, part.writer, part.mark)
+                    return ThreadHead(last_n, seq, part.writer, part.mark)
             try:  # All messages are trimmed, but numbering continues. A refused write reports the next number.
                 await self._client.write(self.session, b"", n=NEVER_N, sender=SENDER)
             except NumberTooHigh as refusal:
                 n, seen = refusal.expected - 1, head
-        return End(n)
+        return ThreadHead(n)
 
-    async def _records(self, head: int, after: int = 0) -> AsyncIterator[Record]:
+    async def _records(self, head: int, after: int = 0) -> AsyncIterator[ThreadRecord]:
         record_id, pieces, last_n, last_seq = "", list[bytes](), 0, 0
         async for n, seq, part in self._parts(head, after):
             if part.record_id != record_id:
@@ -167,11 +167,11 @@ class Thread:
             pieces.append(part.data)
             if len(pieces) == part.places:
                 value = msgpack.unpackb(b"".join(reversed(pieces)))
-                yield Record(Span(seq, last_seq), last_n, part.writer, part.mark, part.replaces, value)
+                yield ThreadRecord(RecordSpan(seq, last_seq), last_n, part.writer, part.mark, part.replaces, value)
                 if part.replaces:
                     return
 
-    async def _parts(self, head: int, gone: int = 0) -> AsyncIterator[tuple[int, int, Part]]:
+    async def _parts(self, head: int, gone: int = 0) -> AsyncIterator[tuple[int, int, RecordPart]]:
         """Yield (n, seq, part) from `head` down to `gone` + 1, in growing pages. Raises `HistoryTrimmed` if `head` is gone."""
         upto, page_messages = head, 1
         while upto > gone:
@@ -187,7 +187,7 @@ class Thread:
                     version, *fields = msgpack.unpackb(message.body)
                     if version not in range(1, FORMAT + 1):
                         raise NewerFormat(f"a newer trilogue has written {self.session!r}: upgrade this one")
-                    yield message.n, message.seq, Part(*fields)
+                    yield message.n, message.seq, RecordPart(*fields)
             upto, page_messages = after, min(4 * page_messages, PAGE_MESSAGES_MAX)
 
 

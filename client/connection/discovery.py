@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from trilogue.actors.net.requests import first_answer
+from trilogue.actors.net.requests import first_response
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import NotAuthorized, Unavailable
 from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
@@ -25,7 +25,7 @@ RAY_NAMESPACE = "trilogue"
 SUPERVISORS = ("supervisor", "supervisor-2")
 
 
-class Found(NamedTuple):
+class DiscoveredSystem(NamedTuple):
     """The addresses and credentials of a system. `source` names the setting or place that they came from."""
 
     addresses: list[str]
@@ -39,7 +39,7 @@ class Found(NamedTuple):
         return Trust(self.token, tls=self.tls)
 
 
-_known: dict[str, Found] = {}
+_known: dict[str, DiscoveredSystem] = {}
 """The systems that this process has found or launched, by namespace. The latest is the default, also in a forked child."""
 
 
@@ -64,7 +64,7 @@ def run_file() -> Path | None:
     return state / "run.json" if state is not None else None
 
 
-async def find(address: str | None, token: str | os.PathLike[str] | None, tls: str | None = None) -> Found:
+async def find(address: str | None, token: str | os.PathLike[str] | None, tls: str | None = None) -> DiscoveredSystem:
     """Return the system's addresses and credentials without connecting to it.
 
     Raises `Unavailable` if no system is found, `NotAuthorized` if the token is missing, `UsageError` for a malformed address.
@@ -83,11 +83,13 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         addresses = split_addresses(named, source)
         if run is not None and set(addresses) & set(run["addresses"]):
             token, tls = token or read_token(run["token_file"]), tls or str(run.get("tls", ""))
-        return Found(addresses, _required(token, source), source, tls)
+        return DiscoveredSystem(addresses, _required(token, source), source, tls)
     if (found := await _from_ray()) is not None:
-        return Found(found.addresses, token or found.token, found.source, tls or found.tls)
+        return DiscoveredSystem(found.addresses, token or found.token, found.source, tls or found.tls)
     if run is not None:
-        return Found(run["addresses"], token or read_token(run["token_file"]), str(run_file()), tls or str(run.get("tls", "")))
+        return DiscoveredSystem(
+            run["addresses"], token or read_token(run["token_file"]), str(run_file()), tls or str(run.get("tls", ""))
+        )
     raise Unavailable(
         "no trilogue system was named or found: start one with `trilogue up` (or trilogue.cluster.launch), "
         'or give address="HOST:PORT" and token=, or set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE'
@@ -114,7 +116,7 @@ def _read_run_file() -> dict[str, Any] | None:
     return None
 
 
-def remember(found: Found, namespace: str) -> None:
+def remember(found: DiscoveredSystem, namespace: str) -> None:
     """Cache a system that this process has launched or found."""
     forget(namespace)
     _known[namespace] = found
@@ -125,9 +127,9 @@ def forget(namespace: str) -> None:
     _known.pop(namespace, None)
 
 
-async def _from_ray() -> Found | None:
+async def _from_ray() -> DiscoveredSystem | None:
     """Query the Supervisors for the system's addresses, if this process is connected to their Ray cluster."""
-    if process.ray_is_inherited:
+    if ownership.ray_is_inherited:
         return next(reversed(_known.values()), None)
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized():
@@ -147,12 +149,14 @@ async def _from_ray() -> Found | None:
 
     try:
         async with asyncio.timeout(RAY_ANSWER_S):
-            where = await first_answer((partial(ask, name) for name in SUPERVISORS), RAY_HEDGE_S)
+            where = await first_response((partial(ask, name) for name in SUPERVISORS), RAY_HEDGE_S)
     except (Unavailable, TimeoutError):
         return None if absent == {*SUPERVISORS} else _known.get(namespace)
     match where:
         case {"addresses": [_, *_] as addresses, "token": str(token)}:
-            found = Found([str(address) for address in addresses], token, "the Supervisor", str(where.get("tls", "")))
+            found = DiscoveredSystem(
+                [str(address) for address in addresses], token, "the Supervisor", str(where.get("tls", ""))
+            )
             remember(found, namespace)
             return found
     return None

@@ -24,18 +24,18 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.delivery.fan_out import cost_bytes
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import ACKED, SUBMIT, Say, error_of, has_moved, is_final
+from trilogue.actors.protocol.format.wire_messages import ACKED, SUBMIT, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import EDITS, Message, Run, messages_of
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.routes import Route, Routes
-from trilogue.client.connection.state import Presence
-from trilogue.client.outbox.outbox import Flow, Lane, Outbox
+from trilogue.client.connection.state import ClientStateTracker
+from trilogue.client.outbox.outbox import Outbox, PartitionFlow, SenderQueue
 
 logger = logging.getLogger(__name__)
 
@@ -82,7 +82,7 @@ def delivery_of(raw: Any) -> Delivery:
     return Delivery(session, first_seq, next_seq - 1, dense, runs, messages, size)
 
 
-class Reader(Protocol):
+class DeliveryListener(Protocol):
     """The callbacks through which a link notifies a subscription."""
 
     def delivered(self, delivery: Delivery) -> None:
@@ -98,14 +98,14 @@ class Reader(Protocol):
         """Handle the loss of the connection."""
 
 
-class Link:
+class PartitionLink:
     """One partition's connection. It calls `on_news` when its `trouble` may have changed."""
 
-    def __init__(self, flow: Flow, routes: Routes, limits: Limits, tasks: Tasks, on_news: Callable[[], None]) -> None:
+    def __init__(self, flow: PartitionFlow, routes: Routes, limits: Limits, tasks: Tasks, on_news: Callable[[], None]) -> None:
         self.flow = flow
         self.partition = flow.partition
         self.connection: Connection | None = None
-        self.readers: dict[int, Reader] = {}
+        self.readers: dict[int, DeliveryListener] = {}
         self.trouble = "not connected yet"
         self.tried = False  # True once the link has been open or its first attempt has failed.
         self._route: Route | None = None  # The route of the current or the last connection.
@@ -121,7 +121,7 @@ class Link:
         self._draining = False
         # Detection of unresponsive connections (rules 3 and 4).
         self._heard_at = self._pinged_at = 0.0
-        self._retry_at = 0.0  # When `Flow.retry` is due.
+        self._retry_at = 0.0  # When `PartitionFlow.retry` is due.
         self._look_at = 0.0  # When the timer fires.
         self._timer = Timer(self._look)
         self._is_watched = False  # True if the timer runs at the short interval rather than the idle interval.
@@ -153,11 +153,11 @@ class Link:
             if runs:
                 connection.send([SUBMIT, runs])
             if given_up:
-                connection.send([Say.GIVE_UP, given_up])
+                connection.send([MessageType.GIVE_UP, given_up])
         if not self._is_watched:
             self._watch()
 
-    def _submit_now(self, lane: Lane) -> bool:
+    def _submit_now(self, lane: SenderQueue) -> bool:
         """Submit the client's only pending message directly. Return False if it must take the normal path through `pump`."""
         connection = self.connection
         if connection is None or not connection.writable:
@@ -192,7 +192,7 @@ class Link:
                 raise Unavailable(self.why()) from None
         return self.connection
 
-    async def ask(self, connection: Connection, read: Read[Result], say: Say, *items: Any) -> Result:
+    async def ask(self, connection: Connection, read: Read[Result], say: MessageType, *items: Any) -> Result:
         """Send a request on a connection from `readable`, and return the response as converted by `read`.
 
         Raises `Unavailable` if a retry may succeed. Closes the connection if the partition has moved or the response is
@@ -221,7 +221,7 @@ class Link:
             self.leave(connection, why)
             raise Unavailable(why) from None
 
-    async def poll(self, wait_ms: int, say: Say, *items: Any) -> Any:
+    async def poll(self, wait_ms: int, say: MessageType, *items: Any) -> Any:
         """Send a long poll that may take `wait_ms`, so a late response triggers no look-up. Raises `Unavailable`."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
         self._polls += 1
@@ -378,7 +378,7 @@ class Link:
 
     def _take(self, connection: Connection, message: list[Any]) -> None:
         match message[0]:
-            case Say.DELIVER:
+            case MessageType.DELIVER:
                 _, numbers, raw = message
                 readers = [reader for reader in map(self.readers.get, numbers) if reader is not None]
                 if readers:
@@ -386,24 +386,24 @@ class Link:
                     delivery = delivery_of(raw)
                     for reader in readers:
                         reader.delivered(delivery)
-            case Say.REFUSED:
+            case MessageType.REFUSED:
                 _, epoch, runs = message
                 if self.flow.refused(self._heard_at, epoch, runs):
                     self.leave(connection, f"{connection.peer} does not have partition {self.partition} any more")
                 self.pump()
-            case Say.ENDED:
+            case MessageType.ENDED:
                 _, number, code, text, *gone = message
                 ended = self.readers.pop(number, None)
                 if ended is not None:
                     ended.ended(code, text, *gone)
-            case Say.CHANGED:
+            case MessageType.CHANGED:
                 _, number, session = message
                 if number in self.readers:
                     self.readers[number].changed(session)
-            case Say.OPEN:
+            case MessageType.OPEN:
                 _, partition, epoch, _, _ = message
                 self._on_open(connection, partition, epoch)
-            case Say.WAITING:
+            case MessageType.WAITING:
                 _, partition, text, readable = message
                 self._on_waiting(connection, partition, text, readable)
             case _:
@@ -512,7 +512,7 @@ class Link:
 
     async def _ping(self, connection: Connection) -> None:
         try:
-            await connection.request(Say.PING, timeout_ms=self._limits.pong_ms + self._limits.link_tick_ms)
+            await connection.request(MessageType.PING, timeout_ms=self._limits.pong_ms + self._limits.link_tick_ms)
         except (Unavailable, Refused):
             return
         if connection is self.connection:
@@ -522,12 +522,12 @@ class Link:
 class Links:
     """All links of one client. It reports their connectivity and errors to `presence`."""
 
-    def __init__(self, routes: Routes, outbox: Outbox, tasks: Tasks, presence: Presence) -> None:
+    def __init__(self, routes: Routes, outbox: Outbox, tasks: Tasks, presence: ClientStateTracker) -> None:
         self.routes = routes
         self.heads = outbox.heads
         self.limits = outbox.limits
         self._outbox, self._tasks, self._presence = outbox, tasks, presence
-        self._links: dict[int, Link] = {}
+        self._links: dict[int, PartitionLink] = {}
         self._loop = asyncio.get_running_loop()
         self._known = asyncio.Event()  # Set once the number of partitions is known.
         self._trouble = "not connected yet"
@@ -547,12 +547,12 @@ class Links:
             if flow.waiting and self._end is None:
                 self.link(partition).pump()
 
-    def link(self, partition: int) -> Link:
+    def link(self, partition: int) -> PartitionLink:
         """Return the partition's link, creating it on first use."""
         link = self._links.get(partition)
         if link is None:
             flow = self._outbox.flow(partition)
-            link = self._links[partition] = Link(flow, self.routes, self.limits, self._tasks, self.note)
+            link = self._links[partition] = PartitionLink(flow, self.routes, self.limits, self._tasks, self.note)
         return link
 
     async def partitions(self, deadline: float | None = None) -> int:
@@ -573,7 +573,12 @@ class Links:
         return self._loop.time() + self.limits.answer_s
 
     async def ask(
-        self, where: str | int, read: Read[Result], say: Say, *items: Any, check: Callable[[Connection], None] | None = None
+        self,
+        where: str | int,
+        read: Read[Result],
+        say: MessageType,
+        *items: Any,
+        check: Callable[[Connection], None] | None = None,
     ) -> Result:
         """Retry a request to the SessionActor of a session or partition until `read` accepts the response; return its result.
 
@@ -590,7 +595,7 @@ class Links:
             return await link.ask(connection, read, say, *items)
 
         try:
-            return await ask_until(deadline, once)
+            return await retry_until(deadline, once)
         except Unavailable as error:
             what = f"partition {where}" if isinstance(where, int) else f"session {where!r}"
             raise Unavailable(f"{say.name} of {what} failed: {error}; try again later") from None
@@ -616,7 +621,7 @@ class Links:
         reached = any(link.connection is not None for link in links) or (self.routes.partitions is not None and not links)
         self._presence.update(self._all_trouble(links), reached)
 
-    def _all_trouble(self, links: Iterable[Link]) -> str:
+    def _all_trouble(self, links: Iterable[PartitionLink]) -> str:
         if self.routes.partitions is None:
             network = [f"the system was not reached yet: {self._trouble}"]
         else:
@@ -630,7 +635,7 @@ class Links:
             except TrilogueError as error:
                 raise Unavailable(str(error)) from None
 
-        await ask_until(math.inf, once, self._not_reached)
+        await retry_until(math.inf, once, self._not_reached)
         assert self.routes.partitions is not None
         self._reached(self.routes.partitions)
 

@@ -17,7 +17,7 @@ from operator import ne
 from typing import Any, TypeVar
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.messages import Message, Run, messages_in
 from trilogue.client.connection.links import Links, runs_of
@@ -57,7 +57,7 @@ class History:
         if after:
             raise InvalidRange("last= counts from the newest message: leave after= out")
         read = partial(_read_newest, session, self.links.heads.of(session))
-        newest, head = await self.links.ask(session, read, Say.NEWEST, session, min(last, self._messages_max))
+        newest, head = await self.links.ask(session, read, MessageType.NEWEST, session, min(last, self._messages_max))
         self.links.heads.note(session, head)
         after = max(head - last, 0)
         if len(newest) == head - after and (not newest or newest[-1].seq == head):
@@ -87,7 +87,9 @@ class History:
                 raise Unavailable(f"the history of session {session!r} after {after} is empty, although its head is {head}")
             return items, head
 
-        items, head = await self.links.ask(session, read, Say.HISTORY, session, after, min(limit, self._messages_max), *size)
+        items, head = await self.links.ask(
+            session, read, MessageType.HISTORY, session, after, min(limit, self._messages_max), *size
+        )
         self.links.heads.note(session, head)
         return items, head
 
@@ -101,7 +103,7 @@ class History:
                 raise Unavailable(f"TRIM of session {session!r} before {before} got the invalid response {str(answer)[:80]}")
             return answer
 
-        return await self.links.ask(session, read, Say.TRIM, session, before)
+        return await self.links.ask(session, read, MessageType.TRIM, session, before)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Implement `Client.heads`."""
@@ -141,7 +143,7 @@ class History:
                 self.links.heads.note(session, head)
             return answer
 
-        return await self.links.ask(sessions[0], read, Say.HEADS, sessions)
+        return await self.links.ask(sessions[0], read, MessageType.HEADS, sessions)
 
     async def _pages(self, session: str, after: int, limit: int) -> list[Message]:
         messages: list[Message] = []

@@ -25,15 +25,15 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Refused, connect
-from trilogue.actors.net.requests import first_answer
+from trilogue.actors.net.requests import first_response
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
-from trilogue.actors.protocol.timing.backoff import Pace
+from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client.connection.discovery import Found
+from trilogue.client.connection.discovery import DiscoveredSystem
 
 
 class Dialer:
@@ -42,7 +42,7 @@ class Dialer:
     def __init__(self, limits: Limits) -> None:
         self.attempts = 0
         self._limits = limits
-        self._pace = Pace()
+        self._pace = ReconnectPacer()
         self._turn = asyncio.Lock()  # The lock is FIFO, so attempts begin in arrival order.
         self._answer = asyncio.Event()  # Set when the next response arrives.
         self._under_way: dict[str, asyncio.Future[TrilogueError | None]] = {}
@@ -92,7 +92,9 @@ class Route(NamedTuple):
 class Routes:
     """The client's routing table. It calls `find` for new addresses when none of the known addresses responds."""
 
-    def __init__(self, found: Found, find: Callable[[], Coroutine[Any, Any, Found]], limits: Limits, tasks: Tasks) -> None:
+    def __init__(
+        self, found: DiscoveredSystem, find: Callable[[], Coroutine[Any, Any, DiscoveredSystem]], limits: Limits, tasks: Tasks
+    ) -> None:
         self.trust = found.trust
         self.source = found.source
         self.addresses: dict[str, None] = dict.fromkeys(found.addresses)  # In query order.
@@ -180,7 +182,7 @@ class Routes:
             asked.update(addresses)
             asks = [partial(ask, address) for address in sorted(addresses, key=self._asked.__contains__)]
             with contextlib.suppress(Unavailable):
-                await first_answer(asks, self._limits.where_next_ms / 1000, at_once=WHERE_AT_ONCE)
+                await first_response(asks, self._limits.where_next_ms / 1000, at_once=WHERE_AT_ONCE)
                 return
         if not problems:
             raise Unavailable('no address is known: pass address="HOST:PORT"')
@@ -205,7 +207,7 @@ class Routes:
         self.addresses[address] = None  # Move the address to the end of the query order.
         self._asked.add(address)
         try:
-            self._learn(address, await self.ask(address, Say.WHERE, timeout_ms=self._limits.where_timeout_ms))
+            self._learn(address, await self.ask(address, MessageType.WHERE, timeout_ms=self._limits.where_timeout_ms))
         except Refused as refused:
             raise Unavailable(f"{address} cannot report where the sessions are: {refused.text}") from None
         except Unavailable:
@@ -239,7 +241,7 @@ class Routes:
 
     # ------------------------------------------------------------------ requests
 
-    async def ask(self, address: str, say: Say, *items: Any, timeout_ms: int | None = None) -> Any:
+    async def ask(self, address: str, say: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
         """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`."""
         self._questions += 1
         try:
@@ -291,7 +293,7 @@ class Routes:
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         """Record the route from an OPEN message. A spare SessionActor broadcasts one when it takes over a partition."""
         match message:
-            case [Say.OPEN, int(partition), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
+            case [MessageType.OPEN, int(partition), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
                 self.note(partition, Route(epoch, connection.peer))
 
     def _hang_up(self) -> None:

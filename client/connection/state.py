@@ -27,7 +27,7 @@ class ClientState(NamedTuple):
     trouble: str
 
 
-class Presence:
+class ClientStateTracker:
     """Tracks the connection state of one client. `waiting` returns the current number of pending messages."""
 
     def __init__(self, waiting: Callable[[], int], trouble: str, limits: Limits) -> None:
@@ -101,7 +101,7 @@ class Presence:
 class States:
     """An async iterator that yields the current state and then each change."""
 
-    def __init__(self, presence: Presence, check_loop: Callable[[], None]) -> None:
+    def __init__(self, presence: ClientStateTracker, check_loop: Callable[[], None]) -> None:
         self._presence, self._check_loop = presence, check_loop
         self._seen: ClientState | None = None
         self._closed = False

@@ -16,52 +16,61 @@ from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import Forbidden, InvalidRange, MessageTooLarge, SessionClosed, Unavailable
-from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, Say
+from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, producer_id_of, sender_id_of
 from trilogue.actors.protocol.limits import SMALL_BODY_BYTES_MAX
 from trilogue.actors.protocol.messages import Properties
-from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, EPOCH_MAX, REPLACE, Outcome, Relay, Relayed, number_of
+from trilogue.actors.protocol.sequencing.mutations import (
+    ANY,
+    APPEND,
+    EPOCH_MAX,
+    REPLACE,
+    Mutation,
+    MutationOutcome,
+    MutationResult,
+    number_of,
+)
 from trilogue.actors.protocol.sequencing.refusals import too_large_text
 from trilogue.client.connection.queries import History, check_head
 
 _CREATOR: Final = "\N{CROWN} creator"  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
 _IMPOSSIBLE_HEAD: Final = 2**63 - 1
 _OF_CREATE: Final[dict[int, int]] = {
-    Outcome.DUPLICATE: Outcome.DONE,
-    Outcome.STALE: Outcome.EXISTS,
-    Outcome.OTHER_BODY: Outcome.EXISTS,
+    MutationOutcome.DUPLICATE: MutationOutcome.DONE,
+    MutationOutcome.STALE: MutationOutcome.EXISTS,
+    MutationOutcome.OTHER_BODY: MutationOutcome.EXISTS,
 }
 
 
-class Relays:
+class MutationSender:
     """Sends the mutations of one client. A mutation that raises `Unavailable` may still have been applied."""
 
     def __init__(self, history: History) -> None:
         self._links = history.links
         self._channels: list[tuple[str, int]] = []  # Idle channels, each with its next epoch.
 
-    async def look(self, session: str) -> Relayed:
+    async def look(self, session: str) -> MutationResult:
         """Return the session's head and properties."""
-        return await self._ask(Relay(session))
+        return await self._ask(Mutation(session))
 
-    async def once(self, relay: Relay, sender: str) -> Relayed:
+    async def once(self, relay: Mutation, sender: str) -> MutationResult:
         """Apply the mutation exactly once, under a number that this client allocates."""
         channel, epoch = self._channels.pop() if self._channels else (_new_channel(), 0)
         answer = await self._ask(_numbered(relay, sender_id_of(sender, channel), number_of(epoch, 0)))
         if epoch < EPOCH_MAX:
             self._channels.append((channel, epoch + 1))
-        return answer._replace(outcome=Outcome.DONE) if answer.outcome == Outcome.DUPLICATE else answer
+        return answer._replace(outcome=MutationOutcome.DONE) if answer.outcome == MutationOutcome.DUPLICATE else answer
 
-    async def of_producer(self, relay: Relay, sender: str, producer: str) -> Relayed:
+    async def of_producer(self, relay: Mutation, sender: str, producer: str) -> MutationResult:
         """Apply the mutation under the producer's number `relay.n`, in session life `relay.life` or else the current life."""
         life = max(relay.life, 0)
         while True:
             answer = await self._ask(_numbered(relay._replace(life=life), producer_id_of(sender, producer, life), relay.n))
-            if answer.outcome != Outcome.OTHER_LIFE or relay.life != ANY:
+            if answer.outcome != MutationOutcome.OTHER_LIFE or relay.life != ANY:
                 return answer
             life = answer.properties.life
 
-    async def create(self, relay: Relay, sender: str) -> Relayed:
+    async def create(self, relay: Mutation, sender: str) -> MutationResult:
         """Send a CREATE, and record `sender` as the creator (rule 3).
 
         The outcome is OVERTAKEN if the session already has messages but no content type. No creator is recorded in that case.
@@ -70,29 +79,29 @@ class Relays:
         relay, properties = relay._replace(n=number_of(1 + secrets.randbelow(EPOCH_MAX), 0)), Properties()
         while True:
             answer = await self.of_producer(relay._replace(life=properties.life, if_head=properties.after), sender, _CREATOR)
-            if answer.outcome != Outcome.OTHER_LIFE:
+            if answer.outcome != MutationOutcome.OTHER_LIFE:
                 return answer._replace(outcome=_OF_CREATE.get(answer.outcome, answer.outcome))
             properties = answer.properties
 
     async def created_life(self, session: str, sender: str) -> int | None:
         """Return the session's current life if `sender` has created it, and otherwise None."""
         # Epoch 0 is stale for a creator, and no session has this head, so the refusal just reports the last number.
-        answer = await self.of_producer(Relay(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
+        answer = await self.of_producer(Mutation(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
         return answer.properties.life if answer.last_n else None
 
     async def replace(self, session: str, seq: int, body: bytes | None, sender: str) -> None:
         """Implement `Client.replace`, or `Client.erase` if `body` is None. The caller has validated the arguments."""
         rights = self._links.routes.trust.rights
         of_anyone = rights is None or bool(rights.may("trim")(session))
-        answer = await self.once(Relay(session, REPLACE, body=body, seq=seq, of_anyone=of_anyone), sender)
-        if answer.outcome == Outcome.NOT_OWN:
+        answer = await self.once(Mutation(session, REPLACE, body=body, seq=seq, of_anyone=of_anyone), sender)
+        if answer.outcome == MutationOutcome.NOT_OWN:
             raise Forbidden(f"message {seq} of session {session!r} is not from {sender}: that needs the right to trim")
-        if answer.outcome == Outcome.CLOSED:
+        if answer.outcome == MutationOutcome.CLOSED:
             raise SessionClosed(f"session {session!r} is closed: its messages can only be erased")
-        if answer.outcome != Outcome.DONE:
+        if answer.outcome != MutationOutcome.DONE:
             raise InvalidRange(f"session {session!r} has no message {seq}, or it was deleted: nothing was changed")
 
-    async def _ask(self, relay: Relay) -> Relayed:
+    async def _ask(self, relay: Mutation) -> MutationResult:
         seen, size_bytes, was_sent = self._links.heads.of(relay.session), len(relay.body or b""), False
 
         def check_writer(connection: Connection) -> None:
@@ -102,14 +111,14 @@ class Relays:
                 raise (Unavailable if was_sent else MessageTooLarge)(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
             was_sent = True
 
-        def read(item: Any) -> Relayed:
+        def read(item: Any) -> MutationResult:
             outcome, seq, head, last_n, properties = item
             if relay.action != REPLACE:
                 check_head(relay.session, head, seen)
-            return Relayed(outcome, seq, head, last_n, Properties._make(properties))
+            return MutationResult(outcome, seq, head, last_n, Properties._make(properties))
 
-        answer = await self._links.ask(relay.session, read, Say.RELAY, relay, check=check_writer)
-        if answer.outcome == Outcome.TOO_LARGE:
+        answer = await self._links.ask(relay.session, read, MessageType.RELAY, relay, check=check_writer)
+        if answer.outcome == MutationOutcome.TOO_LARGE:
             raise MessageTooLarge(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
         self._links.heads.note(relay.session, answer.head)
         return answer
@@ -119,5 +128,5 @@ def _new_channel() -> str:
     return RELAYED + secrets.token_hex((OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2)
 
 
-def _numbered(relay: Relay, sender_id: str, n: int) -> Relay:
-    return Relay(relay.session, relay.action, sender_id, n, time_ns() // 1000, *relay[5:])
+def _numbered(relay: Mutation, sender_id: str, n: int) -> Mutation:
+    return Mutation(relay.session, relay.action, sender_id, n, time_ns() // 1000, *relay[5:])

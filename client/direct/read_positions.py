@@ -15,16 +15,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed, Unavailable
 from trilogue.actors.protocol.ids import POSITIONS, check_sender, check_session, partition_of
-from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Outcome, Relay
+from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Mutation, MutationOutcome
 from trilogue.client.connection.queries import SEQ_MAX, History, check_count
-from trilogue.client.direct.mutation_requests import Relays
+from trilogue.client.direct.mutation_requests import MutationSender
 
 
 @dataclass(slots=True)
-class Folded:
+class MemberPositions:
     """One member's read positions by partition, accumulated from the messages `first` to `upto`. Pure."""
 
     partitions: int
@@ -58,9 +58,11 @@ class Folded:
 class Positions:
     """Reads and writes members' read positions for one client."""
 
-    def __init__(self, history: History, relays: Relays) -> None:
+    def __init__(self, history: History, relays: MutationSender) -> None:
         self._history, self._relays, self._limits = history, relays, history.links.limits
-        self._kept: OrderedDict[str, tuple[Folded, int]] = OrderedDict()  # An LRU cache of (positions, weight) by member.
+        self._kept: OrderedDict[str, tuple[MemberPositions, int]] = (
+            OrderedDict()
+        )  # An LRU cache of (positions, weight) by member.
         self._weight = 0
 
     async def unread(self, member: str, may_read: Callable[[str], object] | None) -> dict[str, int]:
@@ -88,7 +90,7 @@ class Positions:
         if folded.count + new > limits.positions_sessions_max:
             raise InvalidRange(f"{member} may have at most {limits.positions_sessions_max} sessions: remove some first")
         if folded.upto - folded.first >= limits.positions_messages_max:
-            await ask_until(self._history.links.deadline(), partial(self._shorten, member))
+            await retry_until(self._history.links.deadline(), partial(self._shorten, member))
         await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or folded.has(name)}, ANY)
 
     async def _shorten(self, member: str) -> None:
@@ -101,21 +103,21 @@ class Positions:
         items, size = [*positions.items()], self._limits.positions_message_sessions_max
         for at in range(0, len(items), size):
             body = json.dumps(dict(items[at : at + size]), separators=(",", ":")).encode()
-            answer = await self._relays.once(Relay(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
-            if answer.outcome == Outcome.OVERTAKEN:
+            answer = await self._relays.once(Mutation(POSITIONS + member, APPEND, body=body, if_head=if_head), member)
+            if answer.outcome == MutationOutcome.OVERTAKEN:
                 raise Unavailable(f"other writers keep changing the positions of {member}: try again")
-            if answer.outcome != Outcome.DONE:
+            if answer.outcome != MutationOutcome.DONE:
                 raise SessionClosed(f"session {POSITIONS + member!r} is closed: use another name")
             if_head = ANY if if_head == ANY else answer.seq
 
-    async def _folded(self, member: str) -> Folded:
+    async def _folded(self, member: str) -> MemberPositions:
         session, partitions = check_session(POSITIONS + check_sender(member)), await self._history.links.partitions()
-        folded, limits = self._kept[member][0] if member in self._kept else Folded(partitions), self._limits
+        folded, limits = self._kept[member][0] if member in self._kept else MemberPositions(partitions), self._limits
         while True:
             try:
                 runs, head = await self._history.page(session, folded.upto, limits.history_messages_max)
             except HistoryTrimmed as trimmed:
-                folded = Folded(partitions, trimmed.first_available, trimmed.first_available - 1)
+                folded = MemberPositions(partitions, trimmed.first_available, trimmed.first_available - 1)
                 continue
             for run in runs:
                 for body in run.bodies[folded.upto + 1 - run.first_seq :]:  # A concurrent call may have applied some already.
@@ -124,7 +126,7 @@ class Positions:
                 self._keep(member, folded)
                 return folded
 
-    def _keep(self, member: str, folded: Folded) -> None:
+    def _keep(self, member: str, folded: MemberPositions) -> None:
         weight = folded.count + 2 * len(folded.positions) + 4  # Measured in positions; a dict takes the memory of two.
         self._weight += weight - self._kept.pop(member, (folded, 0))[1]
         self._kept[member] = folded, weight

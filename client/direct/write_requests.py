@@ -24,7 +24,7 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     Unavailable,
 )
-from trilogue.actors.protocol.format.wire_messages import Code, Say, error_of, is_final
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import partition_of, sender_id_of
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, Written
@@ -108,7 +108,7 @@ class Writes:
         self._start(partition)
         outcomes: list[Written | TrilogueError]
         try:
-            self._stored_on, outcomes = await self._links.ask(partition, _read, Say.WRITE, runs)
+            self._stored_on, outcomes = await self._links.ask(partition, _read, MessageType.WRITE, runs)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
         self._under_way[partition] -= 1

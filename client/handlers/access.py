@@ -12,39 +12,39 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import aclosing
 from typing import Any, TypeVar
 
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import KEYED, RUN, Run, unpack_items
 from trilogue.client.client import Client
-from trilogue.client.handlers.commits import WRITER, Names
-from trilogue.client.reading.bulk import Bulk, Span, Stretch, each
+from trilogue.client.handlers.commits import WRITER, GroupSessionNames
+from trilogue.client.reading.bulk import BulkReader, SeqRange, SessionBounds, each
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-async def insist(once: Callable[[], Awaitable[T]]) -> T:
+async def retry_forever(once: Callable[[], Awaitable[T]]) -> T:
     """Retry a request indefinitely until the system responds."""
-    return await ask_until(math.inf, once, lambda error: logger.info("a worker is retrying a request: %s", error))
+    return await retry_until(math.inf, once, lambda error: logger.info("a worker is retrying a request: %s", error))
 
 
-class Access:
+class PartitionAccess:
     """Reads and writes one partition through an open client."""
 
     def __init__(self, client: Client, partition: int) -> None:
         self.history, self.writes = client._open_history(), client._open_writes()
         self.links, self.limits = self.history.links, self.history.links.limits
-        self._bulk, self._partition = Bulk(self.history), partition
+        self._bulk, self._partition = BulkReader(self.history), partition
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Return the last seq of each session."""
         return await self.history.heads(sessions)
 
-    async def read(self, spans: Sequence[Span]) -> list[list[Run]]:
+    async def read(self, spans: Sequence[SeqRange]) -> list[list[Run]]:
         """Return the untrimmed runs of each span. The spans must be in distinct sessions.
 
         Reading stops after `history_bytes_max`. The last returned span may then be incomplete, and later spans are omitted.
@@ -66,7 +66,7 @@ class Access:
         heads, bodies = await self.heads(sessions), dict[str, bytes]()
         wanted = [session for session, head in heads.items() if head]
         while wanted:
-            found = await self.read([Span(session, heads[session] - 1, heads[session]) for session in wanted])
+            found = await self.read([SeqRange(session, heads[session] - 1, heads[session]) for session in wanted])
             bodies |= {runs[0].session: runs[0].bodies[0] for runs in found if runs}
             # A missing message may have just been trimmed by the writer of a newer one.
             now = await self.heads(session for session in wanted[: len(found)] if session not in bodies)
@@ -77,12 +77,12 @@ class Access:
     async def whole(self, session: str, head: int) -> list[Run]:
         """Return all untrimmed runs of a session up to seq `head`."""
         runs, after = list[Run](), 0
-        while after < head and (more := (await self.read([Span(session, after, head)]))[0]):
+        while after < head and (more := (await self.read([SeqRange(session, after, head)]))[0]):
             runs += more
             after = runs[-1].first_seq + len(runs[-1].bodies) - 1
         return runs
 
-    async def alarms(self, names: Names, first: int, last: int) -> tuple[int, list[Run]]:
+    async def alarms(self, names: GroupSessionNames, first: int, last: int) -> tuple[int, list[Run]]:
         """Return the first time span from `first` to `last` that has alarms, with its alarms, or else (`last`, [])."""
         heads = await self.heads(map(names.alarms, range(first, last + 1)))
         for span, (session, head) in enumerate(heads.items(), first):
@@ -107,11 +107,11 @@ class Access:
             return above + len(frames), runs
 
         last = min(upto, above + self.limits.page_messages_max)
-        return await self._bulk.stores_of(self._partition).ask(read, Say.FRAMES, above + 1, last)
+        return await self._bulk.stores_of(self._partition).ask(read, MessageType.FRAMES, above + 1, last)
 
     async def workers(self) -> dict[str, dict[str, bool]]:
         """Return the workers that follow the partition, as {group: {worker: whether it has the partition}}."""
-        return await self.links.ask(self._partition, lambda status: dict(status.get("workers", {})), Say.STATUS)
+        return await self.links.ask(self._partition, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
 
     async def write_next(self, session: str, number: int, body: bytes) -> bool:
         """Conditionally write message `number` of a commit, checkpoint or counter session. Return whether it succeeded."""
@@ -125,7 +125,7 @@ class Access:
         """Append a message to a reserved session unconditionally, and return its seq."""
         return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16))).seq
 
-    async def named(self, prefix: str) -> AsyncIterator[Stretch]:
+    async def named(self, prefix: str) -> AsyncIterator[SessionBounds]:
         """Yield the reserved sessions whose names start with `prefix`."""
         async with aclosing(self._bulk.sessions(self._bulk.stores_of(self._partition), prefix, reserved=True)) as sessions:
             async for stretch in sessions:

@@ -27,7 +27,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.handlers.commits import Parked, Timers, check_group, pack
-from trilogue.client.handlers.effects import Cell, Claiming, Handle, Result
+from trilogue.client.handlers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.client.handlers.patterns import covers
 from trilogue.client.handlers.retries import DEFAULT_RETRY, RetryPolicy, attempts_allowed_by
 from trilogue.client.handlers.states import StateCodec, check_state_class
@@ -146,13 +146,13 @@ class Host(Protocol):
     def now_us(self) -> int:
         """Return the Unix time in microseconds."""
 
-    async def is_newest(self, cell: Cell) -> bool:
+    async def is_newest(self, cell: HandledSession) -> bool:
         """Return whether this worker has the session's newest commit."""
 
     async def work(self, function: Callable[[], Any]) -> Any:
         """Call a step's function without blocking other sessions."""
 
-    async def keep(self, cell: Cell, result: Result) -> bool:
+    async def keep(self, cell: HandledSession, result: CallResult) -> bool:
         """Commit the result, and return whether the commit succeeded."""
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
@@ -164,7 +164,7 @@ class Context:
 
     __slots__ = ("_call", "state")
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: HandlerCall) -> None:
         self._call = call
         self.state: Any = None
 
@@ -244,7 +244,7 @@ def _check_name(what: str, name: object) -> str:
     return name
 
 
-class Call:
+class HandlerCall:
     """One call of a handler. `cursor` is the last finished message; `sends` and `timers` include the current event's."""
 
     __slots__ = (
@@ -266,7 +266,7 @@ class Call:
         "timers",
     )  # fmt: skip
 
-    def __init__(self, order: Handle, host: Host) -> None:
+    def __init__(self, order: CallHandlerEffect, host: Host) -> None:
         commit = order.commit
         self._order, self.cell, self.host = order, order.cell, host
         self.cursor, self._done_state, self._done_timers = commit.cursor, commit.state, commit.timers
@@ -277,9 +277,9 @@ class Call:
         self._log: StepLog | None = None
         self._claimed_at = -1  # The cursor at the time of the last claim.
         self.is_over = False
-        self.outcome: Result | None = None  # The return value of `run`.
+        self.outcome: CallResult | None = None  # The return value of `run`.
 
-    async def run(self) -> Result:
+    async def run(self) -> CallResult:
         """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""
         handler, limits, now_us = self.cell.handler, self.host.limits, self.host.now_us
         function, context, codec = handler.function, Context(self), StateCodec(handler.state)
@@ -316,7 +316,7 @@ class Call:
             self.outcome = self._result()
         return self.outcome
 
-    def end(self, reason: str | None = None, attempts_max: int | None = None) -> Result:
+    def end(self, reason: str | None = None, attempts_max: int | None = None) -> CallResult:
         """Abort the current event and return the part of the call to commit. With a `reason`, the event counts as failed."""
         self.is_over = True
         if reason is None:
@@ -376,9 +376,9 @@ class Call:
         if self.is_over or event is not self.event:
             raise Superseded
 
-    def _result(self, failure: Parked | None = None) -> Result:
+    def _result(self, failure: Parked | None = None) -> CallResult:
         sends, self.sends, self._done_sends = self.sends[: self._done_sends], self.sends[self._done_sends :], 0
-        return Result(self.cursor, self._done_state, self._done_timers, self._steps, self._order.timer, sends, failure)
+        return CallResult(self.cursor, self._done_state, self._done_timers, self._steps, self._order.timer, sends, failure)
 
     def _events(self) -> Iterator[Event]:
         cell, commit, timer, runs, _, _ = self._order

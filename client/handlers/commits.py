@@ -81,7 +81,7 @@ class Claim(NamedTuple):
     is_seized: bool = False  # True if this claim replaced an expired claim.
 
 
-class Commit(NamedTuple):
+class HandlerCommit(NamedTuple):
     """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable."""
 
     cursor: int
@@ -101,7 +101,7 @@ class Commit(NamedTuple):
         """Whether the session is paused, or parked without a further attempt."""
         return self.parked is not None and not self.parked.retry_us
 
-    def sending(self, sends: Iterable[tuple[str, bytes]], number: int, targets_max: int) -> Commit:
+    def sending(self, sends: Iterable[tuple[str, bytes]], number: int, targets_max: int) -> HandlerCommit:
         """Return a copy of this commit, which will be stored as `number`, with its sends replaced by `sends`.
 
         With more than `targets_max` targets, their numbers are dropped, and later sends start at 1 under a new identity.
@@ -114,12 +114,12 @@ class Commit(NamedTuple):
         next_n = {**self.next_n, **{target: n + len(run) for target, _, n, run in runs}}
         return self._replace(sends=runs, identity=identity, next_n=next_n if len(next_n) <= targets_max else {})
 
-    def retried(self) -> Commit:
+    def retried(self) -> HandlerCommit:
         """Return the commit that resumes a parked session at the failed event."""
         assert self.parked is not None
         return self._replace(parked=None, claim=None, alarm_us=0, sends=[*self.sends, *self.parked.refused])
 
-    def skipped(self) -> Commit:
+    def skipped(self) -> HandlerCommit:
         """Return the commit that resumes a parked session after the failed event."""
         parked = self.parked
         assert parked is not None
@@ -127,22 +127,25 @@ class Commit(NamedTuple):
         steps = self.steps if parked.refused else {}
         return self._replace(parked=None, claim=None, alarm_us=0, cursor=parked.seq, timers=timers, steps=steps)
 
-    def paused(self, now_us: int) -> Commit:
+    def paused(self, now_us: int) -> HandlerCommit:
         """Return the commit that pauses the session. Like all operator commits it keeps the sends, which may be unsent."""
         timer = self.parked.timer if self.parked else self.steps_timer if self.steps or self.claim else ""
         return self._replace(parked=Parked("an operator has paused it", now_us, self.cursor, timer, is_paused=True), claim=None)
 
 
-def commit_of(body: bytes) -> Commit:
+def commit_of(body: bytes) -> HandlerCommit:
     """Deserialize a commit, ignoring fields from later versions."""
-    items = unpack(body)[: len(Commit._fields)]
+    items = unpack(body)[: len(HandlerCommit._fields)]
     for at, kind in _NESTED:
         if at < len(items) and items[at] is not None:
             items[at] = kind(*items[at][: len(kind._fields)])
-    return Commit(*items)
+    return HandlerCommit(*items)
 
 
-_NESTED: Final[list[tuple[int, Any]]] = [(Commit._fields.index("parked"), Parked), (Commit._fields.index("claim"), Claim)]
+_NESTED: Final[list[tuple[int, Any]]] = [
+    (HandlerCommit._fields.index("parked"), Parked),
+    (HandlerCommit._fields.index("claim"), Claim),
+]
 
 
 class Checkpoint(NamedTuple):
@@ -173,7 +176,7 @@ def check_group(group: object) -> str:
     return group
 
 
-class Names:
+class GroupSessionNames:
     """The names of a group's reserved sessions in one partition."""
 
     def __init__(self, group: str, partition: int, partitions: int) -> None:

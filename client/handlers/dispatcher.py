@@ -64,8 +64,8 @@ from trilogue.client.handlers.commits import (
     WRITER,
     Checkpoint,
     Claim,
-    Commit,
-    Names,
+    GroupSessionNames,
+    HandlerCommit,
     Parked,
     checkpoint_of,
     commit_of,
@@ -73,23 +73,23 @@ from trilogue.client.handlers.commits import (
     unpack,
 )
 from trilogue.client.handlers.effects import (
-    Cancel,
-    Cell,
-    Check,
+    CallHandlerEffect,
+    CallResult,
+    CancelCallEffect,
+    CheckCommitEffect,
     Claiming,
+    DelayEffect,
     Effect,
-    Handle,
-    Load,
-    LoadAlarms,
-    LoadCheckpoint,
-    Read,
-    Rest,
-    Result,
-    Resume,
-    Trim,
-    Waiting,
-    Warn,
-    Write,
+    HandledSession,
+    LoadAlarmsEffect,
+    LoadCheckpointEffect,
+    LoadCommitEffect,
+    PendingRun,
+    ReadMessagesEffect,
+    ResumeCallEffect,
+    TrimSessionEffect,
+    WarnEffect,
+    WriteRunEffect,
 )
 from trilogue.client.handlers.retries import DeadLetter, RetryPolicy
 
@@ -108,7 +108,13 @@ class Dispatcher:
     """Set `now_us` before each event and drain `effects` after it. Call `tick` when they are done, and at `due_us`."""
 
     def __init__(
-        self, names: Names, patterns: Sequence[str], handler_of: Callable[[str], Any], limits: Limits, worker: str, token: bytes
+        self,
+        names: GroupSessionNames,
+        patterns: Sequence[str],
+        handler_of: Callable[[str], Any],
+        limits: Limits,
+        worker: str,
+        token: bytes,
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims."""
         self.is_careful = False  # Set by the worker if a predecessor died during this partition's backlog.
@@ -116,8 +122,8 @@ class Dispatcher:
         self.now_us = 0
         self.effects: list[Effect] = []
         self.is_on = False
-        self.busy: dict[str, Cell] = {}
-        self._idle: OrderedDict[str, Cell] = OrderedDict()  # In LRU order.
+        self.busy: dict[str, HandledSession] = {}
+        self._idle: OrderedDict[str, HandledSession] = OrderedDict()  # In LRU order.
         self._idle_bytes = 0
         self._names, self._patterns, self._handler_of, self._limits = names, patterns, handler_of, limits
         # checkpoints
@@ -128,8 +134,8 @@ class Dispatcher:
         # alarms
         self._alarms: list[tuple[int, str]] = []  # A heap of (due_us, session).
         self._span, self._span_name, self._span_head = 0, "", 0
-        self._loading: LoadAlarms | None = None  # The alarm load in flight; other responses are stale.
-        self._passed: list[Trim] = []
+        self._loading: LoadAlarmsEffect | None = None  # The alarm load in flight; other responses are stale.
+        self._passed: list[TrimSessionEffect] = []
 
     # ------------------------------------------------------------------ the partition
 
@@ -164,7 +170,7 @@ class Dispatcher:
             return
         self._frame = upto
         self._has_changed |= are_old
-        busy, touched = self.busy, dict[Cell, None]()
+        busy, touched = self.busy, dict[HandledSession, None]()
         for run in runs:
             self._has_changed = True
             cell = busy.get(run[1]) or self._wake(run[1])
@@ -202,7 +208,7 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ checkpoints
 
-    def checkpoint_loaded(self, asked: LoadCheckpoint, number: int, body: bytes | None) -> None:
+    def checkpoint_loaded(self, asked: LoadCheckpointEffect, number: int, body: bytes | None) -> None:
         """Resume from the newest checkpoint, which `asked` has loaded."""
         if asked is not self._checkpointing:
             return
@@ -218,7 +224,7 @@ class Dispatcher:
         self._frame = self._loading = self._checkpointing = None
         self._alarms, self._passed, self._span_name, self._span_head = [], [], "", 0
         if self.is_on:
-            self._checkpointing = LoadCheckpoint(self._names.checkpoints)
+            self._checkpointing = LoadCheckpointEffect(self._names.checkpoints)
             self.effects.append(self._checkpointing)
 
     @property
@@ -231,11 +237,11 @@ class Dispatcher:
         assert self._frame is not None
         busy = {session: cell.begins_after for session, cell in self.busy.items()}
         body = pack(Checkpoint(self._frame, self._span, busy, self._patterns, self._begin))
-        self._checkpointing = Write(self._names.checkpoints, WRITER, self._checkpoints + 1, [body], None, self._passed)
+        self._checkpointing = WriteRunEffect(self._names.checkpoints, WRITER, self._checkpoints + 1, [body], None, self._passed)
         self._has_changed, self._checkpoint_us, self._passed = False, self.now_us, []
         self.effects.append(self._checkpointing)
 
-    def _checkpoint_written(self, write: Write, counts: bool) -> None:
+    def _checkpoint_written(self, write: WriteRunEffect, counts: bool) -> None:
         if write is not self._checkpointing:
             return
         if counts:
@@ -246,12 +252,12 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ alarms
 
-    def alarms_loaded(self, asked: LoadAlarms, span: int, runs: Iterable[Sequence[Any]]) -> None:
+    def alarms_loaded(self, asked: LoadAlarmsEffect, span: int, runs: Iterable[Sequence[Any]]) -> None:
         """Schedule the alarms of a time span, which `asked` has loaded."""
         if asked is not self._loading:
             return
         if self._span_head and span > self._span:
-            self._passed.append(Trim(self._span_name, self._span_head + 1))
+            self._passed.append(TrimSessionEffect(self._span_name, self._span_head + 1))
         self._span, self._span_name, self._span_head = span, self._names.alarms(span), 0
         self._loading, self._has_changed = None, True
         for run in runs:
@@ -260,7 +266,7 @@ class Dispatcher:
     def _load_alarms(self, first: int, last: int) -> None:
         if first <= self._span:  # The clock was set back, so alarms in passed spans may not have fired.
             self._passed = []
-        self._loading = LoadAlarms(first, min(last, first + self._limits.subscribe_sessions_max - 1))
+        self._loading = LoadAlarmsEffect(first, min(last, first + self._limits.subscribe_sessions_max - 1))
         self.effects.append(self._loading)
 
     def _take_alarms(self, run: Sequence[Any]) -> None:
@@ -283,7 +289,7 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ sessions in memory
 
-    def _wake(self, session: str) -> Cell | None:
+    def _wake(self, session: str) -> HandledSession | None:
         """Mark the session busy and return its cell, or None if it has no handler."""
         cell = self._idle.pop(session, None)
         if cell is not None:
@@ -291,11 +297,11 @@ class Dispatcher:
         elif session.startswith(HIDDEN) or (handler := self._handler_of(session)) is None:
             return None
         else:
-            cell = Cell(session, self._names.commits(session), self._names.sender(session), handler)
+            cell = HandledSession(session, self._names.commits(session), self._names.sender(session), handler)
         self.busy[session] = cell
         return cell
 
-    def _make_idle(self, cell: Cell) -> None:
+    def _make_idle(self, cell: HandledSession) -> None:
         del self.busy[cell.session]
         self._has_changed = True
         if self.is_on and not cell.is_new:
@@ -305,7 +311,7 @@ class Dispatcher:
             while len(self._idle) > self._limits.idle_sessions_max or self._idle_bytes > self._limits.idle_bytes_max:
                 self._idle_bytes -= self._idle.popitem(last=False)[1].commit_bytes
 
-    def _keep(self, cell: Cell, run: Sequence[Any]) -> None:
+    def _keep(self, cell: HandledSession, run: Sequence[Any]) -> None:
         """Buffer the run if it directly follows the buffered runs and the session is within its share of memory."""
         waiting, bodies = cell.waiting, run[7]
         if waiting:
@@ -313,17 +319,17 @@ class Dispatcher:
             if not follows or cell.waiting_bytes * len(self.busy) > self._limits.busy_bytes_max:
                 return
         size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
-        waiting.append(Waiting(run[4], run[2], run[5], bodies, size))
+        waiting.append(PendingRun(run[4], run[2], run[5], bodies, size))
         cell.waiting_bytes += size
 
     # ------------------------------------------------------------------ what a session does next
 
-    def _go_on(self, cell: Cell) -> None:
+    def _go_on(self, cell: HandledSession) -> None:
         """Advance the session until it has to wait for a response or becomes idle."""
         while not cell.awaited:
             commit = cell.commit
             if cell.rest_ms and (cell.refused or not (cell.unsent or cell.results or cell.is_called)):
-                self._await(cell, Rest(cell, cell.rest_ms))
+                self._await(cell, DelayEffect(cell, cell.rest_ms))
             elif cell.unsent:
                 self._send(cell)
             elif cell.results:
@@ -332,21 +338,21 @@ class Dispatcher:
                 self._watch_call(cell)
                 return
             elif self.is_on and (commit is None or cell.is_stale):
-                self._await(cell, Load(cell, cell.is_stale))
+                self._await(cell, LoadCommitEffect(cell, cell.is_stale))
                 cell.is_stale = False
             elif not self.is_on or commit is None or not self._begin_next(cell, commit):
                 self._make_idle(cell)
                 return
 
-    def _await(self, cell: Cell, effect: Effect) -> None:
+    def _await(self, cell: HandledSession, effect: Effect) -> None:
         cell.awaited += 1
         self.effects.append(effect)
 
-    def _answered(self, cell: Cell) -> None:
+    def _answered(self, cell: HandledSession) -> None:
         cell.awaited -= 1
         self._go_on(cell)
 
-    def _begin_next(self, cell: Cell, commit: Commit) -> bool:
+    def _begin_next(self, cell: HandledSession, commit: HandlerCommit) -> bool:
         """Start the next event (rules 4, 5, 6, 10 and 18). Return False if there is nothing to do."""
         parked, claim = commit.parked, commit.claim
         if parked is not None and not 0 < parked.retry_us <= self.now_us:
@@ -354,11 +360,13 @@ class Dispatcher:
                 self._commit(cell, commit._replace(claim=None))
             return cell.awaited > 0
         if claim is not None and claim.token != self._token and cell.number not in (cell.dead_claim, cell.expired_claim):
-            self._await(cell, Check(cell, claim))
+            self._await(cell, CheckCommitEffect(cell, claim))
             return True
         runs = _after(cell, commit.cursor) if cell.head > commit.cursor else []
         if not runs and cell.head > commit.cursor:
-            self._await(cell, Read(cell, commit.cursor, min(cell.head, commit.cursor + self._limits.page_messages_max)))
+            self._await(
+                cell, ReadMessagesEffect(cell, commit.cursor, min(cell.head, commit.cursor + self._limits.page_messages_max))
+            )
             return True
         timer = ""
         if parked is not None:
@@ -371,7 +379,7 @@ class Dispatcher:
                 runs = [*takewhile(lambda run: run.stored_at_us <= due_us, runs)]
                 timer = "" if runs else first
         if timer or runs:
-            order = Handle(cell, commit, timer, () if timer else runs)
+            order = CallHandlerEffect(cell, commit, timer, () if timer else runs)
             if claim is not None or self.is_careful or commit.cursor < cell.singly_upto:
                 order = self._guarded(order)
                 if order.deaths >= DEATHS_MAX:
@@ -385,7 +393,7 @@ class Dispatcher:
             return False
         return True
 
-    def loaded(self, cell: Cell, number: int, body: bytes | None, head: int) -> None:
+    def loaded(self, cell: HandledSession, number: int, body: bytes | None, head: int) -> None:
         """Handle a loaded commit. `body` is None if the commit is absent or trimmed; `head` is 0 unless it was requested."""
         before = cell.commit
         cell.number, cell.commit_bytes, cell.is_new = number, len(body or b""), body is None
@@ -397,9 +405,9 @@ class Dispatcher:
             if commit.parked is not None and commit.parked.retry_us:
                 cell.head = max(cell.head, commit.parked.seq)
         elif cell.begins_after is None:  # The alarm belongs to a session that was removed.
-            cell.commit, cell.head = Commit(0), 0
+            cell.commit, cell.head = HandlerCommit(0), 0
         else:
-            cell.commit, cell.head = Commit(cell.begins_after if self._begin else 0), max(cell.head, head)
+            cell.commit, cell.head = HandlerCommit(cell.begins_after if self._begin else 0), max(cell.head, head)
             if number:  # The handled messages were trimmed with the commit, and only a store knows which.
                 cell.waiting, cell.waiting_bytes = [], 0
         if before is None or before.cursor != cell.commit.cursor:
@@ -407,7 +415,7 @@ class Dispatcher:
         cell.rest_ms = 0
         self._answered(cell)
 
-    def read(self, asked: Read, runs: Sequence[Sequence[Any]]) -> None:
+    def read(self, asked: ReadMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
         """Handle the response to a read, which has the first untrimmed messages of the requested range."""
         cell, commit = asked.cell, asked.cell.commit
         assert commit is not None
@@ -416,28 +424,28 @@ class Dispatcher:
             self._keep(cell, run)
         last_gone = runs[0][4] - 1 if runs else asked.upto
         if not runs and asked.upto < cell.head:
-            self._await(cell, Read(cell, asked.upto, min(cell.head, asked.upto + self._limits.page_messages_max)))
+            self._await(cell, ReadMessagesEffect(cell, asked.upto, min(cell.head, asked.upto + self._limits.page_messages_max)))
         elif cell.is_new:
-            cell.commit = Commit(last_gone)
+            cell.commit = HandlerCommit(last_gone)
         elif last_gone > commit.cursor:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
             self._commit(cell, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
         self._answered(cell)
 
-    def rested(self, cell: Cell) -> None:
+    def rested(self, cell: HandledSession) -> None:
         """Resume the session after its delay."""
         cell.rest_ms = 0
         self._answered(cell)
 
     # ------------------------------------------------------------------ claims
 
-    def still_running(self, cell: Cell) -> None:
+    def still_running(self, cell: HandledSession) -> None:
         """Call this periodically for a running call. It renews the claim (rule 18), or replaces alarms (rules 16, 21)."""
         if cell.is_called and not self._has_room:
             cell.must_check, cell.must_renew = True, not self.is_on
             self._go_on(cell)
 
-    def checked(self, asked: Check, number: int, is_alive: bool) -> None:
+    def checked(self, asked: CheckCommitEffect, number: int, is_alive: bool) -> None:
         """Handle a check: `number` is that of the newest commit, and `is_alive` refers to the worker that holds the claim."""
         cell = asked.cell
         if number > cell.number:
@@ -454,21 +462,21 @@ class Dispatcher:
                 cell.rest_ms = CLAIM_POLL_MS
         self._answered(cell)
 
-    def _watch_call(self, cell: Cell) -> None:
+    def _watch_call(self, cell: HandledSession) -> None:
         """Cancel a running call, check its commit or renew its claim, while it has no result to commit (rules 18 and 21)."""
         commit = cell.commit
         if commit is None or commit.needs_operator:
-            self.effects.append(Cancel(cell))
+            self.effects.append(CancelCallEffect(cell))
         elif cell.must_renew and self._holds(commit):
             self._write(cell, commit._replace(sends=()))
         elif cell.must_check:
-            self._await(cell, Check(cell, None))
+            self._await(cell, CheckCommitEffect(cell, None))
         cell.must_check = cell.must_renew = False
 
-    def _holds(self, commit: Commit) -> bool:
+    def _holds(self, commit: HandlerCommit) -> bool:
         return commit.claim is not None and commit.claim.token == self._token
 
-    def _guarded(self, order: Handle) -> Handle:
+    def _guarded(self, order: CallHandlerEffect) -> CallHandlerEffect:
         """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
         cell, cursor, deaths = order.cell, order.commit.cursor, _deaths(order.cell, order.commit)
         claim = order.commit.claim
@@ -483,7 +491,7 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ failures
 
-    def _fail(self, cell: Cell, last: Commit, commit: Commit, result: Result) -> None:
+    def _fail(self, cell: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult) -> None:
         """Retry, park or dead-letter the event that has failed (rule 6). `commit` has what the call did before it."""
         failure, before = result.failure, last.parked if commit.cursor == last.cursor else None
         assert failure is not None
@@ -506,13 +514,15 @@ class Dispatcher:
         if commit.cursor > last.cursor or last.claim is not None or commit.steps != last.steps:
             self._commit(cell, commit, result.sends)
 
-    def _give_up_on_killer(self, order: Handle) -> None:
+    def _give_up_on_killer(self, order: CallHandlerEffect) -> None:
         cell, commit, timer = order.cell, order.commit, order.timer
         reason = f"{order.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
         failure = Parked(reason, self.now_us, commit.cursor + (not timer), timer, attempts=order.deaths)
         self._give_up(cell, commit._replace(claim=None), failure, ())
 
-    def _give_up(self, cell: Cell, commit: Commit, failure: Parked, sends: Sequence[tuple[str, bytes]]) -> None:
+    def _give_up(
+        self, cell: HandledSession, commit: HandlerCommit, failure: Parked, sends: Sequence[tuple[str, bytes]]
+    ) -> None:
         """Park the session, or dead-letter the event. A dead-letter session parks instead of sending to itself."""
         target, commit, cell.tries = cell.handler.retry.dead_letter, commit._replace(parked=failure), 0
         if target is None or target == cell.session:
@@ -534,7 +544,7 @@ class Dispatcher:
 
     # ------------------------------------------------------------------ commits and sends
 
-    def handled(self, cell: Cell, result: Result | None) -> None:
+    def handled(self, cell: HandledSession, result: CallResult | None) -> None:
         """Handle the result of a call that has ended or needs a step committed. None means cancelled or never started."""
         require(cell.is_called, "only a handler that was called has a result")
         cell.is_called = result is not None and result.waiter is not None
@@ -542,17 +552,17 @@ class Dispatcher:
             cell.results.append(result)
         self._go_on(cell)
 
-    def _take_result(self, cell: Cell, result: Result) -> None:
+    def _take_result(self, cell: HandledSession, result: CallResult) -> None:
         last = cell.commit
         cursor, state, timers, steps, steps_timer, sends, failure, waiter, is_claim, _ = result
         if last is None or (last.parked is not None and last.needs_operator):
             if waiter is not None:
-                self.effects.append(Resume(waiter, False))
+                self.effects.append(ResumeCallEffect(waiter, False))
             return
         require(last.cursor <= cursor <= cell.head, "a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (failure is None and waiter is None):
             cell.tries = 0
-        commit = Commit(cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n)
+        commit = HandlerCommit(cursor, state, timers, last.alarm_us, steps, steps_timer, (), last.identity, last.next_n)
         if failure is not None:
             self._fail(cell, last, commit, result)
         elif waiter is None:
@@ -560,7 +570,7 @@ class Dispatcher:
                 self._count_echo(cell, last.cursor, commit, sends)
             self._commit(cell, commit, sends)
         elif is_claim and cursor == last.cursor and self._holds(last):  # Concurrent steps share one claim.
-            self.effects.append(Resume(waiter, True))
+            self.effects.append(ResumeCallEffect(waiter, True))
         else:
             deaths = _deaths(cell, last) if is_claim else 0
             claim = Claim(self._worker, self._token, cell.called_us, deaths, cell.expired_claim == cell.number)
@@ -568,7 +578,7 @@ class Dispatcher:
                 cell, commit._replace(parked=last.parked if cursor == last.cursor else None, claim=claim), sends, waiter
             )
 
-    def _count_echo(self, cell: Cell, after: int, commit: Commit, sends: Sequence[tuple[str, bytes]]) -> None:
+    def _count_echo(self, cell: HandledSession, after: int, commit: HandlerCommit, sends: Sequence[tuple[str, bytes]]) -> None:
         """Warn about a handler that keeps causing its own next event, with no input from elsewhere."""
         feeds_itself = any(target == cell.session for target, _ in sends) or any(
             due_us <= self.now_us + DUE_AT_ONCE_US for due_us, _ in commit.timers.values()
@@ -580,9 +590,11 @@ class Dispatcher:
         cell.echoes += 1
         if cell.echoes == ECHOES_MAX:
             text = f"the handler of session {cell.session!r} has fed itself {ECHOES_MAX} times in a row, by sends or timers"
-            self.effects.append(Warn(f"echo {cell.handler.pattern}", f"{text}: if that is not intended, check `event.own`"))
+            self.effects.append(
+                WarnEffect(f"echo {cell.handler.pattern}", f"{text}: if that is not intended, check `event.own`")
+            )
 
-    def _tries_again(self, cell: Cell) -> bool:
+    def _tries_again(self, cell: HandledSession) -> bool:
         """Count a refused send, and return whether it will be retried after a delay."""
         cell.tries += 1
         if cell.tries >= self._limits.call_tries_max:
@@ -590,7 +602,9 @@ class Dispatcher:
         cell.rest_ms = round(1000 * retry_after_s(cell.tries - 1))
         return True
 
-    def _commit(self, cell: Cell, commit: Commit, sends: Sequence[tuple[str, bytes]] = (), waiter: Any = None) -> None:
+    def _commit(
+        self, cell: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, bytes]] = (), waiter: Any = None
+    ) -> None:
         """Write the next commit with `sends`, plus the alarm and the parking note that it needs."""
         parked, due_us = commit.parked, None
         if parked is not None:
@@ -608,18 +622,18 @@ class Dispatcher:
             commit = commit.sending(sends, cell.number + 1, self._limits.commit_targets_max)
         self._write(cell, commit, waiter)
 
-    def _write(self, cell: Cell, commit: Commit, waiter: Any = None) -> None:
+    def _write(self, cell: HandledSession, commit: HandlerCommit, waiter: Any = None) -> None:
         cell.awaited += 1
-        self.effects.append(Write(cell.name, WRITER, cell.number + 1, [pack(commit)], cell, commit, waiter))
+        self.effects.append(WriteRunEffect(cell.name, WRITER, cell.number + 1, [pack(commit)], cell, commit, waiter))
 
-    def _send(self, cell: Cell) -> None:
+    def _send(self, cell: HandledSession) -> None:
         sends, cell.unsent, cell.refused = cell.unsent, (), False
         for send in sends:
             target, identity, first_n, bodies = send
             sender_id = sender_id_of(cell.sender, f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
-            self._await(cell, Write(target, sender_id, first_n, bodies, cell, send))
+            self._await(cell, WriteRunEffect(target, sender_id, first_n, bodies, cell, send))
 
-    def written(self, write: Write, outcome: Written | None) -> None:
+    def written(self, write: WriteRunEffect, outcome: Written | None) -> None:
         """Handle the outcome of a write, which is None if it is unknown."""
         cell = write.cell
         if cell is not None and write.sender_id != WRITER:
@@ -627,7 +641,7 @@ class Dispatcher:
             return
         counts = outcome is not None and not outcome.code and not outcome.duplicate
         if counts and write.first_n % self._limits.commits_kept_max == 0:
-            self.effects.append(Trim(write.session, write.first_n))
+            self.effects.append(TrimSessionEffect(write.session, write.first_n))
         if cell is None:
             self._checkpoint_written(write, counts)
             return
@@ -637,10 +651,10 @@ class Dispatcher:
         else:
             cell.commit = None
         if write.waiter is not None:
-            self.effects.append(Resume(write.waiter, counts))
+            self.effects.append(ResumeCallEffect(write.waiter, counts))
         self._answered(cell)
 
-    def _sent(self, cell: Cell, write: Write, outcome: Written | None) -> None:
+    def _sent(self, cell: HandledSession, write: WriteRunEffect, outcome: Written | None) -> None:
         """Handle a send's outcome. It is refused only by a replaced SessionActor, or if its target is closed or was
         restored."""
         if outcome is None:
@@ -659,17 +673,17 @@ class Dispatcher:
         self._answered(cell)
 
 
-def _deaths(cell: Cell, commit: Commit) -> int:
+def _deaths(cell: HandledSession, commit: HandlerCommit) -> int:
     """Return how many workers have died since the session last made progress. `commit` is the cell's."""
     return 0 if commit.claim is None else commit.claim.deaths + (cell.dead_claim == cell.number)
 
 
-def _up_to(runs: Sequence[Waiting], seq: int) -> list[Waiting]:
+def _up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
     """Return the runs without the messages after `seq`."""
     return [run._replace(bodies=run.bodies[: seq + 1 - run.first_seq]) for run in runs if run.first_seq <= seq]
 
 
-def _after(cell: Cell, cursor: int) -> list[Waiting]:
+def _after(cell: HandledSession, cursor: int) -> list[PendingRun]:
     """Drop the handled runs. Return the rest if they start with the message after `cursor`, and otherwise []."""
     waiting, done = cell.waiting, 0
     for run in waiting:

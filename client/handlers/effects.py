@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from trilogue.client.handlers.commits import Claim, Commit, Parked, Send, Timers
+from trilogue.client.handlers.commits import Claim, HandlerCommit, Parked, Send, Timers
 
 
-class Waiting(NamedTuple):
+class PendingRun(NamedTuple):
     """A run of messages that are waiting to be handled."""
 
     first_seq: int
@@ -19,8 +19,8 @@ class Waiting(NamedTuple):
     size_bytes: int
 
 
-class Result(NamedTuple):
-    """A call's output since its last result. If `waiter` is set, the call is suspended until a `Resume` effect."""
+class CallResult(NamedTuple):
+    """A call's output since its last result. If `waiter` is set, the call is suspended until a `ResumeCallEffect` effect."""
 
     cursor: int
     state: bytes
@@ -42,7 +42,7 @@ class Claiming(Enum):
     NEVER = auto()  # An unresponsive worker has a claim and may still finish, so the first commit wins.
 
 
-class Cell:
+class HandledSession:
     """The in-memory state of one session. Only the dispatcher modifies it."""
 
     __slots__ = (
@@ -55,17 +55,17 @@ class Cell:
     def __init__(self, session: str, name: str, sender: str, handler: Any) -> None:
         self.session, self.name, self.sender, self.handler = session, name, sender, handler
         self.number = self.commit_bytes = 0
-        self.commit: Commit | None = None  # Message `number` of the session `name`, or None if it must be loaded.
+        self.commit: HandlerCommit | None = None  # Message `number` of the session `name`, or None if it must be loaded.
         self.is_new = False  # True if no commit is stored, and `commit` only holds the starting cursor.
         self.is_stale = False  # True if an alarm has fired since the commit was loaded.
         self.rang_us = 0  # Due time of the latest alarm that has fired.
         self.begins_after: int | None = None  # The seq before the first message that this worker has seen.
         self.head = 0  # The last known seq.
-        self.waiting: list[Waiting] = []  # Consecutive runs, without gaps.
+        self.waiting: list[PendingRun] = []  # Consecutive runs, without gaps.
         self.waiting_bytes = 0
         self.awaited = 0  # Number of outstanding responses; the session is blocked until it is 0.
         self.is_called = False
-        self.results: list[Result] = []
+        self.results: list[CallResult] = []
         self.unsent: Sequence[Send] = ()
         self.refused = False  # True if one of the sends was refused.
         self.tries = self.rest_ms = 0
@@ -77,97 +77,110 @@ class Cell:
         self.echoes = 0  # Consecutive commits in which the handler only triggered itself.
 
 
-class Load(NamedTuple):
+class LoadCommitEffect(NamedTuple):
     """Read the session's newest commit, and its last seq if `with_head` is set. The response event is `loaded`."""
 
-    cell: Cell
+    cell: HandledSession
     with_head: bool
 
 
-class Read(NamedTuple):
+class ReadMessagesEffect(NamedTuple):
     """Read the messages with `after` < seq <= `upto`, or a prefix of them. The response event is `read`."""
 
-    cell: Cell
+    cell: HandledSession
     after: int
     upto: int
 
 
-class Handle(NamedTuple):
+class CallHandlerEffect(NamedTuple):
     """Call the handler on a timer or on these messages, starting from `commit`. The response event is `handled`."""
 
-    cell: Cell
-    commit: Commit
+    cell: HandledSession
+    commit: HandlerCommit
     timer: str
-    runs: Sequence[Waiting]
+    runs: Sequence[PendingRun]
     claiming: Claiming = Claiming.ON_DEMAND
     deaths: int = 0  # Number of workers that have died during this event.
 
 
-class Cancel(NamedTuple):
+class CancelCallEffect(NamedTuple):
     """Cancel the session's call, whose results can no longer be committed. The response event is `handled`."""
 
-    cell: Cell
+    cell: HandledSession
 
 
-class Check(NamedTuple):
+class CheckCommitEffect(NamedTuple):
     """Get the number of the session's newest commit, and whether the claim's worker is alive. The response event is
     `checked`."""
 
-    cell: Cell
+    cell: HandledSession
     claim: Claim | None
 
 
-class Warn(NamedTuple):
+class WarnEffect(NamedTuple):
     """Report a probable mistake in a handler, once per `key`. There is no response event."""
 
     key: str
     text: str
 
 
-class Resume(NamedTuple):
+class ResumeCallEffect(NamedTuple):
     """Notify a suspended call whether its step was stored. If it was not, the call must abort."""
 
     waiter: Any
     is_stored: bool
 
 
-class Write(NamedTuple):
+class WriteRunEffect(NamedTuple):
     """Write a run. The response event is `written`. `what` is context that only the dispatcher uses."""
 
     session: str
     sender_id: str
     first_n: int
     bodies: list[bytes]
-    cell: Cell | None
+    cell: HandledSession | None
     what: Any
     waiter: Any = None
 
 
-class Rest(NamedTuple):
+class DelayEffect(NamedTuple):
     """Wait for `ms` milliseconds. The response event is `rested`."""
 
-    cell: Cell
+    cell: HandledSession
     ms: int
 
 
-class Trim(NamedTuple):
+class TrimSessionEffect(NamedTuple):
     """Trim a session on a best-effort basis. There is no response event."""
 
     session: str
     before: int
 
 
-class LoadCheckpoint(NamedTuple):
+class LoadCheckpointEffect(NamedTuple):
     """Read the newest message of the checkpoint session. The response event is `checkpoint_loaded`."""
 
     session: str
 
 
-class LoadAlarms(NamedTuple):
+class LoadAlarmsEffect(NamedTuple):
     """Read the first of these time spans that has alarms, or else the last. The response event is `alarms_loaded`."""
 
     first: int
     last: int
 
 
-Effect = Load | Read | Handle | Cancel | Check | Warn | Resume | Write | Rest | Trim | LoadCheckpoint | LoadAlarms
+Effect = (
+    LoadCommitEffect
+    | ReadMessagesEffect
+    | CallHandlerEffect
+    | CancelCallEffect
+    | CheckCommitEffect
+    | WarnEffect
+    | ResumeCallEffect
+    | WriteRunEffect
+    | DelayEffect
+    | TrimSessionEffect
+    | LoadCheckpointEffect
+    | LoadAlarmsEffect
+)

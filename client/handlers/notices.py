@@ -13,9 +13,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.client.handlers.access import Access, insist
+from trilogue.client.handlers.access import PartitionAccess, retry_forever
 from trilogue.client.handlers.calls import Group
-from trilogue.client.handlers.commits import Names, pack, unpack
+from trilogue.client.handlers.commits import GroupSessionNames, pack, unpack
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class Notice(NamedTuple):
     warnings: Sequence[str]
 
 
-async def read_notices(access: Access, names: Names, workers: Collection[str]) -> dict[str, Notice]:
+async def read_notices(access: PartitionAccess, names: GroupSessionNames, workers: Collection[str]) -> dict[str, Notice]:
     """Return the newest notice of each of these workers that has published one."""
     runs = await access.whole(names.workers, (await access.heads([names.workers]))[names.workers])
     notices = (Notice(*unpack(body)[: len(Notice._fields)]) for run in runs for body in run.bodies)
@@ -67,24 +67,24 @@ class Notices:
             self._warnings[key] = text
             self._changed.set()
 
-    async def publish(self, access: Access, names: Names) -> None:
+    async def publish(self, access: PartitionAccess, names: GroupSessionNames) -> None:
         """Keep this worker's notice stored, until cancelled. `access` and `names` are those of partition 0."""
         await self._write(access, names)
         await asyncio.sleep(COMPARE_AFTER_S)
-        workers = (await insist(access.workers)).get(names.group, {})
-        if (conflict := pattern_conflict(await insist(partial(read_notices, access, names, workers)))) is not None:
+        workers = (await retry_forever(access.workers)).get(names.group, {})
+        if (conflict := pattern_conflict(await retry_forever(partial(read_notices, access, names, workers)))) is not None:
             logger.warning("%s: %s", self._group.name, conflict)
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(REFRESH_S):
                     await self._changed.wait()
-            if self._changed.is_set() or not await insist(partial(read_notices, access, names, [self._worker])):
+            if self._changed.is_set() or not await retry_forever(partial(read_notices, access, names, [self._worker])):
                 await self._write(access, names)
 
-    async def _write(self, access: Access, names: Names) -> None:
+    async def _write(self, access: PartitionAccess, names: GroupSessionNames) -> None:
         self._changed.clear()
         body = pack(Notice(self._worker, self._group.patterns, [*self._warnings.values()]))
-        seq = await insist(partial(access.note, names.workers, body))
+        seq = await retry_forever(partial(access.note, names.workers, body))
         if seq > NOTICES_KEPT_MAX:
             with contextlib.suppress(TrilogueError):
                 await access.history.trim(names.workers, seq - NOTICES_KEPT_MAX)

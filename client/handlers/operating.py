@@ -12,17 +12,17 @@ from fnmatch import fnmatchcase
 from time import time_ns
 from typing import Any, Final, Literal
 
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import (
     HistoryTrimmed,
     SessionParked,
     Unavailable,
     UsageError,
 )
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
 from trilogue.client.client import Client
-from trilogue.client.handlers.access import Access, partitions_of
+from trilogue.client.handlers.access import PartitionAccess, partitions_of
 from trilogue.client.handlers.calls import Group, state_of
 from trilogue.client.handlers.commits import (
     AT_ONCE,
@@ -30,8 +30,8 @@ from trilogue.client.handlers.commits import (
     REMOVED,
     SPAN_US,
     Checkpoint,
-    Commit,
-    Names,
+    GroupSessionNames,
+    HandlerCommit,
     Parked,
     check_group,
     checkpoint_of,
@@ -39,7 +39,7 @@ from trilogue.client.handlers.commits import (
     pack,
 )
 from trilogue.client.handlers.notices import pattern_conflict, read_notices
-from trilogue.client.reading.bulk import Span
+from trilogue.client.reading.bulk import SeqRange
 
 Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000
@@ -53,19 +53,19 @@ def _now_us() -> int:
     return time_ns() // 1000
 
 
-async def _places(client: Client, group: str) -> list[tuple[Access, Names]]:
+async def _places(client: Client, group: str) -> list[tuple[PartitionAccess, GroupSessionNames]]:
     count = await partitions_of(client)
-    Access(client, 0).links.routes.trust.need_all_rights("run or manage handlers")
-    return [(Access(client, number), Names(check_group(group), number, count)) for number in range(count)]
+    PartitionAccess(client, 0).links.routes.trust.need_all_rights("run or manage handlers")
+    return [(PartitionAccess(client, number), GroupSessionNames(check_group(group), number, count)) for number in range(count)]
 
 
-async def _place_of(client: Client, group: str, session: str) -> tuple[Access, Names]:
+async def _place_of(client: Client, group: str, session: str) -> tuple[PartitionAccess, GroupSessionNames]:
     count = await partitions_of(client)
     number = partition_of(check_session(session), count)
-    return Access(client, number), Names(check_group(group), number, count)
+    return PartitionAccess(client, number), GroupSessionNames(check_group(group), number, count)
 
 
-async def _wake(access: Access, names: Names, session: str) -> None:
+async def _wake(access: PartitionAccess, names: GroupSessionNames, session: str) -> None:
     await access.note(names.alarms(AT_ONCE), pack((AT_ONCE, session)))
 
 
@@ -75,7 +75,7 @@ async def _wake(access: Access, names: Names, session: str) -> None:
 async def begin_group(client: Client, group: Group) -> None:
     """Write the group's first checkpoint in each partition that has none."""
 
-    async def begin(access: Access, names: Names) -> None:
+    async def begin(access: PartitionAccess, names: GroupSessionNames) -> None:
         [(number, body)] = await access.newest([names.checkpoints])
         if not number or body == REMOVED:
             frame = await access.committed() if group.begins_now else 0
@@ -87,12 +87,14 @@ async def begin_group(client: Client, group: Group) -> None:
 
 async def has_retention(client: Client) -> bool:
     """Return whether the system deletes old messages automatically."""
-    return await Access(client, 0).links.ask(0, lambda said: bool(said["keep_s"] or said["keep_bytes"]), Say.STATUS)
+    return await PartitionAccess(client, 0).links.ask(
+        0, lambda said: bool(said["keep_s"] or said["keep_bytes"]), MessageType.STATUS
+    )
 
 
 async def groups(client: Client) -> list[str]:
     """Return the names of all groups that were created and not removed."""
-    access = Access(client, 0)
+    access = PartitionAccess(client, 0)
     access.links.routes.trust.need_all_rights("manage handlers")
     sessions = [one.session async for one in access.named(CHECKPOINTS)]
     there = [session for session, (_, body) in zip(sessions, await access.newest(sessions), strict=True) if body != REMOVED]
@@ -115,7 +117,7 @@ async def remove(client: Client, group: str) -> int:
     return removed
 
 
-async def _trim_all(access: Access, prefix: str) -> int:
+async def _trim_all(access: PartitionAccess, prefix: str) -> int:
     count, trims = 0, list[tuple[str, int]]()
 
     async def trim() -> None:
@@ -158,16 +160,16 @@ async def state(client: Client, group: Group, session: str, after: int, timeout_
     return state_of(handler, commit.state)
 
 
-def _is_stuck(commit: Commit) -> bool:
+def _is_stuck(commit: HandlerCommit) -> bool:
     parked = commit.parked
     return parked is not None and (not parked.retry_us or parked.retry_us - parked.since_us > PATIENCE_US)
 
 
-async def _commit_with(client: Client, access: Access, name: str, seq: int) -> Commit:
+async def _commit_with(client: Client, access: PartitionAccess, name: str, seq: int) -> HandlerCommit:
     """Wait until the newest commit covers message `seq` or is parked, and return it."""
     while True:
         [(number, body)] = await access.newest([name])
-        commit = commit_of(body) if body is not None else Commit(0)
+        commit = commit_of(body) if body is not None else HandlerCommit(0)
         if commit.cursor >= seq or _is_stuck(commit):
             return commit
         with contextlib.suppress(HistoryTrimmed):
@@ -196,28 +198,28 @@ async def order(client: Client, group: str, session: str, what: Order) -> bool:
             raise Unavailable(f"a worker kept changing session {session!r} concurrently: try again")
         return changed is not None
 
-    has_changed = await ask_until(access.links.deadline(), once)
+    has_changed = await retry_until(access.links.deadline(), once)
     if what == "pause":
         await access.note(names.parked, session.encode())
     return has_changed
 
 
-async def _beginning(access: Access, names: Names, session: str) -> Commit:
+async def _beginning(access: PartitionAccess, names: GroupSessionNames, session: str) -> HandlerCommit:
     """Return the initial commit of a session that has no stored commit."""
     begins_after = (await _unfinished(access, names))[0].get(session)
     if begins_after is None:
         raise UsageError(f"{names.group} has seen no message of session {session!r}: see `trilogue handlers status`")
-    return Commit(begins_after)
+    return HandlerCommit(begins_after)
 
 
-def _obstacle(commit: Commit) -> tuple[object, ...]:
+def _obstacle(commit: HandlerCommit) -> tuple[object, ...]:
     """Identify what blocks the session. Further attempts at one event, and renewals of a claim, do not change the result."""
     if commit.parked is not None:
         return commit.cursor, commit.parked.since_us, commit.parked.is_paused
     return commit.cursor, commit.claim and commit.claim.since_us
 
 
-def _changed(commit: Commit, what: Order, head: int) -> Commit | None:
+def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | None:
     now_us = _now_us()
     if what == "pause":
         return None if commit.needs_operator else commit.paused(now_us)
@@ -260,12 +262,12 @@ async def status(client: Client, group: str) -> dict[str, Any]:
     }  # fmt: skip
 
 
-async def workers_of(access: Access, names: Names) -> dict[str, bool]:
+async def workers_of(access: PartitionAccess, names: GroupSessionNames) -> dict[str, bool]:
     """Return the group's workers that follow the partition, and whether each owns it."""
     return (await access.workers()).get(names.group, {})
 
 
-async def _behind(access: Access, names: Names) -> dict[str, Any]:
+async def _behind(access: PartitionAccess, names: GroupSessionNames) -> dict[str, Any]:
     """Return the backlog of one partition, including parked sessions."""
     begins_after, exact = await _unfinished(access, names)
     sessions = [*dict.fromkeys([*begins_after, *await _noted(access, names)])]
@@ -273,7 +275,7 @@ async def _behind(access: Access, names: Names) -> dict[str, Any]:
     found = await _cursors(access, names, sessions)
     cursors = {session: found[session][0] if session in found else begins_after.get(session) for session in sessions}
     waiting = {session: heads[session] - at for session, at in cursors.items() if at is not None and at < heads[session]}
-    firsts = [Span(session, heads[session] - count, heads[session] - count + 1) for session, count in waiting.items()]
+    firsts = [SeqRange(session, heads[session] - count, heads[session] - count + 1) for session, count in waiting.items()]
     now_us, oldest = _now_us(), (0.0, "")
     while firsts:
         read = await access.read(firsts)
@@ -292,7 +294,7 @@ async def _behind(access: Access, names: Names) -> dict[str, Any]:
     return {"sessions": len(waiting), "messages": sum(waiting.values()), "oldest": oldest, "exact": exact, "parked": parked}
 
 
-async def _unfinished(access: Access, names: Names) -> tuple[dict[str, int | None], bool]:
+async def _unfinished(access: PartitionAccess, names: GroupSessionNames) -> tuple[dict[str, int | None], bool]:
     """Return the sessions that a new worker would check, as in `Checkpoint.busy`, and whether the list is complete."""
     [(_, body)] = await access.newest([names.checkpoints])
     checkpoint, upto = checkpoint_of(body, _now_us()), await access.committed()
@@ -308,7 +310,9 @@ async def _unfinished(access: Access, names: Names) -> tuple[dict[str, int | Non
     return found, frame >= upto and body is not None
 
 
-async def _cursors(access: Access, names: Names, sessions: list[str]) -> dict[str, tuple[int, Parked | None]]:
+async def _cursors(
+    access: PartitionAccess, names: GroupSessionNames, sessions: list[str]
+) -> dict[str, tuple[int, Parked | None]]:
     """Return the cursor and the parking record of each session that has a commit."""
     found, step = dict[str, tuple[int, Parked | None]](), access.limits.subscribe_sessions_max
     for some in (sessions[at : at + step] for at in range(0, len(sessions), step)):
@@ -319,7 +323,7 @@ async def _cursors(access: Access, names: Names, sessions: list[str]) -> dict[st
     return found
 
 
-async def _noted(access: Access, names: Names) -> dict[str, int]:
+async def _noted(access: PartitionAccess, names: GroupSessionNames) -> dict[str, int]:
     """Return the sessions that may be parked, each with the seq of its last parking note."""
     runs = await access.whole(names.parked, (await access.heads([names.parked]))[names.parked])
     return {body.decode(): seq for run in runs for seq, body in enumerate(run.bodies, run.first_seq)}
@@ -331,7 +335,7 @@ async def forget_unparked(client: Client, group: str) -> None:
         await review_parked(*place)
 
 
-async def review_parked(access: Access, names: Names) -> None:
+async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> None:
     """Trim the parking notes before the oldest session that is still parked, and wake sessions that may lack an alarm.
 
     An operator command may have been interrupted before its alarm, and an older worker may have consumed a retry's alarm.

@@ -12,20 +12,22 @@ from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.client.handlers.access import Access, insist
-from trilogue.client.handlers.commits import Names, pack, unpack
+from trilogue.client.handlers.access import PartitionAccess, retry_forever
+from trilogue.client.handlers.commits import GroupSessionNames, pack, unpack
 from trilogue.client.handlers.dispatcher import Dispatcher
-from trilogue.client.handlers.effects import Cell
+from trilogue.client.handlers.effects import HandledSession
 
 POLL_S: Final = 0.1
 
 
-async def recover(access: Access, names: Names, dispatcher: Dispatcher, backlog_upto: int, counted: asyncio.Event) -> None:
+async def recover(
+    access: PartitionAccess, names: GroupSessionNames, dispatcher: Dispatcher, backlog_upto: int, counted: asyncio.Event
+) -> None:
     """Count a takeover, set `counted`, and reset the count when the messages up to the frame `backlog_upto` are handled."""
-    [(number, body)] = await insist(partial(access.newest, [names.takeovers]))
+    [(number, body)] = await retry_forever(partial(access.newest, [names.takeovers]))
     unfinished = unpack(body)[0] if body else 0
     dispatcher.is_careful = unfinished > 0
-    await insist(partial(access.write_next, names.takeovers, number + 1, pack([unfinished + 1])))
+    await retry_forever(partial(access.write_next, names.takeovers, number + 1, pack([unfinished + 1])))
     counted.set()
     await asyncio.sleep(POLL_S)
     while not dispatcher.has_seen(backlog_upto):  # noqa: ASYNC110  # polling keeps this off the path of each message
@@ -34,12 +36,12 @@ async def recover(access: Access, names: Names, dispatcher: Dispatcher, backlog_
     while backlog := [(cell, head) for cell, head in backlog if _may_kill_unnoticed(dispatcher, cell, head)]:  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
     dispatcher.is_careful = False
-    if await insist(partial(access.write_next, names.takeovers, number + 2, pack([0]))):
+    if await retry_forever(partial(access.write_next, names.takeovers, number + 2, pack([0]))):
         with contextlib.suppress(TrilogueError):
             await access.history.trim(names.takeovers, number + 2)
 
 
-def _may_kill_unnoticed(dispatcher: Dispatcher, cell: Cell, head: int) -> bool:
+def _may_kill_unnoticed(dispatcher: Dispatcher, cell: HandledSession, head: int) -> bool:
     commit = cell.commit
     if dispatcher.busy.get(cell.session) is not cell:
         return False

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client.handlers.calls import Call, Host
+from trilogue.client.handlers.calls import HandlerCall, Host
 from trilogue.client.handlers.dispatcher import DEATHS_MAX
-from trilogue.client.handlers.effects import Cell, Claiming, Handle, Result
+from trilogue.client.handlers.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 
 SWEEP_S: Final = 0.5
 """A call that has run this long claims its session, and a worker that has lost the partition renews its claims this often."""
@@ -33,13 +33,13 @@ class CallHost(Host, Protocol):
     def is_on(self) -> bool:
         """Whether this worker owns the partition."""
 
-    def report(self, cell: Cell, result: Result | None) -> None:
+    def report(self, cell: HandledSession, result: CallResult | None) -> None:
         """Report the result of a finished call to the dispatcher."""
 
-    def still_running(self, cell: Cell) -> None:
+    def still_running(self, cell: HandledSession) -> None:
         """Notify the dispatcher that the session's call is still running."""
 
-    async def committed(self, cell: Cell) -> None:
+    async def committed(self, cell: HandledSession) -> None:
         """Wait until the result that was reported last has been written."""
 
     def warn(self, key: str, text: str) -> None:
@@ -85,7 +85,7 @@ class Isolation:
 
 @dataclass(slots=True, eq=False)
 class _Running:
-    call: Call
+    call: HandlerCall
     task: asyncio.Task[None] = field(init=False)
     began_s: float | None = None  # None while the call waits for a slot.
     timeout: asyncio.TimerHandle | None = None
@@ -97,19 +97,19 @@ class RunningCalls:
     def __init__(self, host: CallHost, tasks: Tasks, isolation: Isolation) -> None:
         self._host, self._tasks, self._isolation = host, tasks, isolation
         self._loop = asyncio.get_running_loop()
-        self._running: dict[Cell, _Running] = {}
+        self._running: dict[HandledSession, _Running] = {}
         self._slots = asyncio.Semaphore(host.limits.calls_at_once_max)
         self._sweep_timer = Timer(self._sweep)
 
-    def start(self, order: Handle) -> None:
+    def start(self, order: CallHandlerEffect) -> None:
         """Start a call in a task."""
-        one = self._running[order.cell] = _Running(Call(order, self._host))
+        one = self._running[order.cell] = _Running(HandlerCall(order, self._host))
         work = self._run_claimed(order, one) if order.claiming is Claiming.FIRST else self._run(one)
         one.task = self._tasks.spawn(work, "trilogue-handler")
         if not self._sweep_timer.is_set:
             self._sweep_timer.after(SWEEP_S)
 
-    def cancel(self, cell: Cell) -> None:
+    def cancel(self, cell: HandledSession) -> None:
         """Cancel the session's call if it is still running, and discard its results."""
         if (one := self._running.get(cell)) is not None:
             one.call.end()
@@ -126,7 +126,7 @@ class RunningCalls:
         for one in [*self._running.values()]:
             self._forget(one)
 
-    async def _run_claimed(self, order: Handle, one: _Running) -> None:
+    async def _run_claimed(self, order: CallHandlerEffect, one: _Running) -> None:
         async with self._isolation.slot(order.deaths):
             await self._run(one, claims_first=True)
             await self._host.committed(order.cell)
@@ -160,11 +160,11 @@ class RunningCalls:
         text = f"Traceback (most recent call last):\n{where}TimeoutError: the attempt took longer than {timeout_s:g} s"
         self._interrupt(one, one.call.end(text))
 
-    def _interrupt(self, one: _Running, result: Result | None) -> None:
+    def _interrupt(self, one: _Running, result: CallResult | None) -> None:
         self._finish(one, result)
         one.task.cancel()
 
-    def _finish(self, one: _Running, result: Result | None) -> bool:
+    def _finish(self, one: _Running, result: CallResult | None) -> bool:
         """Report the call's result unless it was already reported. Return whether this call reported it."""
         if self._running.get(one.call.cell) is not one:
             return False
@@ -208,7 +208,7 @@ class Children:
 
     __slots__ = ("_cell", "_host", "_tasks")
 
-    def __init__(self, host: CallHost, cell: Cell) -> None:
+    def __init__(self, host: CallHost, cell: HandledSession) -> None:
         self._host, self._cell = host, cell
         self._tasks: set[asyncio.Task[Any]] = set()
 

@@ -27,9 +27,9 @@ from operator import itemgetter
 from time import time_ns
 from typing import Any, Final, Generic, TypeVar
 
-from trilogue.actors.protocol.delivery.feeds import Seat, Turn
+from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -37,33 +37,33 @@ from trilogue.actors.protocol.messages import Message, unpack_items
 from trilogue.actors.protocol.sequencing.conditional_writes import Written
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.client import Client
-from trilogue.client.handlers.access import Access, insist, partitions_of
-from trilogue.client.handlers.calls import Call, Group
-from trilogue.client.handlers.commits import WRITER, Claim, Names
+from trilogue.client.handlers.access import PartitionAccess, partitions_of, retry_forever
+from trilogue.client.handlers.calls import Group, HandlerCall
+from trilogue.client.handlers.commits import WRITER, Claim, GroupSessionNames
 from trilogue.client.handlers.dispatcher import NEVER, Dispatcher
 from trilogue.client.handlers.effects import (
-    Cancel,
-    Cell,
-    Check,
+    CallHandlerEffect,
+    CallResult,
+    CancelCallEffect,
+    CheckCommitEffect,
     Claiming,
+    DelayEffect,
     Effect,
-    Handle,
-    Load,
-    LoadAlarms,
-    LoadCheckpoint,
-    Read,
-    Rest,
-    Result,
-    Resume,
-    Trim,
-    Warn,
-    Write,
+    HandledSession,
+    LoadAlarmsEffect,
+    LoadCheckpointEffect,
+    LoadCommitEffect,
+    ReadMessagesEffect,
+    ResumeCallEffect,
+    TrimSessionEffect,
+    WarnEffect,
+    WriteRunEffect,
 )
 from trilogue.client.handlers.notices import Notices
 from trilogue.client.handlers.operating import begin_group, has_retention, review_parked
 from trilogue.client.handlers.recovery import recover
 from trilogue.client.handlers.running import Children, Isolation, RunningCalls, TaskWatcher, spawned
-from trilogue.client.reading.bulk import Span
+from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.sync import new_loop
 
 logger = logging.getLogger(__name__)
@@ -74,10 +74,10 @@ REVIEW_S: Final = 600.0
 _live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
 
 
-class Worker:
+class HandlerWorker:
     """One worker of a group, in the event loop of its open client."""
 
-    def __init__(self, group: Group, client: Client, seat: Seat) -> None:
+    def __init__(self, group: Group, client: Client, seat: WorkerSlot) -> None:
         self.group, self.client, self.seat = group, client, seat
         self.tasks = Tasks(lambda _, error: self.stop(error))
         self.stopped = asyncio.Event()
@@ -92,9 +92,12 @@ class Worker:
                 "this system removes old messages: %s loses the states and timers of their sessions", self.group.name
             )
         count = await partitions_of(self.client)
-        partitions = [_Partition(self, Names(self.group.name, number, count)) for number in range(count)]
+        partitions = [_PartitionWorker(self, GroupSessionNames(self.group.name, number, count)) for number in range(count)]
         TaskWatcher.install(asyncio.get_running_loop())
-        self.tasks.spawn(self.notices.publish(Access(self.client, 0), Names(self.group.name, 0, count)), "trilogue-notices")
+        self.tasks.spawn(
+            self.notices.publish(PartitionAccess(self.client, 0), GroupSessionNames(self.group.name, 0, count)),
+            "trilogue-notices",
+        )
         _live_tokens.add(self.token)
         try:
             on_ready()
@@ -116,7 +119,7 @@ class Worker:
         self.stopped.set()
 
 
-class _Together(Generic[T]):
+class _Batcher(Generic[T]):
     """Batches items for `work`, which returns how many it has processed. Items that arrive meanwhile form the next batch.
 
     Each batch is sorted by session, which is the fastest order for a store.
@@ -135,23 +138,23 @@ class _Together(Generic[T]):
         while count := len(self._waiting):
             items = [item for _, item in sorted(self._waiting, key=itemgetter(0))]
             while items:
-                del items[: await insist(partial(self._work, items[: self._at_once_max]))]
+                del items[: await retry_forever(partial(self._work, items[: self._at_once_max]))]
             del self._waiting[:count]
 
 
-class _Partition:
+class _PartitionWorker:
     """One partition of a worker: the dispatcher's shell, and the `CallHost` of its calls."""
 
-    def __init__(self, worker: Worker, names: Names) -> None:
+    def __init__(self, worker: HandlerWorker, names: GroupSessionNames) -> None:
         self._worker, self._names, self._tasks = worker, names, worker.tasks
-        self._access = Access(worker.client, names.partition)
+        self._access = PartitionAccess(worker.client, names.partition)
         self.limits = limits = self._access.limits
         group, self.warn = worker.group, worker.notices.warn
         self._dispatcher = Dispatcher(names, group.patterns, group.handler_of, limits, worker.seat.worker, worker.token)
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # No call may inherit another call's context variables.
         self._context.run(spawned.set, self._plain_call_spawned)
-        self._plain_cell: Cell | None = None  # The session whose non-async handler is running.
+        self._plain_cell: HandledSession | None = None  # The session whose non-async handler is running.
         self._effects: deque[Effect] = deque()
         self._is_due = self._has_ended = False
         self._progress = asyncio.Event()  # Set whenever all effects have been executed.
@@ -159,17 +162,19 @@ class _Partition:
         self._calls = RunningCalls(self, self._tasks, worker.isolation)
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns the partition.
         self._counted = asyncio.Event()  # Set once `recover` has counted the takeover.
-        self._checks = _Together(self._tasks, self._check, limits.records_sessions_max)
+        self._checks = _Batcher(self._tasks, self._check, limits.records_sessions_max)
         self._threads = asyncio.Semaphore(limits.step_threads_max)
-        self._loads = _Together(self._tasks, self._load, limits.records_sessions_max)
-        self._reads = _Together(self._tasks, self._read, limits.records_sessions_max)
-        self._trims = _Together(self._tasks, self._trim, limits.trims_at_once_max)
+        self._loads = _Batcher(self._tasks, self._load, limits.records_sessions_max)
+        self._reads = _Batcher(self._tasks, self._read, limits.records_sessions_max)
+        self._trims = _Batcher(self._tasks, self._trim, limits.trims_at_once_max)
         self._tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
 
     async def finish(self) -> None:
         """Give up the partition, and wait for the running calls."""
-        leave = partial(self._access.links.ask, self._names.partition, lambda _: None, Say.DISMISS, self._names.group, True)
-        self._tasks.spawn(insist(leave), "trilogue-leave")
+        leave = partial(
+            self._access.links.ask, self._names.partition, lambda _: None, MessageType.DISMISS, self._names.group, True
+        )
+        self._tasks.spawn(retry_forever(leave), "trilogue-leave")
         self._turn(False, 0)
         await self._until(lambda: not self._dispatcher.busy, self.limits.worker_end_ms)
         self._calls.abandon()
@@ -196,15 +201,15 @@ class _Partition:
             if dispatcher.is_on and dispatcher.wants_above is None:
                 await self._until(lambda: dispatcher.wants_above is not None, limits.feed_tick_ms)
             above = dispatcher.wants_above
-            turn, upto, pages = await insist(partial(self._ask_feed, above))
-            if turn == Turn.END or self._worker.stopped.is_set():
+            turn, upto, pages = await retry_forever(partial(self._ask_feed, above))
+            if turn == FeedOwnership.END or self._worker.stopped.is_set():
                 self._worker.stop()
                 return
-            self._turn(turn == Turn.ON, upto)
-            if above is None or turn == Turn.OFF:
+            self._turn(turn == FeedOwnership.ON, upto)
+            if above is None or turn == FeedOwnership.OFF:
                 continue
             if pages is None:
-                upto, runs = await insist(partial(self._access.frames, above, upto))
+                upto, runs = await retry_forever(partial(self._access.frames, above, upto))
                 self._now().news(above, upto, runs, are_old=True)
             else:
                 dispatcher.news(above, upto, chain.from_iterable(map(unpack_items, pages)))
@@ -235,7 +240,7 @@ class _Partition:
         if link.connection is None and (seat.place - link.partition) % seat.places and not self._dispatcher.is_on:
             await link.readable(self._access.links.deadline())
             await asyncio.sleep(self.limits.look_ms / 1000)  # After a failover, let the previous owner request the feed first.
-        return await link.poll(self.limits.feed_wait_ms, Say.FEED, above, *seat)
+        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *seat)
 
     # ------------------------------------------------------------------ effects
 
@@ -272,34 +277,34 @@ class _Partition:
             self._timer.after(max(0, due_us - dispatcher.now_us) / 1e6 + 0.001)
 
     def _do(self, effect: Effect) -> None:
-        if isinstance(effect, Write):
+        if isinstance(effect, WriteRunEffect):
             session, names = effect.session, self._names
             partition = names.partition if effect.sender_id == WRITER else partition_of(session, names.partitions)
             self._access.writes.post(partition, *effect[:4], partial(self._written, effect))
-        elif isinstance(effect, Handle):
+        elif isinstance(effect, CallHandlerEffect):
             if effect.cell.handler.is_async or effect.claiming is Claiming.FIRST:
                 self._calls.start(effect)
             else:
                 self._call_at_once(effect)
-        elif isinstance(effect, Load):
+        elif isinstance(effect, LoadCommitEffect):
             self._loads.add(effect.cell.session, effect)
-        elif isinstance(effect, Read):
+        elif isinstance(effect, ReadMessagesEffect):
             self._reads.add(effect.cell.session, effect)
-        elif isinstance(effect, Trim):
+        elif isinstance(effect, TrimSessionEffect):
             self._trims.add(effect.session, effect)
-        elif isinstance(effect, Resume):
+        elif isinstance(effect, ResumeCallEffect):
             if not effect.waiter.done():
                 effect.waiter.set_result(effect.is_stored)
-        elif isinstance(effect, Cancel):
+        elif isinstance(effect, CancelCallEffect):
             self._calls.cancel(effect.cell)
-        elif isinstance(effect, Check):
+        elif isinstance(effect, CheckCommitEffect):
             self._checks.add(effect.cell.session, effect)
-        elif isinstance(effect, Warn):
+        elif isinstance(effect, WarnEffect):
             self.warn(*effect)
         else:
             self._tasks.spawn(self._answer(effect), "trilogue-answer")
 
-    def _written(self, write: Write, outcome: Written | TrilogueError) -> None:
+    def _written(self, write: WriteRunEffect, outcome: Written | TrilogueError) -> None:
         try:
             if isinstance(outcome, TrilogueError) and not isinstance(outcome, Unavailable):
                 raise outcome
@@ -307,18 +312,18 @@ class _Partition:
         except Exception as error:
             self._worker.stop(error)
 
-    async def _answer(self, effect: Rest | LoadCheckpoint | LoadAlarms) -> None:
-        if isinstance(effect, Rest):
+    async def _answer(self, effect: DelayEffect | LoadCheckpointEffect | LoadAlarmsEffect) -> None:
+        if isinstance(effect, DelayEffect):
             await asyncio.sleep(effect.ms / 1000)
             self._now().rested(effect.cell)
-        elif isinstance(effect, LoadCheckpoint):
-            [newest] = await insist(partial(self._access.newest, [effect.session]))
+        elif isinstance(effect, LoadCheckpointEffect):
+            [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
             self._now().checkpoint_loaded(effect, *newest)
         else:
-            found = await insist(partial(self._access.alarms, self._names, *effect))
+            found = await retry_forever(partial(self._access.alarms, self._names, *effect))
             self._now().alarms_loaded(effect, *found)
 
-    async def _load(self, loads: list[Load]) -> int:
+    async def _load(self, loads: list[LoadCommitEffect]) -> int:
         heads = await self._access.heads(one.cell.session for one in loads if one.with_head)
         newest = await self._access.newest([one.cell.name for one in loads])
         await self._counted.wait()  # No handler may run before the takeover is counted.
@@ -326,7 +331,7 @@ class _Partition:
             self._now().loaded(cell, number, body, heads.get(cell.session, 0))
         return len(loads)
 
-    async def _check(self, checks: list[Check]) -> int:
+    async def _check(self, checks: list[CheckCommitEffect]) -> int:
         groups = await self._access.workers() if any(one.claim for one in checks) else {}
         connected = {worker for workers in groups.values() for worker in workers}
         heads = await self._access.heads(one.cell.name for one in checks)
@@ -339,13 +344,13 @@ class _Partition:
             return claim.token in _live_tokens
         return claim.worker in connected
 
-    async def _read(self, reads: list[Read]) -> int:
-        found = await self._access.read([Span(one.cell.session, one.after, one.upto) for one in reads])
+    async def _read(self, reads: list[ReadMessagesEffect]) -> int:
+        found = await self._access.read([SeqRange(one.cell.session, one.after, one.upto) for one in reads])
         for asked, runs in zip(reads, found, strict=False):
             self._now().read(asked, runs)
         return len(found)
 
-    async def _trim(self, trims: list[Trim]) -> int:
+    async def _trim(self, trims: list[TrimSessionEffect]) -> int:
         await asyncio.gather(*(self._access.history.trim(*one) for one in trims), return_exceptions=True)
         return len(trims)
 
@@ -355,21 +360,21 @@ class _Partition:
     def is_on(self) -> bool:
         return self._dispatcher.is_on
 
-    def report(self, cell: Cell, result: Result | None) -> None:
+    def report(self, cell: HandledSession, result: CallResult | None) -> None:
         self._handled(self._now(), cell, result)
 
-    def still_running(self, cell: Cell) -> None:
+    def still_running(self, cell: HandledSession) -> None:
         self._now().still_running(cell)
 
-    async def committed(self, cell: Cell) -> None:
+    async def committed(self, cell: HandledSession) -> None:
         number = cell.number
         await self._until(lambda: cell.number != number or not cell.awaited, self.limits.settle_ms)
 
-    def _call_at_once(self, order: Handle) -> None:
+    def _call_at_once(self, order: CallHandlerEffect) -> None:
         """Run a non-async handler inline, because a task would cost as much as the rest of the commit."""
         began_s, self._plain_cell = self._loop.time(), order.cell
         try:
-            Call(order, self).run().send(None)
+            HandlerCall(order, self).run().send(None)
         except StopIteration as end:
             self._plain_cell = None
             self._handled(self._dispatcher, order.cell, end.value)
@@ -385,7 +390,7 @@ class _Partition:
             children.add(task, module)
             children.check_soon()
 
-    def _handled(self, dispatcher: Dispatcher, cell: Cell, result: Result | None) -> None:
+    def _handled(self, dispatcher: Dispatcher, cell: HandledSession, result: CallResult | None) -> None:
         if result is not None and (failure := result.failure) is not None and cell.commit is not None:
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
             logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", cell.sender, what, failure.reason)
@@ -394,8 +399,8 @@ class _Partition:
     def now_us(self) -> int:
         return time_ns() // 1000
 
-    async def is_newest(self, cell: Cell) -> bool:
-        return (await insist(partial(self._access.heads, [cell.name])))[cell.name] <= cell.number
+    async def is_newest(self, cell: HandledSession) -> bool:
+        return (await retry_forever(partial(self._access.heads, [cell.name])))[cell.name] <= cell.number
 
     async def work(self, function: Callable[[], Any]) -> Any:
         result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(function)
@@ -420,7 +425,7 @@ class _Partition:
             raise error
         return result
 
-    async def keep(self, cell: Cell, result: Result) -> bool:
+    async def keep(self, cell: HandledSession, result: CallResult) -> bool:
         stored: asyncio.Future[bool] = self._loop.create_future()
         if self._has_ended:
             return False
@@ -428,7 +433,7 @@ class _Partition:
         return await stored
 
     async def history(self, session: str, after: int, upto: int) -> list[Message]:
-        return await insist(partial(self._access.history.left, session, after, upto))
+        return await retry_forever(partial(self._access.history.left, session, after, upto))
 
 
 class WorkerThread:
@@ -440,7 +445,9 @@ class WorkerThread:
         self.ended: Future[None] = Future()
         self._loop = new_loop()
         self._cluster: str | None = None
-        self._worker = Worker(group, client, Seat(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places))
+        self._worker = HandlerWorker(
+            group, client, WorkerSlot(group.name, f"{socket.gethostname()}:{os.getpid()}", place, places)
+        )
         threading.Thread(target=self._run, name="trilogue-worker", daemon=True).start()
 
     def stop(self) -> None:
@@ -492,5 +499,5 @@ class WorkerThread:
             await self._worker.run(self._on_ready)
 
     def _on_ready(self) -> None:
-        self._cluster = Access(self._worker.client, 0).links.routes.cluster
+        self._cluster = PartitionAccess(self._worker.client, 0).links.routes.cluster
         self.ready.set_result(None)

@@ -1,7 +1,7 @@
 """The durable outbox: decides which messages go into which commit, and when they can be deleted from the file. Pure.
 
 The shell executes each commit that is passed to `start`, and then calls `committed`. Messages that are committed together form
-a *batch*. A `Lane` is the queue of one sender in one session. Rules:
+a *batch*. A `SenderQueue` is the queue of one sender in one session. Rules:
 
 1. A message is submitted only after its commit has returned, so a number is never reused for another body after a crash (G5).
 2. One commit is in flight at a time. Messages that are enqueued meanwhile go into the next commit. There is no timer.
@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import ClientClosed, OutboxDiskFull, OutboxUnusable, TrilogueError, counted
 from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TRIES, Limits
-from trilogue.client.outbox.outbox import GIVEN_UP_BEFORE, Lane, OnDurable, Outbox, logger
+from trilogue.client.outbox.outbox import GIVEN_UP_BEFORE, OnDurable, Outbox, SenderQueue, logger
 
 RIDING_LANES_MAX = 64
 
@@ -33,7 +33,7 @@ StoredRun = list[Any]
 """[session, sender, outbox_id, first_n, [sent_at_us …], [body …]], followed by [key or None …] if any message has a key."""
 
 
-class Commit(NamedTuple):
+class OutboxCommit(NamedTuple):
     """One transaction on the outbox file."""
 
     batch_id: int  # The id under which `runs` is stored, or 0 if there are no runs.
@@ -47,7 +47,7 @@ class Commit(NamedTuple):
     settled: tuple[NumberRow, ...] = ()  # Rows of `given_up` below these numbers can be deleted.
 
 
-class Stored(NamedTuple):
+class OutboxContents(NamedTuple):
     """The contents of an outbox file at the time it was opened."""
 
     outbox_id: str
@@ -65,10 +65,10 @@ class FileBatch:
     def __init__(self, number: int) -> None:
         self.id = number
         self.unsettled = 0
-        self.lanes: list[Lane] = []
+        self.lanes: list[SenderQueue] = []
         self.messages = self.bytes = 0
 
-    def add(self, lane: Lane, last_n: int, messages: int, size: int) -> None:
+    def add(self, lane: SenderQueue, last_n: int, messages: int, size: int) -> None:
         """Record that the batch holds `messages` messages of this sender queue, up to number `last_n`."""
         self.unsettled += 1
         self.lanes.append(lane)
@@ -79,10 +79,10 @@ class FileBatch:
         lane.batches.append((last_n, self))
 
 
-class Saving(NamedTuple):
+class QueueSlice(NamedTuple):
     """The messages of one sender queue in the commit that is in flight."""
 
-    lane: Lane
+    lane: SenderQueue
     outbox_id: str
     messages: int
     size_bytes: int
@@ -92,8 +92,8 @@ class GivenUpNumbers:
     """Tracks which given-up message numbers must be written to the file, and which can be deleted from it."""
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[Lane, int, OnDurable]] = []  # Holds `n + lane.shift`, which survives renumbering.
-        self._under_way: list[tuple[Lane, int, OnDurable]] = []
+        self._waiting: list[tuple[SenderQueue, int, OnDurable]] = []  # Holds `n + lane.shift`, which survives renumbering.
+        self._under_way: list[tuple[SenderQueue, int, OnDurable]] = []
         self._in_file: dict[tuple[str, str, str], int] = {}  # The highest given-up number of each sender queue.
 
     @property
@@ -101,7 +101,7 @@ class GivenUpNumbers:
         """Whether any number is waiting to be written."""
         return bool(self._waiting)
 
-    def add(self, lane: Lane, n: int, tell: OnDurable) -> None:
+    def add(self, lane: SenderQueue, n: int, tell: OnDurable) -> None:
         """Schedule this number for a later commit, and call `tell` when it is durable."""
         self._waiting.append((lane, n + lane.shift, tell))
 
@@ -111,7 +111,7 @@ class GivenUpNumbers:
             key = (session, sender, outbox_id)
             self._in_file[key] = max(n, self._in_file.get(key, 0))
 
-    def take(self, saving: Mapping[Lane, int]) -> tuple[NumberRow, ...]:
+    def take(self, saving: Mapping[SenderQueue, int]) -> tuple[NumberRow, ...]:
         """Return the rows for the next commit. `saving` maps each sender queue to its number of messages in that commit."""
         rows: list[NumberRow] = []
         waiting, self._waiting = self._waiting, []
@@ -173,7 +173,7 @@ class FileOutbox(Outbox):
         limits: Limits,
         fresh_id: Callable[[], str],
         wake: Callable[[], object],
-        start: Callable[[Commit], object],
+        start: Callable[[OutboxCommit], object],
         tidy_soon: Callable[[], object],
         sender: str | None = None,
     ) -> None:
@@ -186,17 +186,17 @@ class FileOutbox(Outbox):
         self._next_batch = 1
         self._live = 0  # Number of batches in the file.
         # The commit in flight, the messages that it saves, and how many sender queues it removes from `dirty`.
-        self._under_way: tuple[Commit, list[Saving], int] | None = None
+        self._under_way: tuple[OutboxCommit, list[QueueSlice], int] | None = None
         self._is_resting = False  # True while a commit that found the disk full waits for its retry.
         self._marks_done = 0  # Total number of sender queues that commits have removed from `dirty`.
         self._savers: deque[tuple[int, OnDurable]] = deque()  # `when_saved` callbacks, with their target `_marks_done`.
         self._rows: list[LaneRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
         self._retired = False  # True if the file has rows of retired sender queues.
         self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
-        self._renamed: set[Lane] = set()  # Renumbered sender queues for the next commit.
-        self._renaming: set[Lane] = set()  # Renumbered sender queues in the commit in flight.
+        self._renamed: set[SenderQueue] = set()  # Renumbered sender queues for the next commit.
+        self._renaming: set[SenderQueue] = set()  # Renumbered sender queues in the commit in flight.
         self._deletable: list[FileBatch] = []
-        self._deletable_lanes: dict[Lane, None] = {}
+        self._deletable_lanes: dict[SenderQueue, None] = {}
         self._deletable_messages = self._deletable_bytes = 0
         self._cursors: dict[tuple[str, str], int] = {}  # confirmed seqs for the next commit, by name and session
         self._confirmers: list[OnDurable] = []  # `confirm` callbacks that wait for the next commit.
@@ -205,7 +205,7 @@ class FileOutbox(Outbox):
 
     # ------------------------------------------------------------------ opening
 
-    def restore(self, path: str, stored: Stored) -> None:
+    def restore(self, path: str, stored: OutboxContents) -> None:
         """Restore the state that a previous process saved. Raises `OutboxUnusable` if a message number is missing."""
         self.path = path
         self.outbox_id = self._stored_id = stored.outbox_id
@@ -214,7 +214,7 @@ class FileOutbox(Outbox):
             numbers[(session, sender, outbox_id)] = next_n
             self._retired |= bool(retired)
             if not retired:
-                self._adopt(Lane(session, sender, outbox_id, next_n))
+                self._adopt(SenderQueue(session, sender, outbox_id, next_n))
         for number, runs in stored.batches:
             batch = FileBatch(number)
             self._live += 1
@@ -245,7 +245,7 @@ class FileOutbox(Outbox):
         for lane in self.lanes.values():
             lane.conflicted = True  # Queued messages keep their numbers; later messages get a new outbox id.
 
-    def _adopt(self, lane: Lane) -> None:
+    def _adopt(self, lane: SenderQueue) -> None:
         if (lane.session, lane.sender) in self.lanes:
             text = f"the outbox {self.path} has two numberings for sender {lane.sender!r} in session {lane.session!r}"
             raise OutboxUnusable(f"{text}: use another file (this one is left as it is)")
@@ -259,7 +259,7 @@ class FileOutbox(Outbox):
             return
         lane = self.lanes.get((session, sender))
         if lane is None or lane.outbox_id != outbox_id:
-            lane = Lane(session, sender, outbox_id, max(first_n, settled))
+            lane = SenderQueue(session, sender, outbox_id, max(first_n, settled))
             self._adopt(lane)
         known = max(settled - first_n, 0)
         if first_n + known != lane.next_n:
@@ -313,7 +313,7 @@ class FileOutbox(Outbox):
             runs.append(run)
         cursors, self._cursors = self._cursors, {}
         self._confirming, self._confirmers = self._confirmers, []
-        commit = Commit(
+        commit = OutboxCommit(
             batch_id=batch.id if saving else 0,
             runs=runs,
             lanes=rows,
@@ -327,9 +327,9 @@ class FileOutbox(Outbox):
         self._under_way = (commit, saving, marks)
         self._start(commit)
 
-    def _take_dirty(self, batch: FileBatch) -> tuple[list[Saving], int]:
+    def _take_dirty(self, batch: FileBatch) -> tuple[list[QueueSlice], int]:
         """Select about `outbox_commit_bytes_max` of messages to save. Also return how many queues that saves completely."""
-        saving: list[Saving] = []
+        saving: list[QueueSlice] = []
         room = self.limits.outbox_commit_bytes_max
         dirty, done = self.dirty, 0
         for lane in dirty:
@@ -339,7 +339,7 @@ class FileOutbox(Outbox):
             if messages > 0 and size > room and lane not in self._renamed:
                 messages, size = lane.fit(lane.saved, len(lane.bodies), messages, room)
             if messages > 0:
-                saving.append(Saving(lane, lane.outbox_id, messages, size))
+                saving.append(QueueSlice(lane, lane.outbox_id, messages, size))
                 batch.add(lane, lane.first_n + lane.saved + messages - 1, messages, size)
                 room -= size + lane.overhead_bytes
                 if lane.saved + messages < len(lane.bodies):
@@ -401,7 +401,7 @@ class FileOutbox(Outbox):
         self._confirmers.append(tell)
         self.save()
 
-    def give_up(self, lane: Lane, n: int, tell: OnDurable) -> None:
+    def give_up(self, lane: SenderQueue, n: int, tell: OnDurable) -> None:
         """Record that number `n` was given up, and call `tell` when that is durable."""
         if self.failed is not None:
             tell(self.failed)
@@ -436,7 +436,7 @@ class FileOutbox(Outbox):
         commit, saving, marks = self._under_way
         error = OutboxDiskFull(f"{self.trouble}; unsaved messages are not stored: send them again afterwards")
         in_file = self._renamed | self._renaming  # The file has the messages of these queues under their old numbers.
-        kept: list[tuple[Saving, StoredRun]] = []
+        kept: list[tuple[QueueSlice, StoredRun]] = []
         for one, run in zip(saving, commit.runs, strict=True):
             if one.lane in in_file or one.lane.outbox_id != one.outbox_id or not one.lane.batches:
                 kept.append((one, run))
@@ -482,7 +482,7 @@ class FileOutbox(Outbox):
 
     # ------------------------------------------------------------------ deleting settled batches
 
-    def settled(self, lane: Lane) -> None:
+    def settled(self, lane: SenderQueue) -> None:
         """Release the batches in which all messages of this sender queue are now settled."""
         batches, first_n = lane.batches, lane.first_n
         while batches and batches[0][0] < first_n:
@@ -526,7 +526,7 @@ class FileOutbox(Outbox):
 
     # ------------------------------------------------------------------ message numbering
 
-    def retire(self, lane: Lane) -> None:
+    def retire(self, lane: SenderQueue) -> None:
         """Record the end of this queue's numbering in the next commit, after which its batches can be deleted."""
         self._rows.append((lane.session, lane.sender, lane.outbox_id, lane.next_n, 1))
         if lane.batches:
@@ -534,7 +534,7 @@ class FileOutbox(Outbox):
             lane.batches.clear()
         self._tidy_soon()
 
-    def rename(self, lane: Lane) -> None:
+    def rename(self, lane: SenderQueue) -> None:
         """Renumber the sender queue, and put all its messages at the front of the next commit."""
         super().rename(lane)
         for n in lane.refusals:
@@ -547,7 +547,7 @@ class FileOutbox(Outbox):
             for _, tell in waiting:  # The order has changed, so each waiter must wait for all dirty queues.
                 self.when_saved(tell)
 
-    def abandon(self, lane: Lane) -> None:
+    def abandon(self, lane: SenderQueue) -> None:
         """Stop the sender queue. Its batches stay in the file for the next process and its operator."""
         super().abandon(lane)
         self._rows.append((lane.session, lane.sender, lane.outbox_id, lane.first_n, 0))

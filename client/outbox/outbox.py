@@ -1,13 +1,13 @@
 """The outbox: tracks pending messages, decides which to submit next, and interprets the responses.
 
-Pure: events are method calls that receive `now`, and `Flow.take` returns what to submit. Each message has a `Waiter`, usually a
-future, for its outcome. A `Lane` is the queue of one sender in one session; only this module and ``durable`` modify it. Its
-messages are numbered 1, 2, 3, … (n), and pass through these stages:
+Pure: events are method calls that receive `now`, and `PartitionFlow.take` returns what to submit. Each message has a `Waiter`,
+usually a future, for its outcome. A `SenderQueue` is the queue of one sender in one session; only this module and ``durable``
+modify it. Its messages are numbered 1, 2, 3, … (n), and pass through these stages:
 
     enqueued              saved                    in flight             settled: stored, skipped or refused
     bodies[saved:]  ──▶   bodies[sent:saved]  ──▶  bodies[:sent]   ──▶   removed from the front
 
-An `Outbox` has all queues of a client, and a `Flow` those of one partition. ``durable`` adds a file. Rules:
+An `Outbox` has all queues of a client, and a `PartitionFlow` those of one partition. ``durable`` adds a file. Rules:
 
 *Numbers*
 1. No number is used for two bodies. `submitted_n` is the highest number that a SessionActor may have seen. After a conflict,
@@ -100,7 +100,7 @@ class Waiter(Protocol):
         """Fail the future with the error."""
 
 
-class Outcome(NamedTuple):
+class SubmitOutcome(NamedTuple):
     """The outcome of `messages` consecutive numbers: stored from `first_seq` (0 if skipped), or refused with `error`."""
 
     messages: int
@@ -133,7 +133,7 @@ class Flush:
             self._waiter.set_result(None) if self.error is None else self._waiter.set_exception(self.error)
 
 
-class Lane:
+class SenderQueue:
     """The sender queue: the pending messages of one sender in one session, and the next message number.
 
     `bodies`, `times` and `futures` are parallel lists, because an object per message would be too slow. A message's `place` is
@@ -149,7 +149,7 @@ class Lane:
     def __init__(self, session: str, sender: str, outbox_id: str, first_n: int = 1) -> None:
         self.session = session
         self.sender = sender
-        self.flow: Flow | None = None  # The flow of the session's partition, once the partition is known.
+        self.flow: PartitionFlow | None = None  # The flow of the session's partition, once the partition is known.
         self.rename(outbox_id)
         self.overhead_bytes = RUN_OVERHEAD_BYTES + len(session.encode()) + len(self.sender_id.encode())
         self.first_n = first_n  # The lowest unsettled number, which is that of bodies[0].
@@ -164,8 +164,8 @@ class Lane:
         self.saved = self.sent = 0
         # Membership in the work lists.
         self.dirty = False  # In `Outbox.dirty`: has messages to save.
-        self.queued = False  # In `Flow.waiting`: has messages to submit.
-        self.watched = False  # In `Flow._watched`: has messages in flight or held.
+        self.queued = False  # In `PartitionFlow.waiting`: has messages to submit.
+        self.watched = False  # In `PartitionFlow._watched`: has messages in flight or held.
         # Retry and error state.
         self.held = False  # True after a transient refusal, until the next retry.
         self.back_to = 0  # The number that the queue last rewound to, or 0 after progress.
@@ -174,7 +174,7 @@ class Lane:
         self.conflicted = False
         self.stopped: TrilogueError | None = None
         self.refusals: dict[int, TrilogueError] = {}  # Given-up numbers, with the errors for their waiters.
-        self.early: dict[int, Outcome] = {}  # Out-of-order outcomes, by their first n.
+        self.early: dict[int, SubmitOutcome] = {}  # Out-of-order outcomes, by their first n.
         self.flushes: list[tuple[int, Flush]] | None = None  # Each with the place of the last message that it waits for.
         self.batches: deque[tuple[int, Batch]] | None = None  # File batches, each with this queue's last n in it.
 
@@ -357,11 +357,11 @@ class Outbox:
     ) -> None:
         self.limits = limits
         self.outbox_id = fresh_id()
-        self.lanes: dict[tuple[str, str], Lane] = {}
-        self.flows: dict[int, Flow] = {}  # By partition.
+        self.lanes: dict[tuple[str, str], SenderQueue] = {}
+        self.flows: dict[int, PartitionFlow] = {}  # By partition.
         self.partitions: int | None = None  # Known once the system has been reached.
         self.heads = Heads()
-        self.dirty: list[Lane] = []
+        self.dirty: list[SenderQueue] = []
         self.messages = 0
         self.bytes = 0
         self.refusal: TrilogueError | None = None  # If set, new messages are refused with this error.
@@ -371,7 +371,7 @@ class Outbox:
         self.new_pacer: Callable[[], Pacer] = Pacer  # Creates each flow's pacer. The default delays nothing.
         self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
         self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
-        self._named: dict[tuple[str, str | None], Lane] = {}  # Cache by a call's (session, sender) arguments.
+        self._named: dict[tuple[str, str | None], SenderQueue] = {}  # Cache by a call's (session, sender) arguments.
         self._sender = sender
         self._fresh_id, self._wake = fresh_id, wake
         self._is_woken = False
@@ -389,7 +389,7 @@ class Outbox:
         now_us: int,
         key: str | None = None,
         awaited: bool = False,
-    ) -> Lane:
+    ) -> SenderQueue:
         """Enqueue a message and return its sender queue. This is the hot path of `post`.
 
         `awaited` means that the caller waits for the outcome before its next message. `key` must already be validated. Raises
@@ -447,7 +447,7 @@ class Outbox:
             text = f"the outbox is full: {messages} messages, {size} bytes"
             raise Overloaded(f"{text}; await client.drain(), then send the message again")
 
-    def lane(self, session: str, sender: str) -> Lane:
+    def lane(self, session: str, sender: str) -> SenderQueue:
         """Return the queue of this sender in this session, creating it if needed. Raises for invalid names."""
         lane = self.lanes.get((session, sender))
         if lane is None:
@@ -455,12 +455,12 @@ class Outbox:
             check_sender(sender)
             if len(self.lanes) >= self.limits.lanes_max:
                 self.forget_idle()
-            lane = self.lanes[(session, sender)] = Lane(session, sender, self.outbox_id)
+            lane = self.lanes[(session, sender)] = SenderQueue(session, sender, self.outbox_id)
             if self.partitions is not None:
                 self.flow(partition_of(session, self.partitions)).add(lane)
         return lane
 
-    def _lane_named(self, session: str, sender: str | None) -> Lane:
+    def _lane_named(self, session: str, sender: str | None) -> SenderQueue:
         """Validate the names on their first use, and cache their queue in `_named`."""
         if self.refusal is not None:
             raise type(self.refusal)(*self.refusal.args)
@@ -501,7 +501,7 @@ class Outbox:
                     lane.queued = True
                     flow.waiting.append(lane)
 
-    def saved(self, lane: Lane, messages: int, size_bytes: int) -> None:
+    def saved(self, lane: SenderQueue, messages: int, size_bytes: int) -> None:
         """Mark the next `messages` messages of the queue as saved, so that they can be submitted."""
         lane.saved += messages
         lane.saved_bytes += size_bytes
@@ -514,7 +514,7 @@ class Outbox:
             self._is_woken = True
             self._wake()
 
-    def mark(self, lane: Lane) -> None:
+    def mark(self, lane: SenderQueue) -> None:
         """Record that the sender queue has unsaved messages."""
         if not lane.dirty:
             lane.dirty = True
@@ -528,11 +528,11 @@ class Outbox:
             for lane in self.lanes.values():
                 self.flow(partition_of(lane.session, partitions)).add(lane)
 
-    def flow(self, partition: int) -> Flow:
+    def flow(self, partition: int) -> PartitionFlow:
         """Return the partition's flow, creating it on first use."""
         flow = self.flows.get(partition)
         if flow is None:
-            flow = self.flows[partition] = Flow(partition, self)
+            flow = self.flows[partition] = PartitionFlow(partition, self)
         return flow
 
     # ------------------------------------------------------------------ message numbering
@@ -548,7 +548,7 @@ class Outbox:
                 lane.flow.remove(lane)
         self._named.clear()
 
-    def rename(self, lane: Lane) -> None:
+    def rename(self, lane: SenderQueue) -> None:
         """Renumber the queue's messages under a new outbox id. None of them may have been submitted."""
         flow = lane.flow
         if flow is not None:
@@ -569,17 +569,17 @@ class Outbox:
 
     # ------------------------------------------------------------------ hooks for `FileOutbox`
 
-    def settled(self, lane: Lane) -> None:
+    def settled(self, lane: SenderQueue) -> None:
         """Handle newly settled messages of this queue, whose batches the file may no longer need."""
 
-    def give_up(self, lane: Lane, n: int, tell: OnDurable) -> None:
+    def give_up(self, lane: SenderQueue, n: int, tell: OnDurable) -> None:
         """Record that number `n` was given up, and call `tell` once the next process would also skip it."""
         tell(None)
 
-    def retire(self, lane: Lane) -> None:
+    def retire(self, lane: SenderQueue) -> None:
         """Record that the queue's numbering under its current outbox id has ended."""
 
-    def abandon(self, lane: Lane) -> None:
+    def abandon(self, lane: SenderQueue) -> None:
         """Record that the queue has stopped. Its messages fail, but stay in the file if there is one."""
         self._named.clear()
 
@@ -622,13 +622,13 @@ class Outbox:
         """The number of given-up messages whose numbers the system has not skipped yet."""
         return sum(len(lane.refusals) for lane in self.lanes.values())
 
-    def unheard(self, lane: Lane, n: int, error: TrilogueError) -> None:
+    def unheard(self, lane: SenderQueue, n: int, error: TrilogueError) -> None:
         """Log the refusal of a previous process's message, which has no future to report it."""
         text = f"session {lane.session!r}, sender {lane.sender!r}, number {n}: {error}"
         self.conflicts.append(text)
         logger.warning("a message of a previous process was not stored: %s", text)
 
-    def refuse_unsaved(self, lanes: Iterable[Lane], error: TrilogueError) -> int:
+    def refuse_unsaved(self, lanes: Iterable[SenderQueue], error: TrilogueError) -> int:
         """Fail the unsaved messages of these queues, free their numbers, and return their count."""
         refused = 0
         for lane in lanes:
@@ -683,35 +683,35 @@ def as_bytes(body: object) -> bytes:
     raise TypeError(f"a body must be bytes, not {type(body).__name__}: encode it first")
 
 
-class Flow:
+class PartitionFlow:
     """The sender queues of one partition: builds submissions, tracks messages in flight, and handles the responses."""
 
     def __init__(self, partition: int, outbox: Outbox) -> None:
         self.partition = partition
-        self.lanes: dict[tuple[str, str], Lane] = {}  # By (session, sender_id).
+        self.lanes: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
         self.is_open = False
         self.epoch = 0  # The highest epoch seen.
-        self.waiting: deque[Lane] = deque()
+        self.waiting: deque[SenderQueue] = deque()
         self.in_flight_messages = 0
         self.in_flight_bytes = 0
         self.jitter = 0.0  # A random factor for retry delays.
-        self.submit_now: Callable[[Lane], bool] = lambda lane: False  # Set by the link; submits a lone message directly.
+        self.submit_now: Callable[[SenderQueue], bool] = lambda lane: False  # Set by the link; submits a lone message directly.
         self._outbox, self._limits = outbox, outbox.limits
         self.pacer = outbox.new_pacer()
         self._answers: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
-        self._watched: list[Lane] = []
+        self._watched: list[SenderQueue] = []
 
-    def add(self, lane: Lane) -> None:
+    def add(self, lane: SenderQueue) -> None:
         """Add a sender queue. Responses are matched to it by its session and current sender_id."""
         lane.flow = self
         self.lanes[(lane.session, lane.sender_id)] = lane
         self.ready(lane)
 
-    def remove(self, lane: Lane) -> None:
+    def remove(self, lane: SenderQueue) -> None:
         """Remove a sender queue, so that responses to its current sender_id are ignored."""
         self.lanes.pop((lane.session, lane.sender_id), None)
 
-    def ready(self, lane: Lane, *, first: bool = False) -> None:
+    def ready(self, lane: SenderQueue, *, first: bool = False) -> None:
         """Schedule the queue if it has messages to submit. `first` puts it at the front, for a resubmission."""
         if not lane.queued and lane.saved > lane.sent:
             lane.queued = True
@@ -761,7 +761,7 @@ class Flow:
         run_messages_max, runs_max = limits.run_messages_max, limits.turn_runs_max
         runs: list[list[Any]] = []
         given_up: list[list[Any]] = []
-        again: list[Lane] = []
+        again: list[SenderQueue] = []
         while waiting and messages_left > 0 and bytes_left > 0 and len(runs) < runs_max:
             lane = waiting.popleft()
             lane.queued = False
@@ -798,7 +798,7 @@ class Flow:
             self.pacer.submitted(now)
         return (runs, given_up) if runs or given_up else None
 
-    def take_alone(self, lane: Lane, now: float) -> list[Any] | None:
+    def take_alone(self, lane: SenderQueue, now: float) -> list[Any] | None:
         """Return the run for the client's only message, which must be packed immediately, or None to fall back to `take`."""
         if not self.is_open or lane.conflicted or lane.refusals or lane.held or lane.keys or lane.stopped is not None:
             return None
@@ -818,7 +818,7 @@ class Flow:
             self._watched.append(lane)
         return [lane.session, lane.sender_id, n, lane.times, lane.bodies]
 
-    def _count_in(self, lane: Lane, messages: int, size: int, now: float) -> None:
+    def _count_in(self, lane: SenderQueue, messages: int, size: int, now: float) -> None:
         if lane.sent == 0:
             lane.tried_at = now
         lane.sent += messages
@@ -832,7 +832,7 @@ class Flow:
             lane.watched = True
             self._watched.append(lane)
 
-    def _upto_in_trouble(self, lane: Lane, given_up: list[list[Any]], messages_max: int, now: float) -> int:
+    def _upto_in_trouble(self, lane: SenderQueue, given_up: list[list[Any]], messages_max: int, now: float) -> int:
         """Return the index up to which this queue may be submitted, and add its next given-up numbers to `given_up`."""
         if lane.stopped is not None or lane.held:
             return 0
@@ -850,7 +850,7 @@ class Flow:
         refused = min((number for number in lane.refusals if number > n), default=lane.next_n)
         return min(upto, refused - lane.first_n)
 
-    def _go_back(self, lane: Lane, n: int) -> None:
+    def _go_back(self, lane: SenderQueue, n: int) -> None:
         """Rewind the queue, so that `n` and all later numbers are submitted again."""
         messages, size = lane.recall(max(n - lane.first_n, 0))
         self.in_flight_messages -= messages
@@ -861,7 +861,7 @@ class Flow:
         if not self.is_open:
             return None
         next_due: float | None = None
-        still: list[Lane] = []
+        still: list[SenderQueue] = []
         answers = [*self._answers]
         for lane in self._watched:
             if lane.sent == 0 and not lane.held:
@@ -902,7 +902,7 @@ class Flow:
             is_next = first_n == lane.first_n and 0 < messages <= lane.sent and first_seq > 0
             if not is_next or duplicate or lane.early or lane.refusals:
                 before = lane.first_n
-                self._take_outcome(lane, first_n, Outcome(messages, first_seq, duplicate, copies, epoch, None, machines))
+                self._take_outcome(lane, first_n, SubmitOutcome(messages, first_seq, duplicate, copies, epoch, None, machines))
                 if lane.first_n != before:  # Only settling the queue's first message restarts its retry delay.
                     oldest, lane.tried_at = min(oldest, lane.tried_at), now
                 continue
@@ -954,7 +954,7 @@ class Flow:
                 self._hold(lane, first_n, now)
             elif code == Code.CONFLICTING_RETRY:
                 lane.conflicted = True
-                self._take_outcome(lane, first_n, Outcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
+                self._take_outcome(lane, first_n, SubmitOutcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
             elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED):
                 numbers = range(max(first_n, lane.first_n), min(first_n + messages, lane.submitted_n + 1))
                 self.give_up(lane, [n for n in numbers if n not in lane.refusals], error_of(code, text))
@@ -964,7 +964,7 @@ class Flow:
             self._outbox.tell_drainers()
         return moved
 
-    def give_up(self, lane: Lane, numbers: Sequence[int], error: TrilogueError) -> None:
+    def give_up(self, lane: SenderQueue, numbers: Sequence[int], error: TrilogueError) -> None:
         """Schedule a request to skip these numbers. Their waiters will get `error`."""
         if numbers:
             lane.refusals.update(dict.fromkeys(numbers, error))
@@ -973,7 +973,7 @@ class Flow:
                 self._go_back(lane, numbers[0])
             self.ready(lane, first=True)
 
-    def _out_of_order(self, lane: Lane, first_n: int, expected_n: int) -> None:
+    def _out_of_order(self, lane: SenderQueue, first_n: int, expected_n: int) -> None:
         """Resubmit from `expected_n`. Repeated refusals for runs that were already in flight are ignored."""
         if expected_n < lane.first_n:
             text = (
@@ -986,7 +986,7 @@ class Flow:
             self._go_back(lane, expected_n)
             self.ready(lane, first=True)
 
-    def _hold(self, lane: Lane, n: int, now: float) -> None:
+    def _hold(self, lane: SenderQueue, n: int, now: float) -> None:
         """After a transient refusal, hold `n` and all later messages until the next retry."""
         self._go_back(lane, n)
         lane.held = True
@@ -995,7 +995,7 @@ class Flow:
             lane.watched = True
             self._watched.append(lane)
 
-    def _stop(self, lane: Lane, error: TrilogueError) -> None:
+    def _stop(self, lane: SenderQueue, error: TrilogueError) -> None:
         """Fail all messages of the queue and refuse new ones. Saved messages stay in the file."""
         self._go_back(lane, lane.first_n)
         lane.stopped = error
@@ -1004,7 +1004,7 @@ class Flow:
 
     # ------------------------------------------------------------------ outcomes
 
-    def _take_outcome(self, lane: Lane, first_n: int, outcome: Outcome) -> None:
+    def _take_outcome(self, lane: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
         """Handle an outcome off the fast path: a duplicate, an out-of-order outcome, a skip or a failure."""
         if outcome.messages <= 0 or first_n + outcome.messages - 1 > lane.submitted_n:
             raise ProtocolError(f"a response for numbers from {first_n} on that were never submitted")
@@ -1023,7 +1023,7 @@ class Flow:
             lane.tries = lane.back_to = 0
             self._end_conflict(lane)
 
-    def _next_outcome(self, lane: Lane, first_n: int, outcome: Outcome) -> None:
+    def _next_outcome(self, lane: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
         known = lane.first_n - first_n
         messages = outcome.messages - known
         if outcome.error is not None:
@@ -1056,7 +1056,7 @@ class Flow:
             n, seq = n + 1, seq + 1
         self._outbox.heads.note(lane.session, seq - 1)
 
-    def _fail(self, lane: Lane, messages: int, error: TrilogueError) -> None:
+    def _fail(self, lane: SenderQueue, messages: int, error: TrilogueError) -> None:
         """Fail the next `messages` messages, which are not stored and never will be."""
         n = lane.first_n
         is_news = error is not GIVEN_UP_BEFORE
@@ -1070,7 +1070,7 @@ class Flow:
                 future.set_exception(type(error)(*error.args))
             n += 1
 
-    def _pop(self, lane: Lane, messages: int) -> list[Waiter | None]:
+    def _pop(self, lane: SenderQueue, messages: int) -> list[Waiter | None]:
         """Remove the next `messages` settled messages, update all counters, and return their waiters."""
         sent, sent_bytes = lane.sent, lane.sent_bytes
         futures, size = lane.pop(messages)
@@ -1083,7 +1083,7 @@ class Flow:
             outbox.settled(lane)
         return futures
 
-    def _end_conflict(self, lane: Lane) -> None:
+    def _end_conflict(self, lane: SenderQueue) -> None:
         """Switch to a new outbox id after a conflict, once all submitted messages are settled."""
         if lane.conflicted and lane.first_n > lane.submitted_n and lane.stopped is None:
             self._outbox.rename(lane)
@@ -1098,12 +1098,12 @@ def check_deadline(deadline_s: float) -> None:
         raise InvalidRange(f"deadline_s={deadline_s!r}: pass a positive number of seconds, or None to wait forever")
 
 
-class GivingUp:
+class GiveUpRequest:
     """Tracks one message that is given up at its deadline or by `cancel`."""
 
     __slots__ = ("is_durable", "lane", "place", "waiter", "was_submitted", "why")
 
-    def __init__(self, lane: Lane, place: int, waiter: Waiter, why: str) -> None:
+    def __init__(self, lane: SenderQueue, place: int, waiter: Waiter, why: str) -> None:
         self.lane, self.place, self.waiter, self.why = lane, place, waiter, why
         self.is_durable = False  # True once the outbox file records that it was given up.
         self.was_submitted: bool | None = None  # Whether it was submitted before being given up; None until then.
@@ -1141,13 +1141,13 @@ class Deadlines:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._settle_s = outbox.limits.settle_ms / 1000
-        self._due: list[tuple[float, int, GivingUp]] = []
+        self._due: list[tuple[float, int, GiveUpRequest]] = []
         self._order = count()
         self._prune_at = DEADLINES_PRUNED_FROM
 
-    def watch(self, lane: Lane, waiter: Waiter, due: float, deadline_s: float) -> None:
+    def watch(self, lane: SenderQueue, waiter: Waiter, due: float, deadline_s: float) -> None:
         """Give up the queue's newest message at time `due`."""
-        given = GivingUp(lane, lane.next_n - 1 + lane.shift, waiter, f"had no answer within {deadline_s:g} s")
+        given = GiveUpRequest(lane, lane.next_n - 1 + lane.shift, waiter, f"had no answer within {deadline_s:g} s")
         heappush(self._due, (due, next(self._order), given))
         if len(self._due) > self._prune_at:
             self._due = [entry for entry in self._due if not entry[2].has_outcome]
@@ -1165,7 +1165,7 @@ class Deadlines:
             for n, other in enumerate(lane.futures, lane.first_n):
                 if other is waiter:
                     if n > lane.submitted_n and n not in lane.refusals:
-                        self._give_up(GivingUp(lane, n + lane.shift, waiter, "was cancelled"))
+                        self._give_up(GiveUpRequest(lane, n + lane.shift, waiter, "was cancelled"))
                     return n > lane.submitted_n
         return False
 
@@ -1185,7 +1185,7 @@ class Deadlines:
                 heappush(self._due, (now + self._settle_s, next(self._order), given))
         return self._due[0][0] if self._due else None
 
-    def _give_up(self, given: GivingUp) -> None:
+    def _give_up(self, given: GiveUpRequest) -> None:
         lane, n = given.lane, given.n
         given.was_submitted = n <= lane.submitted_n
         if lane.flow is not None:

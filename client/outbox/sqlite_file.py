@@ -52,7 +52,7 @@ from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.runtime.locks import holder_of
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 from trilogue.actors.runtime.tasks import Timer
-from trilogue.client.outbox.durable import Commit, FileOutbox, LaneRow, Stored, StoredRun
+from trilogue.client.outbox.durable import FileOutbox, LaneRow, OutboxCommit, OutboxContents, StoredRun
 
 logger = logging.getLogger(__name__)
 
@@ -113,11 +113,11 @@ class OutboxFile:
                 self._database.close()
                 raise _unusable(self.path, error) from error
 
-    def load(self) -> Stored:
+    def load(self) -> OutboxContents:
         """Read the whole file. Raises `OutboxUnusable` if it is damaged."""
         return _load(self.path, self._database)
 
-    def commit(self, commit: Commit) -> None:
+    def commit(self, commit: OutboxCommit) -> None:
         """Apply `commit` atomically and durably.
 
         Raises `OutboxDiskFull` if nothing was stored; the commit can be retried. Raises `OutboxUnusable` if the outcome is
@@ -312,7 +312,7 @@ def _open_current(path: str, outbox_id: str | None) -> sqlite3.Connection:
     return connect()
 
 
-def _load(path: str, database: sqlite3.Connection) -> Stored:
+def _load(path: str, database: sqlite3.Connection) -> OutboxContents:
     try:
         (outbox_id,) = database.execute("SELECT outbox_id FROM outbox").fetchone()
         lanes = database.execute("SELECT session, sender, outbox_id, next_n, retired FROM lanes").fetchall()
@@ -322,7 +322,7 @@ def _load(path: str, database: sqlite3.Connection) -> Stored:
         log_is_lost = bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = 'log_is_lost'").fetchone())
     except (sqlite3.Error, TypeError, ValueError) as error:
         raise _unusable(path, error) from error
-    return Stored(outbox_id, lanes, batches, tuple(given_up), log_is_lost)
+    return OutboxContents(outbox_id, lanes, batches, tuple(given_up), log_is_lost)
 
 
 def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:
@@ -418,7 +418,7 @@ class OutboxOnDisk:
     def _tidy_soon(self) -> None:
         self._tidying.after(self._tidy_after_s)
 
-    def _commit(self, commit: Commit) -> None:
+    def _commit(self, commit: OutboxCommit) -> None:
         def work() -> None:
             failure: BaseException | None = None
             try:
@@ -468,7 +468,7 @@ class OutboxOnDisk:
             while (job := self._jobs.get()) is not None:
                 job()
 
-    def _open(self, path: str) -> tuple[str, Stored]:
+    def _open(self, path: str) -> tuple[str, OutboxContents]:
         self._file = OutboxFile(path, self._fresh_id)
         return self._file.path, self._file.load()
 

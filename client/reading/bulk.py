@@ -30,9 +30,9 @@ from typing import Any, NamedTuple
 import msgpack
 
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.net.requests import ask_until, first_answer
+from trilogue.actors.net.requests import first_response, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, Piece, Say, error_of, is_final
+from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.messages import Edit, Run, part_of, unpack_record
 from trilogue.client.connection.links import Links, Read, Result
@@ -48,7 +48,7 @@ BYTES_EACH_FIRST = 128
 # ---------------------------------------------------------------------- requests and responses
 
 
-class Span(NamedTuple):
+class SeqRange(NamedTuple):
     """The messages of a session with `after` < seq <= `upto`."""
 
     session: str
@@ -59,11 +59,11 @@ class Span(NamedTuple):
 class Window(NamedTuple):
     """A piece of a span, with the last seq of the whole span."""
 
-    piece: Piece
+    piece: HistoryRange
     upto: int
 
 
-class Page(NamedTuple):
+class RecordsPage(NamedTuple):
     """The response to one RECORDS request."""
 
     runs: list[Run]
@@ -71,12 +71,12 @@ class Page(NamedTuple):
     gone: tuple[str, int] | None  # Set if the next run was trimmed: its session and the first available seq.
 
 
-class Windows:
+class ReadPlanner:
     """Groups windows into requests of about `page_bytes` each, and selects the runs to return from the responses. Pure."""
 
     def __init__(self, page_bytes: int, sessions_max: int, *, passes_over_gone: bool = False) -> None:
         self._page_bytes, self._sessions_max, self._passes_over_gone = page_bytes, sessions_max, passes_over_gone
-        self._spans: deque[Span] = deque()
+        self._spans: deque[SeqRange] = deque()
         self._wanted = 0  # Total number of messages in the spans.
         self._begun = False  # True if a window of the first span has been requested.
         self._bytes_each = float(BYTES_EACH_FIRST)
@@ -91,7 +91,7 @@ class Windows:
     def _page_messages(self) -> int:
         return max(1, int(self._page_bytes / self._bytes_each))
 
-    def add(self, span: Span) -> None:
+    def add(self, span: SeqRange) -> None:
         """Append a span to the read plan. Empty spans are ignored."""
         if span.upto > span.after:
             self._spans.append(span)
@@ -106,17 +106,17 @@ class Windows:
             if count > room and asked:
                 break
             last = min(upto, after + room)
-            asked.append(Window(Piece(session, after, last, not self._begun), upto))
+            asked.append(Window(HistoryRange(session, after, last, not self._begun), upto))
             room -= last - after
             self._wanted -= last - after
             self._begun = last < upto
             if self._begun:
-                self._spans[0] = Span(session, last, upto)
+                self._spans[0] = SeqRange(session, last, upto)
                 break
             self._spans.popleft()
         return asked
 
-    def match(self, asked: list[Window], page: Page) -> tuple[list[Run], list[Window]]:
+    def match(self, asked: list[Window], page: RecordsPage) -> tuple[list[Run], list[Window]]:
         """Return the usable runs of a response, and the windows that must be requested again before any others.
 
         Pass responses in request order. Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
@@ -139,7 +139,7 @@ class Windows:
             if self._next_seq <= piece.last:
                 if at == len(runs) and page.gone is not None and page.gone[0] == piece.session:
                     self._pass_over(*page.gone)
-                again = Piece(piece.session, self._next_seq - 1, piece.last, True)
+                again = HistoryRange(piece.session, self._next_seq - 1, piece.last, True)
                 rest = [Window(again, upto)] if again.after < again.last else []
                 return taken, [*rest, *asked[k + 1 :]]
         return taken, []
@@ -150,17 +150,17 @@ class Windows:
         self._next_seq = max(self._next_seq, first_available)
 
 
-def page_in(answer: object) -> Page:
+def parse_records_page(answer: object) -> RecordsPage:
     """Parse a RECORDS response. Raises `ProtocolError` if it is malformed."""
     match answer:
         case [bytes(records), None]:
-            return Page(runs_in(records), len(records), None)
+            return RecordsPage(unpack_runs(records), len(records), None)
         case [bytes(records), [str(session), int(first_available)]]:
-            return Page(runs_in(records), len(records), (session, first_available))
+            return RecordsPage(unpack_runs(records), len(records), (session, first_available))
     raise ProtocolError("the response to RECORDS is malformed")
 
 
-def runs_in(records: bytes) -> list[Run]:
+def unpack_runs(records: bytes) -> list[Run]:
     """Unpack concatenated runs. Raises `ProtocolError` if the data contains anything else."""
     unpacker = msgpack.Unpacker(raw=False, max_buffer_size=max(len(records), 1), strict_map_key=True)
     unpacker.feed(records)
@@ -174,7 +174,7 @@ def runs_in(records: bytes) -> list[Run]:
     return runs  # type: ignore[return-value]
 
 
-def problem_of(asked: list[Window], page: Page) -> str | None:
+def page_problem(asked: list[Window], page: RecordsPage) -> str | None:
     """Return an error text if the page does not start at the requested seq, or None if the page is usable."""
     piece = asked[0].piece
     if not piece.inside:
@@ -203,14 +203,14 @@ class PartitionStores:
         self._failed: set[str] = set()
         self._naming = asyncio.Lock()
 
-    async def ask(self, read: Read[Result], say: Say, *items: Any) -> Result:
+    async def ask(self, read: Read[Result], say: MessageType, *items: Any) -> Result:
         """Retry a request until `read` accepts the response, and return its result. Raises `Unavailable` at the deadline."""
 
         async def once() -> Result:
             named = None
             try:
                 named = await self._known()
-                upto = () if say == Say.FRAMES else named[:1]  # A FRAMES request carries its own upper bound.
+                upto = () if say == MessageType.FRAMES else named[:1]  # A FRAMES request carries its own upper bound.
                 self.serving, answer = await self._first_answer(named[1], say, self._partition, *upto, *items)
                 try:
                     return read(answer)
@@ -227,7 +227,7 @@ class PartitionStores:
                 raise
 
         try:
-            return await ask_until(self._links.deadline(), once)
+            return await retry_until(self._links.deadline(), once)
         except Unavailable as error:
             raise Unavailable(f"{say.name} of partition {self._partition} failed: {error}; try again later") from None
 
@@ -257,7 +257,7 @@ class PartitionStores:
 
         async with self._naming:
             if self._named_last is None:
-                self._named_last = await self._links.ask(self._partition, read, Say.HOLDERS, self._partition)
+                self._named_last = await self._links.ask(self._partition, read, MessageType.HOLDERS, self._partition)
             return self._named_last
 
     async def _first_answer(self, addresses: list[str], *question: Any) -> tuple[str, Any]:
@@ -281,7 +281,7 @@ class PartitionStores:
         if self._failed.issuperset(addresses):
             self._failed.clear()
         asks = [partial(ask, address) for address in sorted(addresses, key=self._rank)]
-        address, answer = await first_answer(asks, self._patience_s)
+        address, answer = await first_response(asks, self._patience_s)
         # These stores were tried earlier and have neither responded nor failed.
         for silent in list(heard)[: list(heard).index(address)]:
             self._silent_until[silent] = self._clock() + self._silence_s
@@ -296,7 +296,7 @@ class PartitionStores:
 # ---------------------------------------------------------------------- reading
 
 
-class Stretch(NamedTuple):
+class SessionBounds(NamedTuple):
     """A session with the seqs of its first readable message and its last message."""
 
     session: str
@@ -304,7 +304,7 @@ class Stretch(NamedTuple):
     last_seq: int
 
 
-class Bulk:
+class BulkReader:
     """The bulk reader of one client."""
 
     def __init__(self, history: History) -> None:
@@ -335,21 +335,21 @@ class Bulk:
 
     async def sessions(
         self, stores: PartitionStores, above: str = "", *, reserved: bool = False
-    ) -> AsyncGenerator[Stretch, None]:
+    ) -> AsyncGenerator[SessionBounds, None]:
         """Yield the non-empty sessions of a partition whose names sort after `above`, in name order.
 
         Sessions that are created during the scan may be missing. Reserved sessions are included only if `reserved` is set.
         """
 
-        def read(answer: Any) -> tuple[list[Stretch], str]:
+        def read(answer: Any) -> tuple[list[SessionBounds], str]:
             match answer:
                 case [list(items), str(next_above)] if not next_above or next_above > above:
                     if all(type(item) is list and [*map(type, item)] == [str, int, int] for item in items):
-                        return [Stretch(*item) for item in items], next_above
+                        return [SessionBounds(*item) for item in items], next_above
             raise ProtocolError("the response to SESSIONS is malformed")
 
         while True:
-            page, above = await stores.ask(read, Say.SESSIONS, above)
+            page, above = await stores.ask(read, MessageType.SESSIONS, above)
             for stretch in page:
                 if reserved or not stretch.session.startswith(RESERVED):
                     yield stretch
@@ -373,7 +373,7 @@ class Bulk:
                     return edits, (more[0], more[1]) if more else None
             raise ProtocolError("the response to EDITS is malformed")
 
-        return await stores.ask(read, Say.EDITS, *after, above)
+        return await stores.ask(read, MessageType.EDITS, *after, above)
 
     async def all_edits(self, stores: PartitionStores, after: tuple[str, int], above: int | None = None) -> AsyncIterator[Edit]:
         """Yield the edits of all pages that `edits` returns."""
@@ -384,7 +384,7 @@ class Bulk:
                 yield edit
 
     async def runs(
-        self, stores: PartitionStores, spans: AsyncIterator[Span], *, passes_over_gone: bool = False
+        self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False
     ) -> AsyncGenerator[list[Run], None]:
         """Yield the runs of all spans in order, about a page at a time. All sessions must be in the partition of `stores`.
 
@@ -392,8 +392,8 @@ class Bulk:
         """
         limits = self._links.limits
         page_bytes = limits.history_bytes_max // PAGE_SHARE
-        plan = Windows(page_bytes, limits.records_sessions_max, passes_over_gone=passes_over_gone)
-        asked: deque[tuple[list[Window], asyncio.Task[Page]]] = deque()
+        plan = ReadPlanner(page_bytes, limits.records_sessions_max, passes_over_gone=passes_over_gone)
+        asked: deque[tuple[list[Window], asyncio.Task[RecordsPage]]] = deque()
         ahead, is_more = 1, True
         try:
             while True:
@@ -421,17 +421,17 @@ class Bulk:
             await asyncio.gather(*(answer for _, answer in asked), return_exceptions=True)
 
 
-def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[Page]:
-    def read(answer: Any) -> Page:
-        page = page_in(answer)
-        if (problem := problem_of(windows, page)) is not None:
+def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[RecordsPage]:
+    def read(answer: Any) -> RecordsPage:
+        page = parse_records_page(answer)
+        if (problem := page_problem(windows, page)) is not None:
             raise Unavailable(problem)
         return page
 
-    return asyncio.ensure_future(stores.ask(read, Say.RECORDS, [[*window.piece] for window in windows]))
+    return asyncio.ensure_future(stores.ask(read, MessageType.RECORDS, [[*window.piece] for window in windows]))
 
 
-async def each(spans: Iterable[Span]) -> AsyncIterator[Span]:
-    """Wrap an iterable of spans as the async iterator that `Bulk.runs` takes."""
+async def each(spans: Iterable[SeqRange]) -> AsyncIterator[SeqRange]:
+    """Wrap an iterable of spans as the async iterator that `BulkReader.runs` takes."""
     for span in spans:
         yield span

@@ -40,16 +40,16 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     UsageError,
 )
-from trilogue.actors.protocol.format.wire_messages import Code, Say, error_of, has_moved, is_final
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import EARLY_MESSAGES, SHARE_BYTES_MIN, SHARE_MESSAGES_MIN, WINDOW_BYTES, WINDOW_MESSAGES
 from trilogue.actors.protocol.messages import Message, Run, messages_of, part_of
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership
-from trilogue.client.connection.links import Delivery, Link
+from trilogue.client.connection.links import Delivery, PartitionLink
 from trilogue.client.connection.queries import SEQ_MAX, History, check_count
-from trilogue.client.ownership import Home
+from trilogue.client.ownership import ClientOwner
 
 CURSOR_NAME_BYTES_MAX = 255
 SYNC_BATCH_MESSAGES = 256
@@ -141,7 +141,7 @@ class PartitionReader:
         # Runs of `after=None` sessions, buffered until the SUBSCRIBE response reports their starting seq.
         self._before: dict[str, list[Run]] = {session: [] for session in sessions if session not in self._inboxes}
         self._holes: dict[str, None] = {}  # Sessions with missing messages.
-        self._link: Link | None = None
+        self._link: PartitionLink | None = None
         self._connection: Connection | None = None
         self._number = 0
         self._over = False  # True when subscription `_number` has ended and must be renewed.
@@ -153,7 +153,7 @@ class PartitionReader:
             messages, size_bytes = max(messages, 0), max(size_bytes, 0)
             self.messages += messages
             self.size_bytes += size_bytes
-            self._connection.send([Say.CREDIT, self._number, messages, size_bytes])
+            self._connection.send([MessageType.CREDIT, self._number, messages, size_bytes])
 
     # ------------------------------------------------------------------ called by the link (`links.Reader`)
 
@@ -232,7 +232,7 @@ class PartitionReader:
         size = self._links.limits.subscribe_sessions_max
         for at in range(0, len(sessions), size):
             chunk = sessions[at : at + size]
-            begun = await link.ask(connection, partial(_seqs, len(chunk)), Say.SUBSCRIBE, number, chunk, *credit)
+            begun = await link.ask(connection, partial(_seqs, len(chunk)), MessageType.SUBSCRIBE, number, chunk, *credit)
             if self._over:
                 return False
             for (session, after), started_after in zip(chunk, begun, strict=True):
@@ -275,7 +275,7 @@ class PartitionReader:
         if link is not None:
             link.readers.pop(number, None)
         if connection is not None and not self._over:
-            connection.send([Say.UNSUBSCRIBE, number])
+            connection.send([MessageType.UNSUBSCRIBE, number])
         self._over = True
         self._connection = None
         self.messages = self.size_bytes = 0
@@ -425,7 +425,7 @@ class Subscription:
 
     def __init__(
         self,
-        home: Home,
+        home: ClientOwner,
         make: Callable[[], Buffer],
         forget: Callable[[Buffer], None],
         confirm: Callable[[str, int], asyncio.Future[None]] | None = None,
@@ -520,12 +520,12 @@ class Subscription:
             buffer.loop.call_soon_threadsafe(self._forget, buffer)
 
 
-class Missed:
+class MissedMessages:
     """The async iterator that `Client.sync` returns. It reads through a subscription, and falls back to reading pages once it
     encounters trimmed messages."""
 
     def __init__(
-        self, after: dict[str, int], home: Home, history: History, subscribe: Callable[[Mapping[str, int]], Subscription]
+        self, after: dict[str, int], home: ClientOwner, history: History, subscribe: Callable[[Mapping[str, int]], Subscription]
     ) -> None:
         self._at = after  # The last seq that was read in each session.
         self._heads: dict[str, int] | None = None  # The target seq of each unfinished session.
@@ -537,7 +537,7 @@ class Missed:
         self._waiting: deque[Message] = deque()
         self._turn = asyncio.Lock()
 
-    def __aiter__(self) -> Missed:
+    def __aiter__(self) -> MissedMessages:
         return self
 
     async def __anext__(self) -> Message:
@@ -629,10 +629,10 @@ class CursorFile(Protocol):
         """Advance the named reader's cursor to `seq`."""
 
 
-class Subscriptions:
+class SubscriptionManager:
     """Creates a client's subscriptions and closes them with the client. `file` is None if there is no outbox file."""
 
-    def __init__(self, history: History, tasks: Tasks, home: Home, file: CursorFile | None) -> None:
+    def __init__(self, history: History, tasks: Tasks, home: ClientOwner, file: CursorFile | None) -> None:
         self._history, self._tasks, self._home, self._file = history, tasks, home, file
         self._buffers: set[Buffer] = set()
 
@@ -649,7 +649,7 @@ class Subscriptions:
         make = partial(self._make_buffer, partial(self._places, file, cursor, wanted), on_change)
         return Subscription(self._home, make, self._buffers.discard, partial(file.confirm, cursor))
 
-    def sync(self, cursors: Mapping[str, int]) -> Missed:
+    def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Implement `Client.sync`."""
         if not isinstance(cursors, Mapping):
             raise UsageError("sync takes a mapping of sessions to the seqs after which to begin: write sync({'room-42': 17})")
@@ -657,7 +657,7 @@ class Subscriptions:
         begin = {session: after for session, after in wanted.items() if after is not None}
         if len(begin) < len(wanted):
             raise InvalidRange("sync needs a seq to start after for each session: 0 for all of it")
-        return Missed(begin, self._home, self._history, self._follow)
+        return MissedMessages(begin, self._home, self._history, self._follow)
 
     def close(self, error: TrilogueError) -> None:
         """Close all subscriptions, so that their consumers get `error`."""

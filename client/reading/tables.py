@@ -15,13 +15,13 @@ from numpy.typing import NDArray
 from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
 from trilogue.actors.protocol.messages import ERASED, Run
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.reading.bulk import Bulk, Span, each
+from trilogue.client.reading.bulk import BulkReader, SeqRange, each
 
 if TYPE_CHECKING:
     from trilogue.client.client import Client
 
 
-class Tables(Bulk):
+class Tables(BulkReader):
     """Reads tables for one client."""
 
     async def table(self, session: str, after: int, limit: int | None) -> pa.Table:
@@ -35,7 +35,7 @@ class Tables(Bulk):
         partition = partition_of(session, await self.partitions())
         columns = Columns()
         parts = []
-        async for runs in self.runs(self.stores_of(partition), each([Span(session, after, upto)])):
+        async for runs in self.runs(self.stores_of(partition), each([SeqRange(session, after, upto)])):
             for run in runs:
                 columns.take(run)
             parts.append(columns.cut())
@@ -69,7 +69,7 @@ INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
 Ints = NDArray[np.int64]
 
 
-class Names:
+class NameDictionary:
     """The distinct values of a dictionary-encoded column, in order of first use."""
 
     def __init__(self) -> None:
@@ -88,8 +88,8 @@ class Names:
         return self._values
 
 
-class Rows(NamedTuple):
-    """A chunk of table rows, with names as dictionary indices (`Names.code`)."""
+class RowChunk(NamedTuple):
+    """A chunk of table rows, with names as dictionary indices (`NameDictionary.code`)."""
 
     session: pa.Array
     seq: pa.Array
@@ -105,7 +105,7 @@ class Columns:
     """Collects runs and converts them into table rows."""
 
     def __init__(self) -> None:
-        self._sessions, self._senders, self._sender_ids = Names(), Names(), Names()
+        self._sessions, self._senders, self._sender_ids = NameDictionary(), NameDictionary(), NameDictionary()
         self._begin()
 
     def _begin(self) -> None:
@@ -133,7 +133,7 @@ class Columns:
         self.count += count
         self.size_bytes += sum(map(len, bodies))
 
-    def cut(self) -> Rows:
+    def cut(self) -> RowChunk:
         """Return the rows that were collected since the last call."""
         heads = np.array(self._heads, np.int64).reshape(-1, 7)
         counts, row = heads[:, 0], np.arange(self.count, dtype=np.int64)
@@ -141,7 +141,7 @@ class Columns:
         def each(k: int) -> Ints:
             return np.repeat(heads[:, k], counts)
 
-        rows = Rows(
+        rows = RowChunk(
             session=pa.array(each(1).astype(np.int32)),
             seq=pa.array(each(4) + row),
             sender=pa.array(each(2).astype(np.int32)),
@@ -154,7 +154,7 @@ class Columns:
         self._begin()
         return rows
 
-    def batch(self, rows: Rows) -> pa.RecordBatch:
+    def batch(self, rows: RowChunk) -> pa.RecordBatch:
         """Convert rows from `cut` into a record batch with dictionary-encoded names."""
         arrays = rows._replace(
             session=pa.DictionaryArray.from_arrays(rows.session, self._sessions.values),

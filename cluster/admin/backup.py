@@ -22,10 +22,10 @@ from trilogue.actors.journal import FilesMedium, Journal, open_identity
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.register.voter_set import Charter, rescued
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range, encode_record, record_key
+from trilogue.actors.protocol.register.voter_set import VoterSet, rescued
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, encode_record, record_key
 from trilogue.actors.store.acceptor import Acceptor
 from trilogue.cluster.admin.rescue import EPOCH_STEP
 from trilogue.cluster.admin.rescue_plan import VACANT
@@ -39,13 +39,13 @@ from trilogue.cluster.files import (
     write_record,
     write_whole,
 )
-from trilogue.cluster.locate import Known, ask, connection_to
+from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.cluster.status import gather, leading
 
 ONLY, NEXT = store_name(1), store_name(2)
 
 
-async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
+async def backup(known: LocatedSystem, to: Path, bars: Bars) -> dict[str, Any]:
     """Write a backup to `to`. Return `{"to", "partitions": {partition: frames}, "bytes"}`. Raises `Unavailable`,
     `DataError`."""
     known.trust.need_all_rights("make a backup")
@@ -71,24 +71,24 @@ async def backup(known: Known, to: Path, bars: Bars) -> dict[str, Any]:
                 bars.advance(f"partition {partition}", copied[partition], upto)
     finally:
         journal.close()
-    member = Member(ONLY, identity.store, journal.incarnation)
+    member = Replica(ONLY, identity.store, journal.incarnation)
     await _found_register(directory, record, status, member)
     write_whole(to / "token", "\n".join(known.trust.tokens()).encode() + b"\n", mode=0o600)
     write_record(to, record._replace(places=None, urls=(), drained=(), gone=(), on=(), cpus=0, memory=MEMORY_DEFAULT))
     return {"to": str(to), "partitions": copied, "bytes": journal.bytes_written}
 
 
-async def _frames(known: Known, status: dict[str, Any], partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
+async def _frames(known: LocatedSystem, status: dict[str, Any], partition: int) -> AsyncIterator[tuple[list[bytes], int]]:
     """Yield (page of committed frames, total frame count) for the partition. If a store fails, continue from the next one."""
     owner = status["partitions"][partition]["address"]
-    upto, holders = await ask(owner, known.trust, Say.HOLDERS, partition)
+    upto, holders = await ask(owner, known.trust, MessageType.HOLDERS, partition)
     index, crc = 1, 0
     problem: Exception = Unavailable(f"no store has all of partition {partition} yet: try again later")
     for holder in holders:
         try:
             async with connection_to(holder, known.trust) as connection:
                 while index <= upto:
-                    frames = await connection.request(Say.FRAMES, partition, index, upto)
+                    frames = await connection.request(MessageType.FRAMES, partition, index, upto)
                     if not frames:
                         raise Unavailable(f"{holder} returns no frame {index} of partition {partition}")
                     for frame in frames:
@@ -103,14 +103,14 @@ async def _frames(known: Known, status: dict[str, Any], partition: int) -> Async
     raise Unavailable(f"partition {partition} was copied up to frame {index - 1} of {upto}: {problem}")
 
 
-async def _found_register(directory: Path, record: ClusterRecord, status: dict[str, Any], member: Member) -> None:
+async def _found_register(directory: Path, record: ClusterRecord, status: dict[str, Any], member: Replica) -> None:
     """Create the backup's register and write the partition records to it (rules 2 and 3)."""
     name = uuid.uuid4().hex
     acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)
     try:
         charter = rescued(status["register"]["charter"], {ONLY: name})
-        await acceptor.answer(Say.FOUND, [charter.number, charter.acceptors])
-        vacant = Member(NEXT, VACANT + uuid.uuid4().hex, 0)
+        await acceptor.answer(MessageType.FOUND, [charter.number, charter.acceptors])
+        vacant = Replica(NEXT, VACANT + uuid.uuid4().hex, 0)
         members = (member, vacant) if record.min_copies > 1 else (member,)
         for partition in range(record.partitions):
             # above any writer that started during the backup
@@ -121,7 +121,7 @@ async def _found_register(directory: Path, record: ClusterRecord, status: dict[s
         await asyncio.to_thread(acceptor.close)
 
 
-async def _vote(acceptor: Acceptor, charter: Charter, key: str, data: bytes) -> None:
+async def _vote(acceptor: Acceptor, charter: VoterSet, key: str, data: bytes) -> None:
     ballot = 1, acceptor.id
-    await acceptor.answer(Say.PREPARE, [charter.number, key, *ballot])
-    await acceptor.answer(Say.ACCEPT, [charter.number, key, *ballot, [1, data, False]])
+    await acceptor.answer(MessageType.PREPARE, [charter.number, key, *ballot])
+    await acceptor.answer(MessageType.ACCEPT, [charter.number, key, *ballot, [1, data, False]])

@@ -19,7 +19,7 @@ from cryptography import x509
 from trilogue.actors.host_checks import checkup
 from trilogue.actors.net.connection import split_address
 from trilogue.actors.protocol.errors import Unavailable, counted
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.platforms import platform_problem
@@ -27,7 +27,7 @@ from trilogue.cluster.commands.show import niceness_in_words, problems_in_words,
 from trilogue.cluster.config.placement import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import read_record
-from trilogue.cluster.locate import Known, connection_to
+from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.on_ray.head import HEAD_PORTS
 from trilogue.cluster.status import gather, leading
 
@@ -46,7 +46,7 @@ class Finding(NamedTuple):
     advice: str = ""
 
 
-async def examine_system(known: Known) -> list[Finding]:
+async def examine_system(known: LocatedSystem) -> list[Finding]:
     """Check a running system and its machines. Raises `Unavailable` if no actor responds, or `NotAuthorized`."""
     known.trust.need_all_rights("examine the machines")
     status = await gather(known)
@@ -57,8 +57,8 @@ async def examine_system(known: Known) -> list[Finding]:
     for store in status["stores"]:  # One at a time, because stores may share a disk.
         try:
             async with connection_to(store["address"], known.trust) as connection:
-                before_us, (clock_us, *_), after_us = wall_us(), await connection.request(Say.CLOCK), wall_us()
-                facts = await connection.request(Say.CHECKUP)
+                before_us, (clock_us, *_), after_us = wall_us(), await connection.request(MessageType.CLOCK), wall_us()
+                facts = await connection.request(MessageType.CHECKUP)
         except Unavailable as error:
             findings.append(Finding("disk", store["name"], "not examined", str(error)))
             continue

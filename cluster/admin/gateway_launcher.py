@@ -15,10 +15,10 @@ from trilogue.actors.runtime.process import settle_process
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.settings import LOOPBACK, split_listen
 from trilogue.cluster.files import GATEWAYS, RunFile, read_record
-from trilogue.cluster.locate import Known, check_answers, wait_for
+from trilogue.cluster.locate import LocatedSystem, check_system_responds, wait_for
 
 
-class Wish(NamedTuple):
+class GatewayOptions(NamedTuple):
     """A gateway's options: listen address, key files, allowed origins and token policy."""
 
     host: str
@@ -30,14 +30,14 @@ class Wish(NamedTuple):
     leeway_s: float | None = None
 
 
-def wish_of(
+def parse_gateway_options(
     listen: str,
     keys: list[Path] | None,
     origins: list[str] | None,
     audiences: list[str] | None = None,
     issuers: list[str] | None = None,
     leeway_s: float | None = None,
-) -> Wish:
+) -> GatewayOptions:
     """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
     if not all(map(find_spec, ("uvicorn", "httptools", "jwt"))):
         raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
@@ -48,30 +48,30 @@ def wish_of(
     check_host(host, bool([*map(read_key, keys or ())]))
     policy = TokenPolicy(audiences or (), issuers or (), leeway_s)
     policy.check(bool(keys))
-    return Wish(host, port, [str(key.absolute()) for key in keys or ()], origins or [], *policy)
+    return GatewayOptions(host, port, [str(key.absolute()) for key in keys or ()], origins or [], *policy)
 
 
-def wish_of_up(
+def parse_up_http_options(
     http: str | None,
     keys: list[Path] | None,
     origins: list[str] | None,
     audiences: list[str] | None,
     issuers: list[str] | None,
     leeway_s: float | None,
-) -> Wish | None:
+) -> GatewayOptions | None:
     """Validate the `--http` options of `trilogue up`. Return None if they request no gateway. Raises `UsageError`."""
     if not http and (keys or origins):
         raise UsageError("--http-key and --http-origin are for a gateway: give --http PORT, too")
     if not http and (audiences or issuers or leeway_s is not None):
         raise UsageError("--http-audience, --http-issuer and --http-leeway are for a gateway: give --http PORT, too")
-    return wish_of(http, keys, origins, audiences, issuers, leeway_s) if http and http != "off" else None
+    return parse_gateway_options(http, keys, origins, audiences, issuers, leeway_s) if http and http != "off" else None
 
 
-async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> None:
+async def serve(known: LocatedSystem, wish: GatewayOptions, on_ready: Callable[[str], object]) -> None:
     """Run the gateway until cancelled."""
     from trilogue.cluster.gateway import Gateway, server
 
-    await check_answers(known)
+    await check_system_responds(known)
     settle_process()
     gateway = Gateway(
         keys=wish.keys, origins=wish.origins, client=known.client, audiences=wish.audiences, issuers=wish.issuers,
@@ -81,7 +81,7 @@ async def serve(known: Known, wish: Wish, on_ready: Callable[[str], object]) -> 
         await server.serve(gateway, listener, on_ready)
 
 
-def leave_running(run: RunFile, wish: Wish | None) -> str:
+def replace_gateway_actor(run: RunFile, wish: GatewayOptions | None) -> str:
     """Replace this machine's gateway and return the new URL, or only stop it if `wish` is None. Raises `LaunchError`."""
     from trilogue.cluster.on_ray.head import head_environment, join
 
@@ -107,7 +107,7 @@ def leave_running(run: RunFile, wish: Wish | None) -> str:
     return str(url)
 
 
-def _free_port(wish: Wish) -> int:
+def _free_port(wish: GatewayOptions) -> int:
     from trilogue.cluster.gateway.server import bind
 
     try:
@@ -117,7 +117,7 @@ def _free_port(wish: Wish) -> int:
         raise LaunchError(f"the system is up, but {error}") from None
 
 
-def _is_free(wish: Wish) -> bool:
+def _is_free(wish: GatewayOptions) -> bool:
     with contextlib.suppress(LaunchError):
         return bool(_free_port(wish))
     return False

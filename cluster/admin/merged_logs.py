@@ -7,14 +7,14 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_EVENTS_MAX
 from trilogue.actors.runtime.event_log import Event
-from trilogue.cluster.locate import Known, ask
+from trilogue.cluster.locate import LocatedSystem, ask
 from trilogue.cluster.status import Watcher
 
 
-async def events_of(known: Known, level: int, last: int, *, follow: bool) -> AsyncIterator[Event]:
+async def events_of(known: LocatedSystem, level: int, last: int, *, follow: bool) -> AsyncIterator[Event]:
     """Yield the `last` newest events from the machines that respond. With `follow`, keep yielding new events.
 
     Raises `NotAuthorized`, or `Unavailable` if no actor responds to the first request.
@@ -25,7 +25,7 @@ async def events_of(known: Known, level: int, last: int, *, follow: bool) -> Asy
         asked = (seen[machine], level, LOG_EVENTS_MAX) if machine in seen else ("", level, last)
         events: list[Event] = []
         with contextlib.suppress(Unavailable):
-            events = await ask(address, known.trust, Say.LOGS, *asked, timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
+            events = await ask(address, known.trust, MessageType.LOGS, *asked, timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
             seen[machine] = events[-1]["time"] if events else asked[0]
         return [{**event, "machine": machine} for event in events]
 

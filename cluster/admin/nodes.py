@@ -7,17 +7,17 @@ from collections import defaultdict
 from typing import Any
 
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.errors import Unavailable, counted
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.placement import machine_name, machine_of
-from trilogue.cluster.locate import Known, check_answers, connection_to
+from trilogue.cluster.locate import LocatedSystem, check_system_responds, connection_to
 from trilogue.cluster.status import gather, leading
 from trilogue.cluster.terminal import Progress
 
 
-async def nodes(known: Known) -> dict[str, Any]:
+async def nodes(known: LocatedSystem) -> dict[str, Any]:
     """Return `{"machines": ...}` as built by `machines_of`. Raises `Unavailable`."""
     return {"machines": machines_of(await gather(known))}
 
@@ -53,7 +53,7 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
     return found
 
 
-async def ask_supervisor(known: Known, say: Say, *items: Any) -> Any:
+async def request_supervisor(known: LocatedSystem, say: MessageType, *items: Any) -> Any:
     """Send a request to the leading Supervisor, and retry if it exits or moves. Raises `Unavailable`, also on a refusal."""
     known.trust.need_all_rights("change the system")
     wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # The Supervisor persists the change on every machine.
@@ -65,20 +65,20 @@ async def ask_supervisor(known: Known, say: Say, *items: Any) -> Any:
         async with connection_to(supervisor["address"], known.trust) as connection:
             return await connection.request(say, *items, timeout_ms=wait_ms)
 
-    await check_answers(known)
+    await check_system_responds(known)
     try:
-        return await ask_until(asyncio.get_running_loop().time() + DEFAULT_LIMITS.ray_notice_ms / 1000, once)
+        return await retry_until(asyncio.get_running_loop().time() + DEFAULT_LIMITS.ray_notice_ms / 1000, once)
     except Refused as refusal:
         raise Unavailable(refusal.text) from None
 
 
-async def drain(known: Known, machine: str, *, undo: bool, timeout_s: float, progress: Progress) -> dict[str, Any]:
+async def drain(known: LocatedSystem, machine: str, *, undo: bool, timeout_s: float, progress: Progress) -> dict[str, Any]:
     """Drain the machine and wait until it is empty; with `undo`, return it to service. Return its entry in `machines_of`.
 
     Raises `Unavailable` if the drain is refused or times out. After a timeout the drain continues.
     """
     machine = machine_name(machine)
-    await ask_supervisor(known, Say.DRAIN, machine, not undo)
+    await request_supervisor(known, MessageType.DRAIN, machine, not undo)
     try:
         async with asyncio.timeout(timeout_s):
             while True:

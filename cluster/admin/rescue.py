@@ -25,21 +25,21 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import Header
-from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, Say, StoreView
+from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.register.proposal import NotInForce
-from trilogue.actors.protocol.register.voter_set import ERA, FOUNDERS, Charter, founders_of, is_first, rescued
+from trilogue.actors.protocol.register.proposal import VersionConflict
+from trilogue.actors.protocol.register.voter_set import ERA, FOUNDERS, VoterSet, founders_of, is_first, rescued
 from trilogue.actors.protocol.register.votes import NO_BALLOT, vote_from_prepare
 from trilogue.actors.protocol.replication.partition_record import (
-    Member,
     PartitionRecord,
+    Replica,
     decode_record,
     encode_record,
     record_key,
 )
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.cluster.admin.rescue_plan import VACANT, Holding, Recovery, least_ensemble, recover
-from trilogue.cluster.locate import Known, connection_to
+from trilogue.cluster.admin.rescue_plan import VACANT, Recovery, SurvivingLog, least_ensemble, recover
+from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.status import gather, leading
 
 EPOCH_STEP: Final = 1 << 20
@@ -52,10 +52,10 @@ UNFINISHED_MS: Final = 2_500
 Progress = Callable[[str], None]
 
 
-class Facts(NamedTuple):
+class RescueFacts(NamedTuple):
     """The findings that the operator must confirm before anything is changed."""
 
-    charter: Charter
+    charter: VoterSet
     votes: tuple[str, ...]  # the voters whose register state is intact
     lost: tuple[str, ...]
     left: tuple[str, ...]
@@ -81,9 +81,9 @@ class Layout(NamedTuple):
 
 
 async def rescue(
-    known: Known,
+    known: LocatedSystem,
     lost: Sequence[str],
-    confirm: Callable[[Facts], bool],
+    confirm: Callable[[RescueFacts], bool],
     progress: Progress,
     *,
     accept_loss: bool = False,
@@ -110,13 +110,15 @@ async def rescue(
         work = Rescue(layout, connections, tuple(dict.fromkeys(lost)), limits)
         facts = await work.look()
         if not facts.whole and not accept_loss:
-            raise Unavailable(f"nothing was changed: {may_lose(facts)}; try to recover their disks, or pass --accept-loss")
+            raise Unavailable(
+                f"nothing was changed: {describe_possible_loss(facts)}; try to recover their disks, or pass --accept-loss"
+            )
         if not confirm(facts):
             return None
         return {"data": status["data"], **await work.carry_out(facts, progress, accept_loss=accept_loss)}
 
 
-def may_lose(facts: Facts) -> str:
+def describe_possible_loss(facts: RescueFacts) -> str:
     """Explain to the operator why acked messages may be lost."""
     doubted = [*facts.lost, *(name for name in facts.uncertain if name not in facts.lost)]
     text = f"an acked message may have had only {facts.least} copies, all of them on {', '.join(doubted)}"
@@ -134,7 +136,7 @@ def _layout(status: dict[str, Any]) -> Layout:
 
 
 class Rescue:
-    """One run of a rescue: `look` only reads, and `carry_out` makes the changes."""
+    """One run of a rescue: `look` only reads, and `run_in_subprocess` makes the changes."""
 
     def __init__(
         self, layout: Layout, connections: dict[str, Connection], lost: tuple[str, ...], limits: Limits = DEFAULT_LIMITS
@@ -142,14 +144,14 @@ class Rescue:
         self._layout, self._connections, self._lost, self._limits = layout, connections, lost, limits
         self._left = tuple(name for name in layout.stores if name not in lost)
         self._register = RegisterClient(founders_of(layout.stores), connections.get, limits, others=lambda: layout.stores)
-        self._members: dict[str, Member] = {}
+        self._members: dict[str, Replica] = {}
         self._acceptors: dict[str, str] = {}
         self._epochs: dict[int, int] = {}
         self._addresses: dict[int, str] = {}
 
     # ------------------------------------------------------------------ inspection
 
-    async def look(self) -> Facts:
+    async def look(self) -> RescueFacts:
         """Inspect the surviving stores. Raises `Unavailable` if a rescue is unnecessary or impossible."""
         survey = await self._register.survey()
         charter = survey.charter
@@ -161,7 +163,7 @@ class Rescue:
         records = await self._old_records(charter)
         self._check_records(records)
         uncertain = await self._look_at_partitions(records)
-        return Facts(
+        return RescueFacts(
             charter=charter,
             votes=tuple(name for name in charter.acceptors if self._has_vote(charter, name)),
             lost=self._lost,
@@ -173,10 +175,10 @@ class Rescue:
             resumed=resumed,
         )
 
-    def _has_vote(self, charter: Charter, name: str) -> bool:
+    def _has_vote(self, charter: VoterSet, name: str) -> bool:
         return self._acceptors.get(name) == charter.acceptors[name]
 
-    async def _check_lost(self, charter: Charter) -> bool:
+    async def _check_lost(self, charter: VoterSet) -> bool:
         """Check rules 1 and 2. Return true if an earlier rescue was interrupted."""
         votes = [name for name in charter.acceptors if self._has_vote(charter, name)]
         enough = len(votes) >= charter.majority
@@ -202,7 +204,7 @@ class Rescue:
     def _keys(self) -> list[str]:
         return [record_key(partition) for partition in range(self._layout.partitions)]
 
-    async def _check_left(self, charter: Charter) -> None:
+    async def _check_left(self, charter: VoterSet) -> None:
         """Raise `Unavailable` unless every surviving store responds and, if it is a voter, has kept its identity."""
         for name in self._left:
             connection = self._connections.get(name)
@@ -214,13 +216,13 @@ class Rescue:
             info = connection.peer_info
             if not isinstance(info.get("store"), str) or not isinstance(info.get("incarnation"), int):
                 raise Unavailable(f"{name} is not open yet, or refuses to serve (`trilogue status` shows why): fix that first")
-            self._members[name] = Member(name, info["store"], info["incarnation"])
+            self._members[name] = Replica(name, info["store"], info["incarnation"])
             if name in charter.acceptors and name in self._acceptors and not self._has_vote(charter, name):
                 raise Unavailable(f"{name} is no longer the same store, because its directory was emptied: add --lost {name}")
         if not self._left:
             raise Unavailable("no store has survived: there is no data to recover")
 
-    async def _old_records(self, charter: Charter) -> dict[int, PartitionRecord]:
+    async def _old_records(self, charter: VoterSet) -> dict[int, PartitionRecord]:
         """Return the newest partition records that the surviving stores accepted. Lost stores may have had newer ones."""
         found: dict[int, PartitionRecord] = {}
         first = max(1, charter.number // ERA * ERA, charter.number - CHARTERS_BACK)
@@ -235,7 +237,7 @@ class Rescue:
         best = NO_BALLOT, b""
         for name in self._left:
             try:
-                answer = await self._connections[name].request(Say.PREPARE, number, key, *NO_BALLOT)
+                answer = await self._connections[name].request(MessageType.PREPARE, number, key, *NO_BALLOT)
             except Refused:
                 continue  # This store was not in that voter set.
             vote = vote_from_prepare(answer, self._limits.register_data_bytes_max)
@@ -262,7 +264,7 @@ class Rescue:
         """Record the highest known epochs, and return the stores that may have lost frames that they once held."""
         uncertain: set[str] = set()
         for name in self._left:
-            status = await self._connections[name].request(Say.STATUS)
+            status = await self._connections[name].request(MessageType.STATUS)
             for number, one in status["partitions"].items():
                 if not one["certain"]:
                     uncertain.add(name)
@@ -275,7 +277,7 @@ class Rescue:
 
     # ------------------------------------------------------------------ recovery
 
-    async def carry_out(self, facts: Facts, progress: Progress, *, accept_loss: bool) -> dict[str, Any]:
+    async def carry_out(self, facts: RescueFacts, progress: Progress, *, accept_loss: bool) -> dict[str, Any]:
         """Perform the confirmed rescue. Raises `Unavailable` if it would lose data and `accept_loss` is false."""
         writer = f"rescue {uuid.uuid4().hex}"
         epochs: dict[int, int] = {}
@@ -284,7 +286,7 @@ class Rescue:
             progress(f"fencing partition {partition} of {self._layout.partitions}")
             epochs[partition], answers = await self._fence(partition, writer)
             holdings = await self._holdings(partition, answers)
-            vacant = Member(self._lost[0] if self._lost else "nobody", VACANT + uuid.uuid4().hex, 0)
+            vacant = Replica(self._lost[0] if self._lost else "nobody", VACANT + uuid.uuid4().hex, 0)
             recoveries[partition] = recover(holdings, self._layout.copies, self._layout.min_copies, vacant)
         self._check_recoveries(recoveries, accept_loss=accept_loss)
         charter = facts.charter if facts.resumed else rescued(facts.charter.number, self._keepers(facts))
@@ -296,37 +298,37 @@ class Rescue:
             progress(f"restoring the record of partition {partition} of {self._layout.partitions}")
             record = PartitionRecord(epochs[partition], writer, self._addresses.get(partition, ""), recovery.ranges)
             version = charter.number // ERA * VERSION_STEP
-            if isinstance(await self._register.restore(record_key(partition), version, encode_record(record)), NotInForce):
+            if isinstance(await self._register.restore(record_key(partition), version, encode_record(record)), VersionConflict):
                 kept.add(partition)  # An earlier rescue already restored this record.
         return self._report(facts, charter, recoveries, kept)
 
-    def _keepers(self, facts: Facts) -> dict[str, str]:
+    def _keepers(self, facts: RescueFacts) -> dict[str, str]:
         """Choose the new voters: first the intact old voters, then other surviving stores, then empty replacements."""
         order = dict.fromkeys([*facts.votes, *self._left, *facts.fresh])
         return {name: self._acceptors[name] for name in [name for name in order if name in self._acceptors][:FOUNDERS]}
 
-    async def _fence(self, partition: int, writer: str) -> tuple[int, dict[str, FenceAnswer]]:
+    async def _fence(self, partition: int, writer: str) -> tuple[int, dict[str, FenceResponse]]:
         """Fence the partition (rule 4). Return the new epoch and each surviving store's response."""
         for _ in range(FENCE_ATTEMPTS):
-            views = await self._of_all_left(Say.INSPECT, partition)
+            views = await self._of_all_left(MessageType.INSPECT, partition)
             seen = max(self._epochs.get(partition, 0), *(StoreView(*view).epoch for view in views.values()))
             epoch = seen + EPOCH_STEP
             try:
-                told = await self._of_all_left(Say.FENCE, partition, epoch, writer, self._addresses.get(partition, ""))
+                told = await self._of_all_left(MessageType.FENCE, partition, epoch, writer, self._addresses.get(partition, ""))
             except Refused as refusal:
                 if refusal.code != Code.DEPOSED:
                     raise Unavailable(f"partition {partition} cannot be fenced: {refusal.text}") from None
                 continue  # A writer took over with a higher epoch first.
-            answers = {name: FenceAnswer.of(answer) for name, answer in told.items()}
+            answers = {name: FenceResponse.of(answer) for name, answer in told.items()}
             return epoch, answers
         raise Unavailable(f"partition {partition} cannot be fenced, because writers keep taking it over: run the rescue again")
 
-    async def _of_all_left(self, say: Say, *items: Any) -> dict[str, Any]:
+    async def _of_all_left(self, say: MessageType, *items: Any) -> dict[str, Any]:
         """Send a request to every surviving store, and return the responses by name. Raises `Unavailable` or `Refused`."""
         answers = await asyncio.gather(*(self._connections[name].request(say, *items) for name in self._left))
         return dict(zip(self._left, answers, strict=True))
 
-    async def _holdings(self, partition: int, answers: dict[str, FenceAnswer]) -> list[Holding]:
+    async def _holdings(self, partition: int, answers: dict[str, FenceResponse]) -> list[SurvivingLog]:
         """Add to each fence response the CRCs that link one store's log to another's (`rescue_plan`, rule 4)."""
         bases = sorted({answer.base for answer in answers.values() if answer.base > 1})
         holdings = []
@@ -341,12 +343,12 @@ class Rescue:
                 header = await self._header(name, partition, index)
                 if header is not None:
                     links[index] = header.header_crc
-            holdings.append(Holding(self._members[name], answer, base_prev, links))
+            holdings.append(SurvivingLog(self._members[name], answer, base_prev, links))
         return holdings
 
     async def _header(self, name: str, partition: int, index: int) -> Header | None:
         try:
-            frames = await self._connections[name].request(Say.FRAMES, partition, index, index)
+            frames = await self._connections[name].request(MessageType.FRAMES, partition, index, index)
         except Refused as refusal:
             raise Unavailable(f"{name} cannot read frame {index} of partition {partition}: {refusal.text}") from None
         return header_of(frames[0], self._limits.frame_bytes_max) if frames else None
@@ -363,7 +365,9 @@ class Rescue:
                     f"nothing was rescued: in partition {partition} {one.doubts[0]}; pass --accept-loss to discard them"
                 )
 
-    def _report(self, facts: Facts, charter: Charter, recoveries: dict[int, Recovery], kept: Iterable[int]) -> dict[str, Any]:
+    def _report(
+        self, facts: RescueFacts, charter: VoterSet, recoveries: dict[int, Recovery], kept: Iterable[int]
+    ) -> dict[str, Any]:
         # A store that refuses to serve still responds, but reports no identity.
         there = [name for name, connection in self._connections.items() if "store" in connection.peer_info]
         return {

@@ -18,19 +18,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.format.wire_messages import FenceAnswer, TailEntry
-from trilogue.actors.protocol.replication.partition_record import Member, Range
+from trilogue.actors.protocol.format.wire_messages import FenceResponse, TailEntry
+from trilogue.actors.protocol.replication.partition_record import Range, Replica
 
 VACANT: Final = "nobody-"
-"""Prefix of the store id of a vacancy: a placeholder `Member` that a real store must replace."""
+"""Prefix of the store id of a vacancy: a placeholder `Replica` that a real store must replace."""
 
 
-class Holding(NamedTuple):
+class SurvivingLog(NamedTuple):
     """A fenced store's part of the partition's log. `base_prev` is the `prev_crc` of its first frame. `links` maps index to CRC
     for each of its frames that directly precedes another store's first frame."""
 
-    member: Member
-    answer: FenceAnswer
+    member: Replica
+    answer: FenceResponse
     base_prev: int
     links: dict[int, int]
 
@@ -66,7 +66,7 @@ class Recovery(NamedTuple):
     conflict: str
 
 
-def is_vacant(member: Member) -> bool:
+def is_vacant(member: Replica) -> bool:
     """Return true if the replica is a vacancy rather than a real store."""
     return member.store.startswith(VACANT)
 
@@ -77,7 +77,7 @@ def least_ensemble(min_copies: int, ranges: Sequence[Range]) -> int:
     return min([min_copies, *filter(None, sizes)])
 
 
-def recover(holdings: Sequence[Holding], copies: int, min_copies: int, vacant: Member) -> Recovery:
+def recover(holdings: Sequence[SurvivingLog], copies: int, min_copies: int, vacant: Replica) -> Recovery:
     """Plan the recovery from the logs of all surviving stores. `vacant` stands in wherever a store is missing."""
     committed = max(holding.committed for holding in holdings)
     witnesses = [holding for holding in holdings if holding.committed == committed]
@@ -98,11 +98,11 @@ def recover(holdings: Sequence[Holding], copies: int, min_copies: int, vacant: M
     return Recovery(best.member.name, best.end[1], ranges, holes, tuple(doubts), "")
 
 
-def _same_end(one: Holding, other: Holding) -> bool:
+def _same_end(one: SurvivingLog, other: SurvivingLog) -> bool:
     return one.end == other.end and (one.end[1] == 0 or one.crcs[one.end[1]] == other.crcs[other.end[1]])
 
 
-def _doubt(best: Holding, other: Holding, committed: int) -> str:
+def _doubt(best: SurvivingLog, other: SurvivingLog, committed: int) -> str:
     """Describe the frames of `other` that are in doubt (rule 3), or return an empty string."""
     kept = best.crcs
     strange = [index for index, crc in other.crcs.items() if index > committed and kept.get(index) != crc]
@@ -114,7 +114,7 @@ def _doubt(best: Holding, other: Holding, committed: int) -> str:
 
 
 def _ranges(
-    members: Sequence[Holding], best: Holding, holdings: Sequence[Holding], vacant: Member
+    members: Sequence[SurvivingLog], best: SurvivingLog, holdings: Sequence[SurvivingLog], vacant: Replica
 ) -> tuple[tuple[Range, ...], tuple[tuple[int, int], ...]]:
     """Return the ranges from frame 1 onward, and the intervals of lost frames (rule 4)."""
     first = max(holding.answer.base for holding in members)

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.platforms import check_platform
-from trilogue.cluster.admin.nodes import ask_supervisor
+from trilogue.cluster.admin.nodes import request_supervisor
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.settings import Settings, changes, check_running, settings_of
 from trilogue.cluster.files import (
@@ -28,7 +28,7 @@ from trilogue.cluster.files import (
     store_name,
     writable_user_run_file,
 )
-from trilogue.cluster.locate import Known, locate, run_file_behind, wait_for
+from trilogue.cluster.locate import LocatedSystem, locate, run_file_behind, wait_for
 from trilogue.cluster.machines import adopt, living_nodes, note, on_each
 from trilogue.cluster.on_ray.head import AUTO, check_reachable, end_head, head_environment, join, prepare_join, start_head
 from trilogue.cluster.on_ray.launcher import find_running
@@ -43,11 +43,11 @@ from trilogue.cluster.on_ray.startup import (
     start_lock,
     start_system,
 )
-from trilogue.cluster.status import gather, has_become
-from trilogue.cluster.terminal import Progress, run, to_paste
+from trilogue.cluster.status import gather, is_change_complete
+from trilogue.cluster.terminal import Progress, run, shell_command_line
 
 
-class Outcome(NamedTuple):
+class UpResult(NamedTuple):
     """The result of `up`: the running system, and whether it was already running."""
 
     run: RunFile
@@ -70,7 +70,7 @@ class Outcome(NamedTuple):
         }
 
 
-def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> Outcome:
+def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
     """Start the system in `settings.data`, or apply the settings if it is already running. Return when all partitions are open.
 
     Raises `DataError`, `LaunchError` or `UsageError`.
@@ -87,10 +87,10 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
         check_same(settings, known, None if joins else ray_address)
         overshadowed = _other_system(settings.data)
         changed = _change(settings, known, timeout_s, progress)
-        known = _tell_machines(known) if joins else _with_present_actors(find_run_file(settings.data) or known)
+        known = _record_addresses_on_machines(known) if joins else _with_present_actors(find_run_file(settings.data) or known)
         if known.started_by == "up" and (users := writable_user_run_file()) is not None:
             known.write(users)  # Commands without --data use the system of the last `up`.
-        return Outcome(known, True, overshadowed, changed)
+        return UpResult(known, True, overshadowed, changed)
 
 
 def _has_other_head(known: RunFile, ray_address: str | None) -> bool:
@@ -125,13 +125,13 @@ def _join(settings: Settings, ray_address: str | None, progress: Progress) -> Ru
 
 def _with_present_actors(known: RunFile) -> RunFile:
     """Add the actors that respond now: the Supervisor records a new actor in the run file only after connecting to it."""
-    actors = run(gather(Known.of(known)))["actors"]
+    actors = run(gather(LocatedSystem.of(known)))["actors"]
     return replace(known, actors=known.actors | {name: str(one["address"]) for name, one in actors.items()})
 
 
-def _tell_machines(known: RunFile) -> RunFile:
+def _record_addresses_on_machines(known: RunFile) -> RunFile:
     """Record the current addresses of the actors and of Ray's head on every machine of the system."""
-    actors = {name: str(one["address"]) for name, one in run(gather(Known.of(known)))["actors"].items()}
+    actors = {name: str(one["address"]) for name, one in run(gather(LocatedSystem.of(known)))["actors"].items()}
     known, hosts = replace(known, actors=actors), set(map(machine_of, actors.values()))
     note(known)
     on_each([node for node in living_nodes() if node.host in hosts], note, known)
@@ -141,19 +141,19 @@ def _tell_machines(known: RunFile) -> RunFile:
 def _change(settings: Settings, known: RunFile, timeout_s: float, progress: Progress) -> dict[str, tuple[Any, Any]]:
     """Have the Supervisor apply any new settings, and wait until all partitions are open. Return {setting: (before, now)}."""
     asked = changes(settings)
-    where = Known.of(known)
-    changed = run(ask_supervisor(where, Say.CHANGE, asked)) if asked else {}
+    where = LocatedSystem.of(known)
+    changed = run(request_supervisor(where, MessageType.CHANGE, asked)) if asked else {}
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]
     _, copies = changed.get("copies", (0, 0))
     progress("changing the system" if changed else "waiting until every partition accepts messages")
-    if not wait_for(lambda: has_become(run(gather(where)), new, copies), int(1000 * timeout_s)):
+    if not wait_for(lambda: is_change_complete(run(gather(where)), new, copies), int(1000 * timeout_s)):
         is_so = "the settings are applied, but a new store or a partition" if changed else "the system is up, but a partition"
-        raise LaunchError(f"{is_so} is not open yet: see `{to_paste('status', '--data', known.data)}`")
+        raise LaunchError(f"{is_so} is not open yet: see `{shell_command_line('status', '--data', known.data)}`")
     return {name: (was, now) for name, (was, now) in changed.items() if name in asked}
 
 
-def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> Outcome:
+def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
     overshadowed = _other_system(settings.data)
     users = writable_user_run_file()
     if ray_address is not None:
@@ -184,12 +184,12 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
     written = find_run_file(settings.data)
     if written is None:
         raise LaunchError(f"the system of {settings.data} was stopped while it was starting: start it again")
-    return Outcome(written, False, overshadowed, {})
+    return UpResult(written, False, overshadowed, {})
 
 
 def check_same(settings: Settings, known: RunFile, ray_address: str | None) -> None:
     """Raise `SettingsDiffer` if the settings differ from the running system's in a way that needs a restart."""
-    end_first = f"`{to_paste('down', '--data', settings.data)}` first"
+    end_first = f"`{shell_command_line('down', '--data', settings.data)}` first"
     if ray_address not in (None, AUTO, known.ray.address):
         raise SettingsDiffer(
             f"the system is already running on the Ray at {known.ray.address}: omit --ray-address, or {end_first}"
@@ -246,7 +246,7 @@ def _known(address: str | None, data: Path | None) -> RunFile | None:
     known = run(run_file_behind(found))
     if known is None:
         raise LaunchError(f"the system at {found.addresses[0]} was not started on this machine: run `trilogue down` there")
-    if not {*found.trust.tokens()} & {*Known.of(known).trust.tokens()}:
+    if not {*found.trust.tokens()} & {*LocatedSystem.of(known).trust.tokens()}:
         # The run file was found by the address alone: no actor has checked the token yet.
         raise NotAuthorized(
             f"TRILOGUE_TOKEN_FILE does not hold the token of the system at {found.addresses[0]}: nothing was stopped; "

@@ -32,15 +32,15 @@ from trilogue.cluster.terminal import (
     Interrupted,
     json_text,
     prepare_streams,
-    says,
+    reporting_interruption,
+    shell_command_line,
     silence,
     stop_once,
-    to_paste,
 )
 from trilogue.cluster.terminal import run as finish
 
 if TYPE_CHECKING:
-    from trilogue.cluster.admin.rescue import Facts
+    from trilogue.cluster.admin.rescue import RescueFacts
 
 __all__ = ["Address", "Data", "Json", "app", "end_with", "main", "named_by", "named_path", "run"]
 
@@ -156,7 +156,7 @@ def up(
         _deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
-    wish = gateway.wish_of_up(http, http_key, http_origin, http_audience, http_issuer, http_leeway)
+    wish = gateway.parse_up_http_options(http, http_key, http_origin, http_audience, http_issuer, http_leeway)
     settings = settings_of(
         partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
@@ -165,13 +165,13 @@ def up(
 
     def left() -> str:
         if data_run_file(settings.data).exists():
-            return f"it is at least partly running: `{to_paste('down', '--data', settings.data)}` stops it"
+            return f"it is at least partly running: `{shell_command_line('down', '--data', settings.data)}` stops it"
         return f"nothing is running, and the data is kept in {settings.data}"
 
-    with says("starting the system", left), show.progress() as progress:
+    with reporting_interruption("starting the system", left), show.progress() as progress:
         outcome = up_down.up(settings, ray_address, timeout, progress)
         if http:
-            outcome = outcome._replace(http=gateway.leave_running(outcome.run, wish))
+            outcome = outcome._replace(http=gateway.replace_gateway_actor(outcome.run, wish))
     end_with(outcome.report, json, lambda _: show.started(outcome), True)
 
 
@@ -183,7 +183,10 @@ def down(address: Address = None, data: Data = None, json: Json = False) -> None
     from trilogue.cluster.admin import up_down
     from trilogue.cluster.commands import show
 
-    with says("stopping the system", "parts may still be running: repeat the command"), show.progress() as progress:
+    with (
+        reporting_interruption("stopping the system", "parts may still be running: repeat the command"),
+        show.progress() as progress,
+    ):
         ended = up_down.down(address, data, progress)
     said = f"stopped; the data is kept in {ended.data}" if ended is not None else "nothing was running"
     report = {"ended": ended is not None, "data": ended.data if ended is not None else None}
@@ -196,7 +199,7 @@ def status(address: Address = None, data: Data = None, json: Json = False) -> No
     from trilogue.cluster.locate import locate
     from trilogue.cluster.status import gather, healthy
 
-    with says("querying the actors' status"):
+    with reporting_interruption("querying the actors' status"):
         found = finish(gather(locate(address, data)))
     end_with(found, json, lambda _: show.status(found, named_by(address, data)), healthy(found))
 
@@ -220,7 +223,7 @@ def doctor(address: Address = None, data: Data = None, json: Json = False) -> No
     from trilogue.cluster.commands import show
     from trilogue.cluster.locate import data_unless_running, locate
 
-    with says("running the checks"):
+    with reporting_interruption("running the checks"):
         resting = finish(data_unless_running(address, data))
         found = finish(examine_system(locate(address, data)) if resting is None else examine_machine(resting))
     topics, ok = [one.topic for one in found], not any(one.advice for one in found)
@@ -253,7 +256,7 @@ def logs(
         async for event in events_of(locate(address, data), least, last, follow=follow):
             typer.echo(text_of(event))
 
-    with says("waiting for events"):
+    with reporting_interruption("waiting for events"):
         finish(print_all(LEVELS[level.upper()], json_text if json else line_of))
 
 
@@ -292,7 +295,9 @@ def certs(
 
     made = issue(directory.absolute(), client, days)
     use = (
-        f"TRILOGUE_TLS_DIR={made}" if client else f"copy it to each machine, then start with `{to_paste('up', '--tls', made)}`"
+        f"TRILOGUE_TLS_DIR={made}"
+        if client
+        else f"copy it to each machine, then start with `{shell_command_line('up', '--tls', made)}`"
     )
     said = f"{made} is valid for {counted(days, 'day')}: {use}"
     end_with({"directory": str(made), "days": days}, json, lambda _: typer.echo(said), True)
@@ -304,7 +309,7 @@ def nodes(address: Address = None, data: Data = None, json: Json = False) -> Non
     from trilogue.cluster.commands import show
     from trilogue.cluster.locate import locate
 
-    with says("querying the actors' locations"):
+    with reporting_interruption("querying the actors' locations"):
         found = finish(find(locate(address, data)))
     end_with(found, json, show.nodes, True)
 
@@ -323,7 +328,7 @@ def drain(
     from trilogue.cluster.locate import locate
 
     state = "the drain continues; `trilogue drain --undo` returns the machine to service"
-    with says(f"draining {machine}", state), show.progress() as progress:
+    with reporting_interruption(f"draining {machine}", state), show.progress() as progress:
         found = finish(nodes.drain(locate(address, data), machine, undo=undo, timeout_s=timeout, progress=progress))
     end_with(found, json, lambda _: show.drained(machine, undo, named_by(address, data)), True)
 
@@ -346,9 +351,11 @@ def send(
     from trilogue.cluster.locate import locate
 
     known = locate(address, data)
-    with says("reading standard input", "nothing was sent"):
+    with reporting_interruption("reading standard input", "nothing was sent"):
         body = talk.read_standard_input() if text == "-" else text
-    with says("waiting for the ack", f"the message may have been stored; {talk.without_ack(known, session, outbox)}"):
+    with reporting_interruption(
+        "waiting for the ack", f"the message may have been stored; {talk.without_ack(known, session, outbox)}"
+    ):
         ack = finish(talk.send(known, session, body, sender, outbox, timeout))
     where = f" on {ack.machines} machines" if ack.machines > 1 else ""
     said = f"{ack.session} {ack.seq}: stored on {counted(ack.copies, 'store')}{where}"
@@ -368,7 +375,7 @@ def tail(
     from trilogue.cluster.commands import session_commands as talk
     from trilogue.cluster.locate import locate
 
-    with says(f"waiting for messages of {talk.printable(session.encode('utf-8', 'surrogateescape'))}"):
+    with reporting_interruption(f"waiting for messages of {talk.printable(session.encode('utf-8', 'surrogateescape'))}"):
         finish(talk.tail(locate(address, data), session, after, limit, follow=follow, as_json=json))
 
 
@@ -383,7 +390,7 @@ def trim(
     from trilogue.cluster.commands import session_commands as talk
     from trilogue.cluster.locate import locate
 
-    with says("waiting for the response", "the trim may have been applied, and is safe to repeat"):
+    with reporting_interruption("waiting for the response", "the trim may have been applied, and is safe to repeat"):
         first = finish(talk.trim(locate(address, data), session, before))
     report = {"session": session, "before": before, "first_available": first}
     end_with(report, json, lambda _: typer.echo(talk.trimmed(session, first)), True)
@@ -400,7 +407,9 @@ def erase(
     from trilogue.cluster.commands import session_commands as talk
     from trilogue.cluster.locate import locate
 
-    with says("waiting for the response", "the message may have been erased, and the command is safe to repeat"):
+    with reporting_interruption(
+        "waiting for the response", "the message may have been erased, and the command is safe to repeat"
+    ):
         finish(talk.erase(locate(address, data), session, seq))
     said = f"message {seq} is erased. It is removed from the disks within ten minutes: `trilogue logs` shows when"
     end_with({"session": session, "seq": seq}, json, lambda _: typer.echo(said), True)
@@ -423,9 +432,9 @@ def export(
 
     if (session is not None) + (partition is not None) + everything > 1:
         raise UsageError("pass only one of --session, --partition and --all")
-    chosen = exporting.Chosen(session or [], partition, after)
+    chosen = exporting.ExportSelection(session or [], partition, after)
     state = f"the files in {to} are intact: repeat the command to add the rest"
-    with says("exporting", state), show.progress() as progress:
+    with reporting_interruption("exporting", state), show.progress() as progress:
         report = finish(exporting.export(locate(address, data), to, chosen, progress))
     end_with(report, json, show.exported, report["ok"])
 
@@ -441,7 +450,7 @@ def backup(
     from trilogue.cluster.commands import show
     from trilogue.cluster.locate import locate
 
-    with says("copying", f"the backup in {to} is incomplete: remove it"), show.bars() as bars:
+    with reporting_interruption("copying", f"the backup in {to} is incomplete: remove it"), show.bars() as bars:
         report = finish(copy(locate(address, data), to.absolute(), bars))
     end_with(report, json, show.backed_up, True)
 
@@ -471,7 +480,7 @@ def verify(
         _repair(address, data, accept_loss, json)
     if export is not None:
         _verify_export(address, data, export, json)
-    with says("reading the stores", "nothing was changed"), show.bars() as bars:
+    with reporting_interruption("reading the stores", "nothing was changed"), show.bars() as bars:
         report = verify_up_or_down(address, data, bars)
     end_with(report, json, show.verified, report["ok"])
 
@@ -481,7 +490,7 @@ def _repair(address: str | None, data: Path | None, accept_loss: bool, json: boo
     from trilogue.cluster.commands import show
 
     _deprecated("--repair --accept-loss" if accept_loss else "--repair", "`trilogue up` repairs damaged stores automatically")
-    with says("repairing the stores", "the same command continues the repair"), show.bars() as bars:
+    with reporting_interruption("repairing the stores", "the same command continues the repair"), show.bars() as bars:
         report = repair(address, data, bars, accept_loss=accept_loss)
     end_with(report, json, show.verified, report["ok"])
 
@@ -492,7 +501,7 @@ def _verify_export(address: str | None, data: Path | None, export: str, json: bo
     from trilogue.cluster.locate import locate
 
     known = locate(address, data)
-    with says("comparing the export with the stores", "nothing was changed"), show.bars() as bars:
+    with reporting_interruption("comparing the export with the stores", "nothing was changed"), show.bars() as bars:
         report = finish(compare(known, export, bars))
     end_with(report, json, show.compared, report["ok"])
 
@@ -517,8 +526,8 @@ def rescue(
     from trilogue.cluster.commands import show
     from trilogue.cluster.locate import locate
 
-    def confirm(facts: Facts) -> bool:
-        show.rescue_asked(facts)
+    def confirm(facts: RescueFacts) -> bool:
+        show.rescue_confirmation(facts)
         if yes:
             return True
         if not sys.stdin.isatty():
@@ -527,7 +536,7 @@ def rescue(
 
     known = locate(address, data)
     known.trust.need_all_rights("rescue the system")
-    with says("rescuing the system", "repeat the command to continue"), show.lines() as say:
+    with reporting_interruption("rescuing the system", "repeat the command to continue"), show.lines() as say:
         report = finish(bring_back(known, lost or [], confirm, say, accept_loss=accept_loss))
     if report is None:
         raise Unavailable("nothing was changed")
@@ -581,23 +590,23 @@ def run(arguments: list[str]) -> int:
             code = app(arguments, prog_name="trilogue", standalone_mode=False)
         sys.stdout.flush()
         # The option parser turns Ctrl-C into this code, and prints nothing.
-        return _say("interrupted", INTERRUPTED) if code == INTERRUPTED else int(code or FINE)
+        return _print_error("interrupted", INTERRUPTED) if code == INTERRUPTED else int(code or FINE)
     except Interrupted as stopped:
-        return _say(stopped, INTERRUPTED)
+        return _print_error(stopped, INTERRUPTED)
     except UsageError as error:
-        return _say(error, WRONG_USAGE)
+        return _print_error(error, WRONG_USAGE)
     except TrilogueError as error:
-        return _say(error, NO)
+        return _print_error(error, NO)
     except (KeyboardInterrupt, typer.Abort):
-        return _say("interrupted", INTERRUPTED)
+        return _print_error("interrupted", INTERRUPTED)
     except BrokenPipeError:
         # The output pipe is closed, so Python must not flush the rest at exit.
         silence(sys.stdout)
         return FINE
     except OSError as error:
-        return _say(f"{error.filename or ''} {error.strerror or error}".strip(), NO)
+        return _print_error(f"{error.filename or ''} {error.strerror or error}".strip(), NO)
     except Exception as error:
-        return _say_usage(error)
+        return _print_usage_error(error)
 
 
 @contextlib.contextmanager
@@ -631,16 +640,16 @@ def _add_plugins(arguments: list[str]) -> None:
             try:
                 app.add_typer(point.load(), name=point.name)
             except ImportError as error:
-                _say(f"the command {point.name!r} cannot be loaded: {error}", NO)
+                _print_error(f"the command {point.name!r} cannot be loaded: {error}", NO)
 
 
-def _say(what: object, code: int) -> int:
+def _print_error(what: object, code: int) -> int:
     line = " ".join(filter(None, map(str.strip, str(what).splitlines()))) or type(what).__name__
     print(f"trilogue: {printable_text(line)}", file=sys.stderr)
     return code
 
 
-def _say_usage(error: Exception) -> int:
+def _print_usage_error(error: Exception) -> int:
     """Print a usage error from Typer or Click, and return its exit code. Any other exception is a bug, and is re-raised."""
     message: Callable[[], str] | None = getattr(error, "format_message", None)
     if message is None:
@@ -653,4 +662,4 @@ def _say_usage(error: Exception) -> int:
     hint = f"; see `{context.command_path} --help`" if context is not None else ""
     if type(error).__name__ == "NoSuchOption" and context is not None and context.command.name == "send":
         hint = f"; put -- before a text that starts with a dash{hint}"
-    return _say(f"{message().rstrip('.')}{hint}", int(getattr(error, "exit_code", WRONG_USAGE)))
+    return _print_error(f"{message().rstrip('.')}{hint}", int(getattr(error, "exit_code", WRONG_USAGE)))

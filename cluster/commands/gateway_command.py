@@ -43,10 +43,10 @@ def gateway(
 ) -> None:
     import uvloop
 
-    from trilogue.cluster.admin.gateway_launcher import serve, wish_of
+    from trilogue.cluster.admin.gateway_launcher import parse_gateway_options, serve
     from trilogue.cluster.locate import locate
 
-    wish, known = wish_of(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
+    wish, known = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
     logging.basicConfig(format="%(asctime)s %(message)s")
     with contextlib.suppress(KeyboardInterrupt):
         finish(serve(known, wish, lambda url: typer.echo(f"the gateway and its chat page are at {url}")), uvloop.run)

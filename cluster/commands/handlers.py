@@ -21,11 +21,11 @@ from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Group
 from trilogue.cluster.app import App, start_workers
 from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by
-from trilogue.cluster.commands.show import PROBLEMS_SHOWN, Named, Paper
-from trilogue.cluster.locate import Known, check_answers, client_of, locate, stop_workers
+from trilogue.cluster.commands.show import PROBLEMS_SHOWN, Named, OutputConsole
+from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of, locate, stop_workers
 from trilogue.cluster.on_ray.launcher import join_system
+from trilogue.cluster.terminal import reporting_interruption, shell_command_line
 from trilogue.cluster.terminal import run as finish
-from trilogue.cluster.terminal import says, to_paste
 
 app = typer.Typer(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
@@ -48,13 +48,16 @@ def run(
 ) -> None:
     known = locate(address, data)
     known.trust.need_all_rights("run handlers")
-    finish(check_answers(known))
+    finish(check_system_responds(known))
     sys.path.insert(0, os.getcwd())
     if workers > 0:
         join_system(known)  # Join before the user's module can import Ray.
     group = _group_in(target)
     logging.getLogger("trilogue.client.handlers").addHandler(logging.StreamHandler())
-    with says(f"running {group.name}", "its workers have stopped"), start_workers(group, known, workers, {}) as running:
+    with (
+        reporting_interruption(f"running {group.name}", "its workers have stopped"),
+        start_workers(group, known, workers, {}) as running,
+    ):
         where = f"in {counted(workers, 'Ray actor')}" if workers else "in this process"
         typer.echo(f"{group.name} handles {', '.join(group.patterns)} {where}; Ctrl-C stops it")
         running.wait()
@@ -87,7 +90,7 @@ def status(
         async with client_of(locate(address, data)) as client:
             return [await operating.status(client, name) for name in await _groups(client, group)]
 
-    with says("querying the handlers' status"):
+    with reporting_interruption("querying the handlers' status"):
         groups = finish(gather())
     is_fine = all(
         one["workers"] and not one["patterns_differ"] and all(parked["paused"] for parked in one["parked"]) for one in groups
@@ -117,7 +120,7 @@ def _add_order(what: operating.Order) -> None:
     ) -> None:
         if bool(sessions) == everything or (everything and what == "pause"):
             raise UsageError("name the sessions" + ("" if what == "pause" else ", or pass --all"))
-        with says(
+        with reporting_interruption(
             "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
         ):
             done = finish(_order(locate(address, data), group, sessions or (), what))
@@ -129,7 +132,7 @@ for _what in ORDERS:
     _add_order(_what)
 
 
-async def _order(known: Known, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
+async def _order(known: LocatedSystem, group: str, sessions: Sequence[str], what: operating.Order) -> dict[str, bool]:
     async with client_of(known) as client:
         await _groups(client, group)
         if not sessions:
@@ -147,7 +150,7 @@ def stop(group: GroupName, address: Address = None, data: Data = None, json: Jso
             await _groups(client, group)
 
     known, stopped = locate(address, data), set[str]()
-    with says("stopping the workers", "repeat the command to continue"):
+    with reporting_interruption("stopping the workers", "repeat the command to continue"):
         finish(check())
         with contextlib.suppress(Unavailable):
             stopped.update(finish(stop_workers(known, group)))
@@ -169,7 +172,7 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
             await _groups(client, group)
             return await operating.remove(client, group)
 
-    with says("deleting the states", "some are deleted: run the same command again before the group starts"):
+    with reporting_interruption("deleting the states", "some are deleted: run the same command again before the group starts"):
         sessions = finish(delete())
     said = f"{group} is removed, with the states of {counted(sessions, 'session')}"
     end_with({"group": group, "sessions": sessions}, json, lambda _: typer.echo(said), True)
@@ -179,7 +182,7 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
 
 
 def _show(groups: list[dict[str, Any]], named: Named) -> None:
-    say = Paper().write_line
+    say = OutputConsole().write_line
     if not groups:
         say("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
     for one in groups:
@@ -188,7 +191,7 @@ def _show(groups: list[dict[str, Any]], named: Named) -> None:
             has = f"partition{'s' * (len(partitions) > 1)} {', '.join(map(str, partitions))}" if partitions else "a spare"
             say(f"  worker  {worker}: {has}")
         if not one["workers"]:
-            say(f"  worker  none: start some with `{to_paste('handlers', 'run', *named)} MODULE:APP`", "red")
+            say(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")
         say(f"  behind  {_behind_in_words(one['behind'])}")
         for warning in one["warnings"]:
             say(f"  warning {warning}", "yellow")
@@ -196,7 +199,9 @@ def _show(groups: list[dict[str, Any]], named: Named) -> None:
             for line, style in _parked_in_words(one["group"], parked, named):
                 say(line, style)
         if (more := len(one["parked"]) - PROBLEMS_SHOWN) > 0:
-            say(f"  parked  {more:,} more: --json lists them; `{to_paste('handlers', 'retry', *named, one['group'], '--all')}`")
+            say(
+                f"  parked  {more:,} more: --json lists them; `{shell_command_line('handlers', 'retry', *named, one['group'], '--all')}`"
+            )
 
 
 def _behind_in_words(behind: dict[str, Any]) -> str:
@@ -210,7 +215,9 @@ def _behind_in_words(behind: dict[str, Any]) -> str:
 def _parked_in_words(group: str, parked: dict[str, Any], named: Named) -> list[tuple[str, str | None]]:
     session = parked["session"] if printable_text(parked["session"]) == parked["session"] else repr(parked["session"])
     since = f"for {_duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
-    retry, skip, resume = (to_paste("handlers", what, *named, group, parked["session"]) for what in ("retry", "skip", "resume"))
+    retry, skip, resume = (
+        shell_command_line("handlers", what, *named, group, parked["session"]) for what in ("retry", "skip", "resume")
+    )
     if parked["paused"]:
         return [(f"  paused  {session} {since}: `{resume}`", "yellow")]
     at = f" at timer {parked['timer']!r}" if parked["timer"] else f" at message {parked['seq']}" if parked["seq"] else ""

@@ -20,8 +20,8 @@ from trilogue.actors.protocol.errors import TrilogueError, Unavailable, Unsent, 
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack, Message
-from trilogue.cluster.locate import Known, check_answers, client_of
-from trilogue.cluster.terminal import json_text, to_paste
+from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
+from trilogue.cluster.terminal import json_text, shell_command_line
 
 if TYPE_CHECKING:
     from trilogue.client import Client
@@ -44,13 +44,15 @@ def read_standard_input() -> bytes:
     return body
 
 
-async def send(known: Known, session: str, text: str | bytes, sender: str | None, outbox: Path | None, timeout_s: float) -> Ack:
+async def send(
+    known: LocatedSystem, session: str, text: str | bytes, sender: str | None, outbox: Path | None, timeout_s: float
+) -> Ack:
     """Send `text` and wait for the ack. Raises `Unavailable` after `timeout_s`; the message may still have been stored."""
     check_session(session)
     if not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
         raise UsageError(f"--timeout {timeout_s:g}: must be between {TIMEOUT_S_MIN:g} and {TIMEOUT_S_MAX:,} seconds")
     if outbox is None:
-        await check_answers(known)
+        await check_system_responds(known)
     rights = known.trust.rights
     client = known.client(
         sender=sender if sender is not None else rights.name if rights is not None else _user(),
@@ -73,15 +75,15 @@ async def send(known: Known, session: str, text: str | bytes, sender: str | None
     return ack
 
 
-def without_ack(known: Known, session: str, outbox: Path | None) -> str:
+def without_ack(known: LocatedSystem, session: str, outbox: Path | None) -> str:
     """Return advice for a message that may or may not have been stored."""
     data = ("--data", known.run.data) if known.run is not None else ("--address", known.addresses[0])
     if outbox is not None:
-        return f"it is kept in {outbox}: the next `{to_paste('send', *data, '--outbox', outbox)} …` delivers it exactly once"
-    return f"check with `{to_paste('tail', *data, session)}` before you send it again"
+        return f"it is kept in {outbox}: the next `{shell_command_line('send', *data, '--outbox', outbox)} …` delivers it exactly once"
+    return f"check with `{shell_command_line('tail', *data, session)}` before you send it again"
 
 
-async def _why(known: Known, session: str) -> str:
+async def _why(known: LocatedSystem, session: str) -> str:
     """Explain from the system's status why the session's partition does not respond."""
     from trilogue.cluster.status import gather
 
@@ -98,7 +100,9 @@ async def _why(known: Known, session: str) -> str:
     return f"partition {partition}: {why}"
 
 
-async def tail(known: Known, session: str, after: int | None, limit: int | None, *, follow: bool, as_json: bool) -> None:
+async def tail(
+    known: LocatedSystem, session: str, after: int | None, limit: int | None, *, follow: bool, as_json: bool
+) -> None:
     """Print up to `limit` messages after seq `after`, or the newest ones if it is None. With `follow`, keep printing new
     ones."""
     from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX
@@ -145,7 +149,7 @@ async def _newest(client: Client, session: str, last: int) -> tuple[list[Message
     return page, head
 
 
-async def trim(known: Known, session: str, before: int) -> int:
+async def trim(known: LocatedSystem, session: str, before: int) -> int:
     """Delete the session's messages below `before`, and return the first remaining seq. Raises the errors of `Client.trim`."""
     from trilogue.client.connection.queries import SEQ_MAX
 
@@ -159,7 +163,7 @@ async def trim(known: Known, session: str, before: int) -> int:
             raise Unavailable(f"{error} (the trim may have been applied, and is safe to repeat)") from None
 
 
-async def erase(known: Known, session: str, seq: int) -> None:
+async def erase(known: LocatedSystem, session: str, seq: int) -> None:
     """Erase one message. Raises the errors of `Client.erase`."""
     rights = known.trust.rights
     async with client_of(known) as client:

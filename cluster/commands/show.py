@@ -16,15 +16,15 @@ from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.cluster.config.settings import kept_in_words, option_text
-from trilogue.cluster.locate import up_again
-from trilogue.cluster.metrics.definitions import refilling
+from trilogue.cluster.config.settings import describe_retention, option_text
+from trilogue.cluster.locate import restart_command
+from trilogue.cluster.metrics.definitions import backfilling_replicas
 from trilogue.cluster.status import leading
-from trilogue.cluster.terminal import silence, to_paste
+from trilogue.cluster.terminal import shell_command_line, silence
 
 if TYPE_CHECKING:
-    from trilogue.cluster.admin.rescue import Facts
-    from trilogue.cluster.admin.up_down import Outcome
+    from trilogue.cluster.admin.rescue import RescueFacts
+    from trilogue.cluster.admin.up_down import UpResult
 
 WIDTH_WITHOUT_TERMINAL: Final = 200
 PROBLEMS_SHOWN: Final = 20
@@ -33,7 +33,7 @@ Named = Sequence[object]
 """The `--data` or `--address` option that the user passed, to be repeated in suggested commands."""
 
 
-class Paper(Console):
+class OutputConsole(Console):
     """A console for standard output or standard error."""
 
     def __init__(self, *, stderr: bool = False, highlight: bool = False) -> None:
@@ -65,7 +65,7 @@ class Bars(Protocol):
 @contextmanager
 def progress() -> Iterator[Callable[[str], None]]:
     """Yield a function that displays the command's current step."""
-    paper = Paper(stderr=True)
+    paper = OutputConsole(stderr=True)
     if paper.is_terminal:
         with paper.status("…") as status:
             yield lambda what: status.update(what)
@@ -84,11 +84,11 @@ def progress() -> Iterator[Callable[[str], None]]:
 @contextmanager
 def lines() -> Iterator[Callable[[str], None]]:
     """Like `progress`, but print one line per step, for commands that prompt the user between steps."""
-    yield Paper(stderr=True).write_line
+    yield OutputConsole(stderr=True).write_line
 
 
 class _RichBars:
-    def __init__(self, paper: Paper) -> None:
+    def __init__(self, paper: OutputConsole) -> None:
         from rich.progress import Progress
 
         self.progress = Progress(console=paper, transient=True, disable=not paper.is_terminal)
@@ -103,7 +103,7 @@ class _RichBars:
 @contextmanager
 def bars() -> Iterator[Bars]:
     """Yield progress bars, which are drawn only on a terminal."""
-    shown = _RichBars(Paper(stderr=True))
+    shown = _RichBars(OutputConsole(stderr=True))
     with shown.progress:
         yield shown
 
@@ -111,9 +111,9 @@ def bars() -> Iterator[Bars]:
 # ---------------------------------------------------------------------- up
 
 
-def started(outcome: Outcome) -> None:
+def started(outcome: UpResult) -> None:
     """Print the result of `up`: what is running, where, and which commands to try next."""
-    run, paper = outcome.run, Paper()
+    run, paper = outcome.run, OutputConsole()
     stores = [name for name in run.actors if name.startswith("store-")]
     sessions = [name for name in run.actors if name.startswith("session-")]
     option = ("--data", run.data)
@@ -130,14 +130,14 @@ def started(outcome: Outcome) -> None:
         f"  data     {run.data}",
         f"  logs     {run.logs}",
         "next:",
-        f"  {to_paste('send', *option, 'room-42', 'hello there')}",
-        f"  {to_paste('tail', *option, 'room-42')}",
-        f"  {to_paste('status', *option)}",
-        f"  {to_paste('down', *option)}",
+        f"  {shell_command_line('send', *option, 'room-42', 'hello there')}",
+        f"  {shell_command_line('tail', *option, 'room-42')}",
+        f"  {shell_command_line('status', *option)}",
+        f"  {shell_command_line('down', *option)}",
     ):
         paper.write_line(line)
     if other := outcome.overshadowed:
-        paper.write_line(f"the system in {other} is still running: see `{to_paste('status', '--data', other)}`")
+        paper.write_line(f"the system in {other} is still running: see `{shell_command_line('status', '--data', other)}`")
 
 
 # ---------------------------------------------------------------------- status
@@ -145,7 +145,7 @@ def started(outcome: Outcome) -> None:
 
 def status(found: dict[str, Any], named: Named = ()) -> None:
     """Print the system status that `status.gather` returned."""
-    paper = Paper()
+    paper = OutputConsole()
     ray, retention = found["ray"], found["retention"]
     for label, value in (
         ("cluster", found["cluster"]),
@@ -153,7 +153,7 @@ def status(found: dict[str, Any], named: Named = ()) -> None:
         ("address", f"{found['addresses'][0]}  (one of {len(found['addresses'])}; clients can connect to any)"),
         ("copies", found["protects_against"]),
         ("quorum", register_in_words(found["register"], found["missing"], named)),
-        ("retention", "" if None in retention.values() else kept_in_words(retention["keep_s"], retention["keep_bytes"])),
+        ("retention", "" if None in retention.values() else describe_retention(retention["keep_s"], retention["keep_bytes"])),
         ("margins", f"stores that can be lost {margins_in_words(found['may_lose'])}"),
         ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
         ("logs", found["logs"]),
@@ -225,7 +225,7 @@ def problems_in_words(found: dict[str, Any]) -> list[str]:
     problems += filter(None, [head_in_words(found), found["missing"] and f"not responding: {', '.join(found['missing'])}"])
     for name, one in found["actors"].items():
         if one["state"] == "open" and one.get("whole_copies", 0) < one.get("copies_wanted", 0):
-            filling = f"; {', '.join(refilling(one))} is being backfilled" * bool(refilling(one))
+            filling = f"; {', '.join(backfilling_replicas(one))} is being backfilled" * bool(backfilling_replicas(one))
             problems.append(f"partition {one['partition']} has {one['whole_copies']} of {one['copies_wanted']} copies{filling}")
         if one.get("is_paused"):
             problems.append(f"partition {one['partition']} is throttling its clients: the stores cannot keep up")
@@ -241,7 +241,7 @@ def findings(report: dict[str, Any]) -> None:
         mark = Text("fix", "bold yellow") if one["advice"] else Text("ok", "green")
         found = Text.assemble(one["found"], (f"\n-> {one['advice']}" if one["advice"] else "", "yellow"))
         table.add_row(mark, one["topic"], Text(one["where"]), found)
-    Paper().print(table)
+    OutputConsole().print(table)
 
 
 def head_in_words(found: Mapping[str, Any]) -> str:
@@ -252,7 +252,7 @@ def head_in_words(found: Mapping[str, Any]) -> str:
     first = "" if ray["temp_dir"] else "start it again, then "
     return (
         f"Ray's head at {ray['address']} does not respond, and Ray stops all actors a minute after losing it: "
-        f"{first}`{up_again(found)}`"
+        f"{first}`{restart_command(found)}`"
     )
 
 
@@ -264,7 +264,7 @@ def missing_in_words(found: Mapping[str, Any]) -> str:
     if not supervisor:
         return (
             f"not responding: {', '.join(missing)}. Ray restarts a Supervisor within seconds, which restarts the other actors; "
-            f"if that does not happen, Ray's head is down: `{up_again(found)}`"
+            f"if that does not happen, Ray's head is down: `{restart_command(found)}`"
         )
     states = {name: str(supervisor["watched"].get(name, "")).partition(";")[0] for name in missing}
     hanging = [str(supervisor["processes"].get(name, "PID")) for name, state in states.items() if state == "connected"]
@@ -286,7 +286,7 @@ def register_in_words(register: dict[str, Any], missing: Sequence[str] = (), nam
     text = f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(away)}" if away else "")
     if register["may_lose"] < 0:
         silent = {*register["stores"], *filter(lambda name: name.startswith("store-"), missing)} - {*register["answering"]}
-        rescue = to_paste("rescue", *named, *(word for name in sorted(silent) for word in ("--lost", name)))
+        rescue = shell_command_line("rescue", *named, *(word for name in sorted(silent) for word in ("--lost", name)))
         text += f": UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
     return text
 
@@ -356,7 +356,7 @@ def nodes(found: dict[str, Any]) -> None:
             counted(one["votes"], "vote") if one["votes"] else "-", " ".join(one["actors"]) + missing,
         )  # fmt: skip
         table.add_row(*row, style=None if one["state"] == "in use" else "yellow")
-    Paper().print(table)
+    OutputConsole().print(table)
 
 
 def _partitions_in_words(count: int) -> str:
@@ -366,10 +366,10 @@ def _partitions_in_words(count: int) -> str:
 def drained(machine: str, undo: bool, named: Named = ()) -> None:
     """Print the result of `drain`."""
     if undo:
-        Paper().write_line(f"{machine} is back in service: stores and SessionActors return to it automatically")
+        OutputConsole().write_line(f"{machine} is back in service: stores and SessionActors return to it automatically")
     else:
-        back = to_paste("drain", *named, "--undo", machine)
-        Paper().write_line(f"{machine} is empty and can be removed; `{back}` returns it to service")
+        back = shell_command_line("drain", *named, "--undo", machine)
+        OutputConsole().write_line(f"{machine} is empty and can be removed; `{back}` returns it to service")
 
 
 # ---------------------------------------------------------------------- verify and export
@@ -377,7 +377,7 @@ def drained(machine: str, undo: bool, named: Named = ()) -> None:
 
 def verified(report: dict[str, Any]) -> None:
     """Print the result of `verify` and its first `PROBLEMS_SHOWN` problems."""
-    console = Paper()
+    console = OutputConsole()
     counts = report["counts"]
     console.write_line(
         f"{counted(counts['messages'], 'message')} in {counted(counts['sessions'], 'session')}, "
@@ -387,10 +387,10 @@ def verified(report: dict[str, Any]) -> None:
     _problems(console, report)
     console.print("verified: nothing damaged, lost, duplicated or out of order" if report["ok"] else "NOT OK: see above")
     if report.get("offline") and not report["ok"]:
-        console.write_line(f"`{to_paste('up', '--data', report['data'])}` backfills each store from the others")
+        console.write_line(f"`{shell_command_line('up', '--data', report['data'])}` backfills each store from the others")
 
 
-def _problems(paper: Paper, report: dict[str, Any]) -> None:
+def _problems(paper: OutputConsole, report: dict[str, Any]) -> None:
     for problem in report["problems"][:PROBLEMS_SHOWN]:
         paper.write_line(f"  {problem['kind']}: {problem['where']}: {problem['text']}")
     if report["problem_count"] > PROBLEMS_SHOWN:
@@ -401,7 +401,7 @@ def _problems(paper: Paper, report: dict[str, Any]) -> None:
 
 def compared(report: dict[str, Any]) -> None:
     """Print the result of `verify --export` and its first `PROBLEMS_SHOWN` problems."""
-    paper = Paper()
+    paper = OutputConsole()
     compared = f"{counted(report['messages'], 'message')} in {counted(report['files'], 'file')} compared"
     paper.write_line(f"{compared}, {report['seconds']:.1f} s")
     _problems(paper, report)
@@ -410,7 +410,7 @@ def compared(report: dict[str, Any]) -> None:
 
 def exported(report: dict[str, Any]) -> None:
     """Print what `export` added."""
-    paper, in_all = Paper(), counted(report["messages_in_all"], "message")
+    paper, in_all = OutputConsole(), counted(report["messages_in_all"], "message")
     if report["edited"]:
         paper.write_line(f"{counted(report['edited'], 'message')} of earlier exports: replaced or erased")
     if not report["files"]:
@@ -425,19 +425,19 @@ def exported(report: dict[str, Any]) -> None:
 def backed_up(report: dict[str, Any]) -> None:
     """Print what `backup` copied, and how to restore it."""
     frames = sum(report["partitions"].values())
-    paper = Paper()
+    paper = OutputConsole()
     paper.write_line(f"{counted(frames, 'frame')} ({size(report['bytes'])}) are in {report['to']}")
-    paper.write_line(f"to restore, copy that directory to a machine, then `{to_paste('up', '--data', 'COPY')}`")
+    paper.write_line(f"to restore, copy that directory to a machine, then `{shell_command_line('up', '--data', 'COPY')}`")
 
 
 # ---------------------------------------------------------------------- rescue
 
 
-def rescue_asked(facts: Facts) -> None:
+def rescue_confirmation(facts: RescueFacts) -> None:
     """Print the rescue plan and its risk of data loss, for the operator to confirm."""
-    from trilogue.cluster.admin.rescue import may_lose
+    from trilogue.cluster.admin.rescue import describe_possible_loss
 
-    console = Paper(stderr=True)
+    console = OutputConsole(stderr=True)
     keepers, votes = ", ".join(facts.charter.acceptors), ", ".join(facts.votes) or "none"
     lost = ", ".join(facts.lost) or "none"
     unseen = [name for name in facts.lost if name not in facts.fresh]
@@ -462,12 +462,12 @@ def rescue_asked(facts: Facts) -> None:
             soft_wrap=True,
         )
     else:
-        console.print(f"MESSAGES MAY BE LOST: {may_lose(facts)}", markup=False, soft_wrap=True)
+        console.print(f"MESSAGES MAY BE LOST: {describe_possible_loss(facts)}", markup=False, soft_wrap=True)
 
 
 def rescued(report: dict[str, Any], named: Named = ()) -> None:
     """Print the result of a rescue, and what to do next."""
-    console = Paper()
+    console = OutputConsole()
     console.print(
         f"rescued: the metadata quorum is now {', '.join(report['keepers'])} (voter set {report['charter']})", soft_wrap=True
     )
@@ -483,15 +483,15 @@ def rescued(report: dict[str, Any], named: Named = ()) -> None:
             console.print(f"  {where}: discarded: {given_up}", markup=False, soft_wrap=True)
     there, least = report["stores_there"], report["min_copies"]
     if there < least:
-        up = to_paste("up", "--data", report["data"] or "DIR")
+        up = shell_command_line("up", "--data", report["data"] or "DIR")
         console.write_line(
-            f"{_are_there(there)}, but acks need {least}: start the missing stores (they may be empty), "
+            f"{_stores_up(there)}, but acks need {least}: start the missing stores (they may be empty), "
             f"add new ones with `{up} --stores N`, or continue with fewer copies with `{up} --min-copies {there}`"
         )
     elif there < report["copies"]:
-        console.print(f"{_are_there(there)}: messages get fewer copies until {report['copies']} are up", soft_wrap=True)
-    console.write_line(f"next, run `{to_paste('status', *named)}`, then `{to_paste('verify', *named)}`")
+        console.print(f"{_stores_up(there)}: messages get fewer copies until {report['copies']} are up", soft_wrap=True)
+    console.write_line(f"next, run `{shell_command_line('status', *named)}`, then `{shell_command_line('verify', *named)}`")
 
 
-def _are_there(stores: int) -> str:
+def _stores_up(stores: int) -> str:
     return f"{counted(stores, 'store')} {'is' if stores == 1 else 'are'} up"

@@ -11,15 +11,15 @@ import typer
 
 from trilogue.actors.net.tokens import Trust, new_token, read_token
 from trilogue.actors.protocol.errors import NotAuthorized, UsageError
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.rights import Rights
-from trilogue.cluster.admin.nodes import ask_supervisor
+from trilogue.cluster.admin.nodes import request_supervisor
 from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by, named_path
 from trilogue.cluster.config.settings import FOREVER, bytes_text, seconds_of, size_of
 from trilogue.cluster.files import write_whole
 from trilogue.cluster.locate import data_unless_running, locate
+from trilogue.cluster.terminal import reporting_interruption, shell_command_line
 from trilogue.cluster.terminal import run as finish
-from trilogue.cluster.terminal import says, to_paste
 
 app = typer.Typer(help="Create tokens with limited rights, and rotate the system token.", no_args_is_help=True)
 USUAL: Final = Rights("")
@@ -71,7 +71,7 @@ def new(
 
 @app.command(help="Give the running system a new system token. The old one stays valid until `retire`.")
 def rotate(address: Address = None, data: Data = None, json: Json = False) -> None:
-    then = to_paste("tokens", "retire", *named_by(address, data))
+    then = shell_command_line("tokens", "retire", *named_by(address, data))
     said = f"two tokens are valid. Redistribute the token file and recreate all tokens with limited rights, then run `{then}`"
     _rotate(address, data, json, said, is_new=True)
 
@@ -92,6 +92,6 @@ def _holds_any(path: Path, tokens: str) -> bool:
 def _rotate(address: str | None, data: Path | None, json: bool, said: str, *, is_new: bool) -> None:
     known = locate(address, data)
     known.trust.need_all_rights("rotate tokens")
-    with says("rotating the token", "`trilogue doctor` shows how many tokens are valid"):
-        finish(ask_supervisor(known, Say.ROTATE, is_new))
+    with reporting_interruption("rotating the token", "`trilogue doctor` shows how many tokens are valid"):
+        finish(request_supervisor(known, MessageType.ROTATE, is_new))
     end_with({"tokens": 1 + is_new}, json, lambda _: typer.echo(said), True)

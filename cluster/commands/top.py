@@ -18,8 +18,8 @@ from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.counters import BUCKETS_S
 from trilogue.cluster.admin.nodes import machines_of
-from trilogue.cluster.commands.show import Paper, problems_in_words, size
-from trilogue.cluster.locate import Known
+from trilogue.cluster.commands.show import OutputConsole, problems_in_words, size
+from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import Watcher
 
 BARS: Final = "▁▂▃▄▅▆▇█"
@@ -27,7 +27,7 @@ LOOKS_KEPT_MAX: Final = 60
 WIDTH_WITHOUT_GRAPHS: Final = 68
 
 
-class Look(NamedTuple):
+class ActorActivity(NamedTuple):
     """An actor's activity since the last poll: messages per second in and out (bytes for a store), and latency quantiles."""
 
     taken: float = 0.0
@@ -45,15 +45,15 @@ def quantile_s(waits: Sequence[int], share: float) -> float:
     return BUCKETS_S[-1] if rank else 0.0
 
 
-def look_between(before: dict[str, Any], now: dict[str, Any], seconds: float) -> Look:
+def activity_between(before: dict[str, Any], now: dict[str, Any], seconds: float) -> ActorActivity:
     """Compute an actor's activity between two statuses. A restarted process shows none until its second poll."""
     if "counts" not in now or before.get("pid") != now["pid"] or now["counts"]["bytes_in"] < before["counts"]["bytes_in"]:
-        return Look()
+        return ActorActivity()
     old, new = before["counts"], now["counts"]
     waits = [later - earlier for earlier, later in zip(old["waits"], new["waits"], strict=True)]
     names = ("bytes_in", "bytes_out") if now["role"] == "store" else ("messages_in", "messages_out")
     taken, given = ((new[name] - old[name]) / seconds for name in names)
-    return Look(taken, given, quantile_s(waits, 0.5), quantile_s(waits, 0.99))
+    return ActorActivity(taken, given, quantile_s(waits, 0.5), quantile_s(waits, 0.99))
 
 
 class Top:
@@ -62,14 +62,16 @@ class Top:
     def __init__(self, name: str, status: dict[str, Any], now_s: float) -> None:
         self.trouble = ""  # the error from the last poll, if it failed
         self._name, self._status, self._at_s = name, status, now_s
-        self._looks = defaultdict[object, deque[Look]](lambda: deque([Look()], LOOKS_KEPT_MAX))  # by partition, or by store
+        self._looks = defaultdict[object, deque[ActorActivity]](
+            lambda: deque([ActorActivity()], LOOKS_KEPT_MAX)
+        )  # by partition, or by store
 
     def take(self, status: dict[str, Any], now_s: float) -> None:
         """Update the screen's data with the current status."""
         before, now = self._status["actors"], status["actors"]
         actors = {one["partition"]: one["actor"] for one in status["partitions"]} | {name: name for name in _stores(status)}
         for row, name in actors.items():
-            self._looks[row].append(look_between(before.get(name, {}), now.get(name, {}), now_s - self._at_s))
+            self._looks[row].append(activity_between(before.get(name, {}), now.get(name, {}), now_s - self._at_s))
         self._status, self._at_s, self.trouble = status, now_s, ""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -135,7 +137,7 @@ def _table(widths: dict[str, int]) -> Table:
     return table
 
 
-def _graphs(looks: Sequence[Look], width: int) -> Iterator[Text | str]:
+def _graphs(looks: Sequence[ActorActivity], width: int) -> Iterator[Text | str]:
     """Yield the throughput graph, the p50 and p99 latencies, and the p99 graph."""
     shown = [*looks][-width:]
     yield _graph([one.taken for one in shown], width, "cyan")
@@ -150,9 +152,9 @@ def _graph(values: Sequence[float], width: int, style: str) -> Text:
     return Text("".join(bars).rjust(width), style)
 
 
-async def top(known: Known, seconds: int | None) -> None:
+async def top(known: LocatedSystem, seconds: int | None) -> None:
     """Show a live view until Ctrl-C. With `seconds`, or without a terminal, poll for that long and print the final view."""
-    watcher, paper, clock = Watcher(known), Paper(), asyncio.get_running_loop().time
+    watcher, paper, clock = Watcher(known), OutputConsole(), asyncio.get_running_loop().time
     status = await watcher.status()
     picture = Top(watcher.name, status, clock())
 

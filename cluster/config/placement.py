@@ -15,7 +15,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from trilogue.actors.journal.media.redis_address import parse_place
+from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, UsageError, counted
 from trilogue.cluster.config.settings import ANY_HOST, FILE, LOOPBACK, split_listen
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_names
@@ -25,7 +25,7 @@ PORTS: Final = range(20_000, 32_000)
 PORT_TRIES: Final = 200
 
 
-class Node(NamedTuple):
+class RayNode(NamedTuple):
     """A live Ray node. `host` is its machine's address, which the nodes of a simulated cluster share. `has` holds its labels
     (KEY=VALUE) and resource names. `cpus` is the CPU count that it declares to Ray."""
 
@@ -35,12 +35,12 @@ class Node(NamedTuple):
     cpus: float = 0
 
 
-def fitting(record: ClusterRecord, nodes: Iterable[Node]) -> list[Node]:
+def fitting(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
     """Return the nodes that have all the labels and resources in `record.on`."""
     return [node for node in nodes if node.has.issuperset(record.on)]
 
 
-def plan(record: ClusterRecord, nodes: Sequence[Node], here: Node, found: Mapping[str, str]) -> dict[str, str]:
+def plan(record: ClusterRecord, nodes: Sequence[RayNode], here: RayNode, found: Mapping[str, str]) -> dict[str, str]:
     """Return {store: machine}. A store in `found` stays on the machine where its directory was found.
 
     A new store goes to the machine with the fewest stores, preferring `here`. A store whose directory was not found keeps its
@@ -61,7 +61,7 @@ def plan(record: ClusterRecord, nodes: Sequence[Node], here: Node, found: Mappin
     return {name: hosts[name] for name in names}
 
 
-def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[Node]) -> None:
+def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[RayNode]) -> None:
     """Raise `InvalidSettings` unless enough stores are on nodes that match `record.on`, or on machines that are down."""
     what, fit = " and ".join(record.on), {node.host for node in fitting(record, nodes)}
     if record.on and not fit:
@@ -78,7 +78,7 @@ def check_on(record: ClusterRecord, hosts: Mapping[str, str], nodes: Sequence[No
 
 
 def lacking(
-    record: ClusterRecord, actors: Mapping[str | None, int], nodes: Iterable[Node], free: Mapping[str, Mapping[str, float]]
+    record: ClusterRecord, actors: Mapping[str | None, int], nodes: Iterable[RayNode], free: Mapping[str, Mapping[str, float]]
 ) -> str:
     """Return a one-line description of a node that lacks the resources to reserve, or "" if all have enough. `actors` maps node
     ids to the number of actors planned there, and `free` to their unreserved resources."""
@@ -101,7 +101,7 @@ def own_directory(record: ClusterRecord, store: str, data: Path) -> str:
     return url.removeprefix(FILE) if url.startswith(FILE) else str(data / store)
 
 
-def node_of(store: str, hosts: Mapping[str, str], nodes: Iterable[Node]) -> str | None:
+def node_of(store: str, hosts: Mapping[str, str], nodes: Iterable[RayNode]) -> str | None:
     """Return the id of the node that should run `store`, or None if its machine has no live node. The stores of a machine with
     several nodes (a simulated cluster) are spread over those nodes."""
     on_host = sorted(node.node_id for node in nodes if node.host == hosts[store])
@@ -109,7 +109,7 @@ def node_of(store: str, hosts: Mapping[str, str], nodes: Iterable[Node]) -> str 
     return on_host[neighbours.index(store) % len(on_host)] if on_host else None
 
 
-def spread_over(number: int, nodes: Iterable[Node], others: Sequence[str] = ()) -> str | None:
+def spread_over(number: int, nodes: Iterable[RayNode], others: Sequence[str] = ()) -> str | None:
     """Return the id of the node for SessionActor `number`, or None if there are no nodes. Prefers the machine with the fewest
     `others`, and breaks ties round-robin. Ray's SPREAD would put zero-CPU actors together."""
     order = sorted(nodes)
@@ -117,7 +117,7 @@ def spread_over(number: int, nodes: Iterable[Node], others: Sequence[str] = ()) 
     return min(turned, key=lambda node: others.count(node.host)).node_id if turned else None
 
 
-def one_too_many(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
+def session_actor_to_rebalance(at: Mapping[str, str], machines: Collection[str], spares: Collection[str]) -> list[str]:
     """Pick at most one SessionActor to move off a machine that has at least two more than another, preferring a spare. `at`
     maps actors to machines. Nothing moves unless a spare exists to take over the partition."""
     count = Counter(at.values())
@@ -137,7 +137,7 @@ def misplaced_supervisor(at: Mapping[str, str], homes: Collection[str], drained:
     return [SUPERVISOR] if at[SUPERVISOR] in drained else []
 
 
-def apart_from(taken: Collection[str], nodes: Sequence[Node]) -> str | None:
+def first_node_outside(taken: Collection[str], nodes: Sequence[RayNode]) -> str | None:
     """Return the id of the first node outside the machines in `taken`, else of the first node, or None without nodes."""
     return next((node.node_id for node in (*(one for one in nodes if one.host not in taken), *nodes)), None)
 
@@ -172,7 +172,7 @@ def undrained(record: ClusterRecord, machine: str) -> ClusterRecord:
 
 def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
     """Return a one-line description of the losses that the copies survive. `servers` maps Redis stores to their URLs."""
-    there = {name: parse_place(url) for name, url in servers.items()}
+    there = {name: parse_redis_url(url) for name, url in servers.items()}
     # A Redis server on loopback runs on the same machine as its store.
     data_hosts = {**hosts, **{name: place.host for name, place in there.items() if place.host not in LOOPBACK}}
     text = _protection(data_hosts, copies)

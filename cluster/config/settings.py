@@ -24,13 +24,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.config import Credentials
-from trilogue.actors.journal.media.redis_address import is_redis, parse_place, shown_of
+from trilogue.actors.journal.media.redis_address import is_redis, parse_redis_url, redact_store_url
 from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, SettingsDiffer, UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
-from trilogue.client.paths import whole_path
+from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.quantities import FOREVER as FOREVER
 from trilogue.cluster.config.quantities import PLAUSIBLE_CAPACITY_BYTES_MIN, bytes_of, time_text
 from trilogue.cluster.config.quantities import KeepBytes as KeepBytes
@@ -129,7 +129,7 @@ def settings_of(
     if name is not None and not re.fullmatch(r"[\w-]{0,64}", name, re.ASCII):
         raise InvalidSettings(f"--name {name!r}: write letters, digits, - and _, 64 at most")
     home = data_home() if data is None else Path()
-    directory = whole_path(data) if data is not None else home.with_name(f"{home.name}-{name}") if name else home
+    directory = absolute_data_path(data) if data is not None else home.with_name(f"{home.name}-{name}") if name else home
     urls: tuple[str, ...] | None = None
     if stores is not None and not isinstance(stores, int):
         urls = _normal_urls(map(str, stores), directory)
@@ -141,7 +141,7 @@ def settings_of(
         urls=urls, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=_what_nodes_need(on) if on else None,
         cpus=cpus,
         memory=None if memory is None else size_of("--memory", memory, warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN),
-        tls=None if tls is None else "" if tls == OFF else str(whole_path(tls)), mutual=bool(mutual) if tls == OFF else mutual,
+        tls=None if tls is None else "" if tls == OFF else str(absolute_data_path(tls)), mutual=bool(mutual) if tls == OFF else mutual,
         spread=spread,
     )  # fmt: skip
     if cpus is not None and not (0 <= cpus <= 1 or (cpus > 1 and cpus % 1 == 0)):
@@ -421,13 +421,13 @@ def _normal_url(url: str, number: int, data: Path) -> str:
     if is_redis(url):
         if not url.isprintable():
             raise InvalidSettings("--store names a Redis server with a character that cannot be printed: write it again")
-        return parse_place(url).url
+        return parse_redis_url(url).url
     is_file = url.startswith(FILE)
     if not is_file or url == FILE or "\0" in url:
         # Show the value if it looks like a directory; otherwise hide the parts that could be a password.
-        shown = url if is_file or re.fullmatch(r"[\w./~-]*", url) else shown_of(url)
+        shown = url if is_file or re.fullmatch(r"[\w./~-]*", url) else redact_store_url(url)
         raise InvalidSettings(f"--store {shown}: write file://DIR, redis://HOST:PORT/DB or rediss://HOST:PORT/DB")
-    directory = whole_path(url.removeprefix(FILE))
+    directory = absolute_data_path(url.removeprefix(FILE))
     return "" if directory == data / store_name(number) else f"{FILE}{directory}"
 
 
@@ -454,7 +454,7 @@ def redis_credentials() -> Credentials:
 # ---------------------------------------------------------------------- retention
 
 
-def kept_in_words(seconds: int, size: int) -> str:
+def describe_retention(seconds: int, size: int) -> str:
     """Describe the retention settings in one line."""
     parts = [f"messages older than {time_text(seconds)}"] * bool(seconds)
     parts += [f"the oldest of more than {bytes_text(size)} in a partition"] * bool(size)

@@ -27,12 +27,12 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.timing.failure_detector import AwakeTime, Silence
+from trilogue.actors.protocol.timing.failure_detector import AwakeTime, FailureDetector
 
 NO_PARTITION: Final = -1
 
 
-class Answered(NamedTuple):
+class ActorReportedEvent(NamedTuple):
     """A SessionActor reported its partition (or `NO_PARTITION`), its epoch (0 if it has none yet) and its state."""
 
     name: str
@@ -42,14 +42,14 @@ class Answered(NamedTuple):
     now_ms: int
 
 
-class Lost(NamedTuple):
+class ActorDisconnectedEvent(NamedTuple):
     """The connection to a SessionActor was lost."""
 
     name: str
     now_ms: int
 
 
-class Epochs(NamedTuple):
+class StoreEpochsEvent(NamedTuple):
     """A store reported its epoch for each partition: {partition: epoch}."""
 
     store: str
@@ -57,7 +57,7 @@ class Epochs(NamedTuple):
     now_ms: int
 
 
-class Begun(NamedTuple):
+class TakeoverStartedEvent(NamedTuple):
     """A SessionActor started a takeover. If it later reports no partition, it has given up."""
 
     name: str
@@ -65,7 +65,7 @@ class Begun(NamedTuple):
     now_ms: int
 
 
-class Refused(NamedTuple):
+class TakeoverRefusedEvent(NamedTuple):
     """A SessionActor refused a takeover order, or did not respond to it."""
 
     name: str
@@ -74,7 +74,7 @@ class Refused(NamedTuple):
     now_ms: int
 
 
-class Wanted(NamedTuple):
+class DesiredActorsEvent(NamedTuple):
     """The desired set of SessionActors changed. Actors outside `sessions`, and those in `leaving`, must be stopped."""
 
     sessions: tuple[str, ...]
@@ -82,13 +82,13 @@ class Wanted(NamedTuple):
     now_ms: int
 
 
-class Tick(NamedTuple):
+class AssignmentTickEvent(NamedTuple):
     """A periodic timer tick, which drives the timeouts."""
 
     now_ms: int
 
 
-class Order(NamedTuple):
+class OrderTakeoverEffect(NamedTuple):
     """Order a SessionActor to take over a partition from the writer of `epoch` (0 if there was no writer)."""
 
     name: str
@@ -96,21 +96,29 @@ class Order(NamedTuple):
     epoch: int
 
 
-class End(NamedTuple):
+class StopActorEffect(NamedTuple):
     """Stop this SessionActor. If it is still desired, the Supervisor recreates it on another machine."""
 
     name: str
 
 
-class AskStores(NamedTuple):
+class QueryEpochsEffect(NamedTuple):
     """Query the stores for the partitions' epochs, because a refused order may have carried a stale epoch."""
 
 
-Event: TypeAlias = Answered | Lost | Epochs | Begun | Refused | Wanted | Tick
-Effect: TypeAlias = Order | End | AskStores
+Event: TypeAlias = (
+    ActorReportedEvent
+    | ActorDisconnectedEvent
+    | StoreEpochsEvent
+    | TakeoverStartedEvent
+    | TakeoverRefusedEvent
+    | DesiredActorsEvent
+    | AssignmentTickEvent
+)
+Effect: TypeAlias = OrderTakeoverEffect | StopActorEffect | QueryEpochsEffect
 
 
-class Serving(NamedTuple):
+class PartitionServingStatus(NamedTuple):
     """A partition's row in `trilogue status`. `since_ms` is when `owner` took over or, if it is "", when the last was lost."""
 
     owner: str
@@ -126,7 +134,7 @@ class _Actor:
 
     name: str
     number: int
-    silence: Silence | None = None  # failure detector, created at the first response on the current connection
+    silence: FailureDetector | None = None  # failure detector, created at the first response on the current connection
     partition: int = NO_PARTITION
     epoch: int = 0
     state: str = ""
@@ -134,7 +142,7 @@ class _Actor:
 
 
 @dataclass(slots=True)
-class _Partition:
+class _PartitionAssignment:
     """A partition's highest known epoch, its owner, its pending takeover order, and the times of failed takeovers."""
 
     orphan_ms: int  # when the partition lost its owner
@@ -155,14 +163,15 @@ class Assignment:
 
     def __init__(self, sessions: Sequence[str], stores: Sequence[str], partitions: int, limits: Limits, now_ms: int) -> None:
         self._actors = {name: _Actor(name, number) for number, name in enumerate(sessions)}
-        self._partitions = [_Partition(now_ms) for _ in range(partitions)]
+        self._partitions = [_PartitionAssignment(now_ms) for _ in range(partitions)]
         self._limits = limits
         self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # The shell ticks at this interval.
         self._unheard = {*sessions, *stores}  # actors that have not responded yet (rule 1)
         self._leaving: frozenset[str] = frozenset()
         self._ended_ms: dict[str, int] = {}  # leaving actor -> when it was told to stop
         self.leads = True
-        """Whether to emit `Order` and `End` effects. False in the standby Supervisor, which only observes."""
+        """Whether to emit `OrderTakeoverEffect` and `StopActorEffect` effects. False in the standby Supervisor, which only
+        observes."""
         self._first_heard_ms: int | None = None
         self._now_ms = now_ms
 
@@ -171,35 +180,37 @@ class Assignment:
         effects: list[Effect] = []
         self._pass_time(event.now_ms)
         match event:
-            case Answered():
+            case ActorReportedEvent():
                 if not self._on_answered(event):
                     return []
-            case Lost(name, _):
+            case ActorDisconnectedEvent(name, _):
                 self._on_lost(name)
-            case Epochs(store, epochs, _):
+            case StoreEpochsEvent(store, epochs, _):
                 self._unheard.discard(store)
                 for number, epoch in epochs.items():
                     self._learn(number, epoch)
-            case Begun(name, number, _):
+            case TakeoverStartedEvent(name, number, _):
                 if name in self._actors and self._actors[name].ordered == number:
                     self._partitions[number].begun = True
-            case Refused(name, number, text, _):
+            case TakeoverRefusedEvent(name, number, text, _):
                 if self._failed(number, name, f"{name} cannot take it over: {text}"):
-                    effects.append(AskStores())
-            case Wanted(sessions, leaving, _):
+                    effects.append(QueryEpochsEffect())
+            case DesiredActorsEvent(sessions, leaving, _):
                 self._actors = {name: _Actor(name, number) for number, name in enumerate(sessions)} | self._actors
                 self._leaving = leaving | (self._actors.keys() - set(sessions))
-            case Tick():
+            case AssignmentTickEvent():
                 self._on_tick()
         self._find_owners()
         return effects + self._orders() + self._ends()
 
     # ------------------------------------------------------------------ status
 
-    def serving(self) -> list[Serving]:
+    def serving(self) -> list[PartitionServingStatus]:
         """Return the status of each partition, in partition order."""
         return [
-            Serving(one.owner, one.epoch, self._state_of(one), one.served_ms if one.owner else one.orphan_ms, one.failovers)
+            PartitionServingStatus(
+                one.owner, one.epoch, self._state_of(one), one.served_ms if one.owner else one.orphan_ms, one.failovers
+            )
             for one in self._partitions
         ]
 
@@ -207,7 +218,7 @@ class Assignment:
         """Return the SessionActors that are available for a takeover."""
         return [name for name, actor in self._actors.items() if self._is_spare(actor)]
 
-    def _state_of(self, partition: _Partition) -> str:
+    def _state_of(self, partition: _PartitionAssignment) -> str:
         if partition.owner:
             return self._actors[partition.owner].state
         if partition.ordered:
@@ -227,7 +238,7 @@ class Assignment:
             for partition in self._partitions:
                 partition.ordered_ms += slept_ms
 
-    def _on_answered(self, event: Answered) -> bool:
+    def _on_answered(self, event: ActorReportedEvent) -> bool:
         """Record a SessionActor's report, and return whether it changed anything."""
         actor = self._actors.get(event.name)
         if actor is None or not NO_PARTITION <= event.partition < len(self._partitions):
@@ -235,7 +246,7 @@ class Assignment:
         known = self._is_heard(actor)
         if actor.silence is None:
             limits = self._limits
-            actor.silence = Silence(limits.supervisor_silent_ms, limits.supervisor_ping_ms, limits, self._awake.ms)
+            actor.silence = FailureDetector(limits.supervisor_silent_ms, limits.supervisor_ping_ms, limits, self._awake.ms)
         else:
             actor.silence.heard(self._awake.ms)
         said = (event.partition, event.epoch, event.state)
@@ -289,7 +300,7 @@ class Assignment:
         partition.problem = why
         return True
 
-    def _end_order(self, partition: _Partition) -> None:
+    def _end_order(self, partition: _PartitionAssignment) -> None:
         self._actors[partition.ordered].ordered = NO_PARTITION
         partition.ordered = ""
 
@@ -342,11 +353,11 @@ class Assignment:
         again_ms = self._limits.supervisor_again_ms
         due = [one.name for one in chosen if self._now_ms - self._ended_ms.get(one.name, -again_ms) >= again_ms]
         self._ended_ms |= dict.fromkeys(due, self._now_ms)
-        return [End(name) for name in due]
+        return [StopActorEffect(name) for name in due]
 
-    def _order(self, number: int, spare: _Actor) -> Order:
+    def _order(self, number: int, spare: _Actor) -> OrderTakeoverEffect:
         self._give(number, spare)
-        return Order(spare.name, number, self._partitions[number].epoch)
+        return OrderTakeoverEffect(spare.name, number, self._partitions[number].epoch)
 
     def _give(self, number: int, actor: _Actor) -> None:
         partition = self._partitions[number]

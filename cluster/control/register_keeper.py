@@ -1,6 +1,6 @@
-"""Maintains the register's voter set (`Charter`), replacing stores that are lost.
+"""Maintains the register's voter set (`VoterSet`), replacing stores that are lost.
 
-`CharterWatch` is pure and makes the decisions. `RegisterKeeper` polls the stores over the Supervisor's connections and changes
+`VoterSetWatch` is pure and makes the decisions. `RegisterKeeper` polls the stores over the Supervisor's connections and changes
 the voter set. A mistake is harmless: a needless change leaves the register intact, and an unfinished change is completed by the
 next writer that needs the register, or by the next Supervisor.
 
@@ -28,18 +28,18 @@ from typing import Any, NamedTuple
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.register.voter_set import FOUNDERS, Charter, founders_of
+from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.actors.runtime.process import spawn, until_beat_s
+from trilogue.actors.runtime.process import aligned_delay_s, spawn
 
 logger = logging.getLogger(__name__)
 
 
-class Health(NamedTuple):
+class VoterSetHealth(NamedTuple):
     """The health of the voter set: the voters that respond, and those considered `gone`, each with the reason."""
 
-    charter: Charter
+    charter: VoterSet
     answering: tuple[str, ...]
     gone: dict[str, str]
 
@@ -54,7 +54,7 @@ class Health(NamedTuple):
         return len(self.charter.acceptors) - len(self.gone) < self.charter.majority
 
 
-class CharterWatch:
+class VoterSetWatch:
     """Decides when the voter set must change. Call `look` periodically with the stores' responses."""
 
     def __init__(self, stores: Sequence[str], limits: Limits, now_ms: int) -> None:
@@ -63,14 +63,14 @@ class CharterWatch:
         self._heard_ms = dict.fromkeys(stores, now_ms)
         self._back_ms: dict[str, int] = {}  # responding store -> when it started responding
         self._leaving: frozenset[str] = frozenset()
-        self.health: Health | None = None
+        self.health: VoterSetHealth | None = None
 
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
         """Set the current stores, and those in `leaving` that are being evacuated."""
         self._stores, self._leaving = tuple(stores), leaving
 
     def look(
-        self, charter: Charter, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
+        self, charter: VoterSet, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
     ) -> tuple[str, ...] | None:
         """Return the new voters, or None if no change is needed. `acceptors` maps each store that just responded to its
         acceptor id, and `machines` maps stores to their machines where known."""
@@ -116,7 +116,7 @@ class CharterWatch:
             changed = True
         return tuple(wanted) if changed else None
 
-    def _health(self, charter: Charter, acceptors: Mapping[str, str]) -> Health:
+    def _health(self, charter: VoterSet, acceptors: Mapping[str, str]) -> VoterSetHealth:
         gone: dict[str, str] = {}
         for name, acceptor in charter.acceptors.items():
             if acceptors.get(name, acceptor) != acceptor:
@@ -124,11 +124,11 @@ class CharterWatch:
             elif self._awake.ms - self._heard_ms.setdefault(name, self._awake.ms) >= self._gone_ms:
                 gone[name] = "it does not answer"
         answering = tuple(name for name, acceptor in charter.acceptors.items() if acceptors.get(name) == acceptor)
-        return Health(charter, answering, gone)
+        return VoterSetHealth(charter, answering, gone)
 
 
 class RegisterKeeper:
-    """Polls the stores and applies the decisions of `CharterWatch`. Create it inside a running event loop. `connection_to`
+    """Polls the stores and applies the decisions of `VoterSetWatch`. Create it inside a running event loop. `connection_to`
     returns a store's connection, or None while disconnected. `keys` are all keys of the register."""
 
     def __init__(
@@ -138,7 +138,7 @@ class RegisterKeeper:
         self._keys, self._limits, self._connection_to = tuple(keys), limits, connection_to
         self._stores = tuple(stores)
         self._register = RegisterClient(founders_of(stores), connection_to, limits, others=lambda: self._stores)
-        self._watch = CharterWatch(stores, limits, self._now_ms())
+        self._watch = VoterSetWatch(stores, limits, self._now_ms())
         self._news = asyncio.Event()
         self._moves = 0
         self._problem = ""
@@ -150,22 +150,22 @@ class RegisterKeeper:
         spawn(self._run(), "the register's keeper")
 
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
-        """Set the current stores as in `CharterWatch.change`, and poll at once."""
+        """Set the current stores as in `VoterSetWatch.change`, and poll at once."""
         self._stores = tuple(stores)
         self._watch.change(stores, leaving)
         self._news.set()
 
     @property
-    def charter(self) -> Charter:
+    def charter(self) -> VoterSet:
         """The newest voter set seen so far. Its number is 0 if none has been seen."""
-        return self._watch.health.charter if self._watch.health is not None else Charter(0, {})
+        return self._watch.health.charter if self._watch.health is not None else VoterSet(0, {})
 
     def look_soon(self) -> None:
         """Poll without waiting for the interval, because a store has just connected."""
         self._news.set()
 
     def status(self) -> dict[str, Any]:
-        """Return the register's part of `trilogue status`. `Health` defines `may_lose` and `lost`."""
+        """Return the register's part of `trilogue status`. `VoterSetHealth` defines `describe_possible_loss` and `lost`."""
         health = self._watch.health
         return {
             "charter": health.charter.number if health is not None else 0,
@@ -191,7 +191,7 @@ class RegisterKeeper:
             except (Unavailable, ProtocolError) as error:
                 self._problem = str(error)
             try:
-                async with asyncio.timeout(until_beat_s(self._limits.register_look_ms / 1000)):
+                async with asyncio.timeout(aligned_delay_s(self._limits.register_look_ms / 1000)):
                     await self._news.wait()
             except TimeoutError:
                 continue

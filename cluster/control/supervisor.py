@@ -37,28 +37,28 @@ from trilogue.actors.config import AddressBook
 from trilogue.actors.net.connection import Connection, connect, join_address, split_address
 from trilogue.actors.net.connection import Refused as RequestRefused
 from trilogue.actors.net.handshake import VERSION
-from trilogue.actors.net.server import Server, answer_later, answer_logs, listen_preferring
+from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NewerFormat, NotAuthorized, ProtocolError, TrilogueError, Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.replication.partition_record import record_key
 from trilogue.actors.replication.store_queries import where
-from trilogue.actors.runtime.process import guarded, settle_process, spawn, until_beat_s
-from trilogue.cluster.config.placement import drained, misplaced_supervisor, one_too_many, undrained
+from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
+from trilogue.cluster.config.placement import drained, misplaced_supervisor, session_actor_to_rebalance, undrained
 from trilogue.cluster.config.settings import LOOPBACK, changed
 from trilogue.cluster.control.assignment import (
-    Answered,
+    ActorDisconnectedEvent,
+    ActorReportedEvent,
     Assignment,
-    Begun,
-    End,
-    Epochs,
+    AssignmentTickEvent,
+    DesiredActorsEvent,
     Event,
-    Lost,
-    Order,
-    Refused,
-    Tick,
-    Wanted,
+    OrderTakeoverEffect,
+    StopActorEffect,
+    StoreEpochsEvent,
+    TakeoverRefusedEvent,
+    TakeoverStartedEvent,
 )
 from trilogue.cluster.control.growth import Growth
 from trilogue.cluster.control.register_keeper import RegisterKeeper
@@ -184,9 +184,9 @@ class Supervisor:
         spawn(self._keep_current(), "the changes of the system")
         spawn(self._keep_facts(), "where it runs")
         while True:
-            await asyncio.sleep(until_beat_s(limits.supervisor_ping_ms / 2000))
+            await asyncio.sleep(aligned_delay_s(limits.supervisor_ping_ms / 2000))
             self._look_who_leads()
-            self._handle(Tick(self._now_ms()))
+            self._handle(AssignmentTickEvent(self._now_ms()))
             # A takeover with a stale voter set may wait 2 s for a lost machine.
             if self._register.charter != self._told_charter:
                 self._tell_all()
@@ -215,7 +215,7 @@ class Supervisor:
         """Poll whether the other Supervisor leads, and send it the ClusterRecord if its own is older."""
         while not other.closed:
             try:
-                answer = await other.request(Say.PING, timeout_ms=self._limits.supervisor_silent_ms)
+                answer = await other.request(MessageType.PING, timeout_ms=self._limits.supervisor_silent_ms)
             except (Unavailable, RequestRefused):
                 answer = None
             match answer:
@@ -224,9 +224,9 @@ class Supervisor:
                         self._heard_other_s = self._loop.time()
                     if changes < self._desired.record.changes:
                         await self._tell_other(self._desired.record)
-            await asyncio.sleep(until_beat_s(self._limits.supervisor_ping_ms / 1000))
+            await asyncio.sleep(aligned_delay_s(self._limits.supervisor_ping_ms / 1000))
 
-    async def _pass_on(self, say: Say, items: list[Any]) -> Any:
+    async def _pass_on(self, say: MessageType, items: list[Any]) -> Any:
         """Forward a request to the leading Supervisor and return the response. Raises `Unavailable`, also if refused."""
         other = next(map(self._connection_to, self._others), None)
         if other is None:
@@ -248,7 +248,7 @@ class Supervisor:
         while True:
             if (self._doubts_tokens or not self._is_current.is_set()) and await self._catch_up():
                 self._is_current.set()
-            await asyncio.sleep(until_beat_s(self._limits.machines_look_ms / 1000))
+            await asyncio.sleep(aligned_delay_s(self._limits.machines_look_ms / 1000))
             if self._leads and self._is_current.is_set():
                 if self._desired.host not in LOOPBACK:  # On loopback, other machines are unreachable anyway.
                     await self._look_at_machines()
@@ -321,7 +321,7 @@ class Supervisor:
             await self._change(lambda record: record._replace(token_changes=max(count, record.token_changes)), text)
         for name in links.keys() - self._others:  # The other Supervisor fetches the tokens itself.
             with contextlib.suppress(Unavailable, RequestRefused):
-                if (await links[name].request(Say.STATUS)).get("tokens") == 1 + is_new:
+                if (await links[name].request(MessageType.STATUS)).get("tokens") == 1 + is_new:
                     continue
             self._doubts_tokens = True
             raise Unavailable(f"the token is changed, but {name} has not confirmed it: see `trilogue doctor` in a minute")
@@ -329,7 +329,7 @@ class Supervisor:
     async def _tell_other(self, record: ClusterRecord) -> None:
         if (other := next(map(self._connection_to, self._others), None)) is not None:
             with contextlib.suppress(Unavailable, RequestRefused):
-                await other.request(Say.WRITTEN, fields_of(record), timeout_ms=self._limits.supervisor_silent_ms)
+                await other.request(MessageType.WRITTEN, fields_of(record), timeout_ms=self._limits.supervisor_silent_ms)
 
     def _go_over_to(self, desired: Desired) -> None:
         self._desired = replace(desired, host=self._desired.host)
@@ -382,7 +382,7 @@ class Supervisor:
 
     def _tell_assignment(self) -> None:
         """Pass the desired SessionActors, and those that must leave their machine, to the assignment."""
-        self._handle(Wanted(self._sessions, self._leaving_sessions, self._now_ms()))
+        self._handle(DesiredActorsEvent(self._sessions, self._leaving_sessions, self._now_ms()))
 
     def _tell_plan(self, name: str) -> None:
         """Send a SessionActor the current settings, because Ray restarts it with its original ones."""
@@ -390,7 +390,7 @@ class Supervisor:
         if self._leads and (link := self._connection_to(name)) is not None:
             stores = [store for store in self._stores if store not in self._told_retired]
             known = record.changes, self._server.address, *self._told_charter, stores, leaving
-            link.send([Say.PLAN, *known, record.copies, record.min_copies, record.keep_s, record.keep_bytes])
+            link.send([MessageType.PLAN, *known, record.copies, record.min_copies, record.keep_s, record.keep_bytes])
 
     @property
     def _machine(self) -> str:
@@ -414,7 +414,7 @@ class Supervisor:
         is_served = all(one.state == "open" for one in self._assignment.serving())
         if not is_served or len(at) < len(self._sessions) or not all(map(self._connection_to, homes)):
             return []
-        return one_too_many(at, {*homes.values()}, self._assignment.spares())
+        return session_actor_to_rebalance(at, {*homes.values()}, self._assignment.spares())
 
     async def _emptied(self) -> list[str]:
         """Return the running stores on drained machines that neither a partition nor the voter set still needs."""
@@ -430,7 +430,7 @@ class Supervisor:
             if owner is None:
                 return None
             try:
-                status = await owner.request(Say.STATUS)
+                status = await owner.request(MessageType.STATUS)
                 if (status["partition"], status["state"]) != (number, "open"):
                     return None
                 needed |= {str(store) for _, stores in status["ranges"] for store in stores}
@@ -567,14 +567,14 @@ class Supervisor:
             if name in self._others:
                 self._heard_other_s = -math.inf
                 self._look_who_leads()
-                self._handle(Tick(self._now_ms()))
+                self._handle(AssignmentTickEvent(self._now_ms()))
             asked_ray_s = self._loop.time()
         del self._watched[name]
 
     async def _connect(self, name: str, lost: asyncio.Future[str], ask_ray: bool) -> Connection:
         def on_closed(_: Connection, reason: str) -> None:
             if name in self._sessions:
-                self._handle(Lost(name, self._now_ms()))
+                self._handle(ActorDisconnectedEvent(name, self._now_ms()))
             if not lost.done():
                 lost.set_result(reason)
 
@@ -610,15 +610,15 @@ class Supervisor:
         """Poll a SessionActor's state until its connection closes."""
         while not connection.closed:
             try:
-                answer = await connection.request(Say.PING)  # No short timeout: a late response is still a heartbeat.
+                answer = await connection.request(MessageType.PING)  # No short timeout: a late response is still a heartbeat.
             except (Unavailable, RequestRefused):
                 answer = None
             if connection.closed:
                 return  # The response predates the disconnect, so it is stale.
             match answer:
                 case ["session", str(), int(partition), int(epoch), str(state)]:
-                    self._handle(Answered(name, partition, epoch, state, self._now_ms()))
-            await asyncio.sleep(until_beat_s(self._limits.supervisor_ping_ms / 1000))
+                    self._handle(ActorReportedEvent(name, partition, epoch, state, self._now_ms()))
+            await asyncio.sleep(aligned_delay_s(self._limits.supervisor_ping_ms / 1000))
 
     async def _ask_new_store(self, name: str, connection: Connection) -> None:
         """Query a newly connected store until it responds. A store refuses requests while it is opening its log."""
@@ -630,11 +630,11 @@ class Supervisor:
     async def _ask_store(self, name: str, connection: Connection) -> bool:
         """Send a store all actor addresses and fetch its partition epochs. Return whether it responded."""
         try:
-            answer = await connection.request(Say.WHERE, self._places, timeout_ms=self._limits.supervisor_silent_ms)
+            answer = await connection.request(MessageType.WHERE, self._places, timeout_ms=self._limits.supervisor_silent_ms)
             epochs = {int(partition): int(epoch) for partition, (epoch, _) in answer["writers"].items()}
         except (Unavailable, RequestRefused, TypeError, ValueError, KeyError, AttributeError):
             return False
-        self._handle(Epochs(name, epochs, self._now_ms()))
+        self._handle(StoreEpochsEvent(name, epochs, self._now_ms()))
         return True
 
     async def _ask_stores(self) -> None:
@@ -645,57 +645,57 @@ class Supervisor:
     def _handle(self, event: Event) -> None:
         """Pass the event to the assignment, and execute the resulting effects."""
         for effect in self._assignment.handle(event):
-            if isinstance(effect, Order):
+            if isinstance(effect, OrderTakeoverEffect):
                 spawn(self._order(effect), f"order to {effect.name}")
-            elif isinstance(effect, End):
+            elif isinstance(effect, StopActorEffect):
                 spawn(asyncio.to_thread(self._deployment.end, effect.name), f"end of {effect.name}")
             else:
                 spawn(self._ask_stores(), "questions to the stores")
 
-    async def _order(self, order: Order) -> None:
+    async def _order(self, order: OrderTakeoverEffect) -> None:
         name, partition, epoch = order
         try:
             connection = self._connection_to(name)
             if connection is None:
                 raise Unavailable("it is not connected")
             # The assignment detects an unresponsive spare long before this timeout.
-            await connection.request(Say.TAKE, partition, epoch, timeout_ms=self._limits.supervisor_take_ms)
+            await connection.request(MessageType.TAKE, partition, epoch, timeout_ms=self._limits.supervisor_take_ms)
         except (Unavailable, RequestRefused) as error:
-            self._handle(Refused(name, partition, str(error), self._now_ms()))
+            self._handle(TakeoverRefusedEvent(name, partition, str(error), self._now_ms()))
         else:
             logger.info("%s takes partition %d over", name, partition)
-            self._handle(Begun(name, partition, self._now_ms()))
+            self._handle(TakeoverStartedEvent(name, partition, self._now_ms()))
 
     # ------------------------------------------------------------------ incoming requests
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         match message:
-            case [Say.PING, int(request)]:
+            case [MessageType.PING, int(request)]:
                 connection.reply(request, [SUPERVISOR, self._name, self._leads, self._desired.record.changes])
-            case [Say.STATUS, int(request)]:
-                answer_later(connection, request, self.status)
-            case [Say.WHERE, int(request)]:
-                answer_later(connection, request, self._where_writers_are)
-            case [Say.WRITTEN, int(request), {**fields}]:
+            case [MessageType.STATUS, int(request)]:
+                respond_later(connection, request, self.status)
+            case [MessageType.WHERE, int(request)]:
+                respond_later(connection, request, self._where_writers_are)
+            case [MessageType.WRITTEN, int(request), {**fields}]:
                 if (record := record_of({str(name): value for name, value in fields.items()})) is not None:
                     if record.token_changes > self._desired.record.token_changes:
                         self._is_current.clear()
                     self._go_over_to(self._deployment.adopt(record))
                 connection.reply(request, None)
-            case [Say.GATEWAY, int(request), {**report}]:
+            case [MessageType.GATEWAY, int(request), {**report}]:
                 self._gateways.add(report, self._loop.time())
                 connection.reply(request, None)
-            case [Say.LOGS, int(request), *arguments]:
-                answer_logs(connection, request, arguments)
-            case [Say.CHANGE | Say.DRAIN | Say.ROTATE, int(request), *items] if not self._leads:
-                answer_later(connection, request, lambda: self._pass_on(Say(message[0]), items))
-            case [Say.CHANGE, int(request), {**asked}]:
-                answer_later(connection, request, lambda: self._change(lambda record: changed(record, asked)))
-            case [Say.ROTATE, int(request), bool(is_new)]:
-                answer_later(connection, request, lambda: self._rotate(is_new))
-            case [Say.DRAIN, int(request), str(machine), bool(empty)]:
-                answer_later(connection, request, lambda: self._drain(machine, empty))
-            case [int(), int(request), *_] if message[0] in Say._value2member_map_:
+            case [MessageType.LOGS, int(request), *arguments]:
+                respond_with_logs(connection, request, arguments)
+            case [MessageType.CHANGE | MessageType.DRAIN | MessageType.ROTATE, int(request), *items] if not self._leads:
+                respond_later(connection, request, lambda: self._pass_on(MessageType(message[0]), items))
+            case [MessageType.CHANGE, int(request), {**asked}]:
+                respond_later(connection, request, lambda: self._change(lambda record: changed(record, asked)))
+            case [MessageType.ROTATE, int(request), bool(is_new)]:
+                respond_later(connection, request, lambda: self._rotate(is_new))
+            case [MessageType.DRAIN, int(request), str(machine), bool(empty)]:
+                respond_later(connection, request, lambda: self._drain(machine, empty))
+            case [int(), int(request), *_] if message[0] in MessageType._value2member_map_:
                 connection.refuse(request, Code.NOT_HERE, "the Supervisor keeps no messages: ask WHERE")
             case _:
                 raise ProtocolError("a message of unknown shape to the Supervisor")
@@ -718,7 +718,7 @@ class Supervisor:
                 if known is not None and known.cluster == self._desired.record.cluster:
                     ray = {**known.facts["ray"], "answers": await _listens(known.ray.address, self._limits)}
                     self._facts = known.facts | {"ray": ray}
-            await asyncio.sleep(until_beat_s(self._limits.machines_look_ms / 1000))
+            await asyncio.sleep(aligned_delay_s(self._limits.machines_look_ms / 1000))
 
     def _note(self, name: str, address: str, pid: Any) -> None:
         """Write an actor's new address and process id to the run files. A run file without actors is skipped, because the start

@@ -33,7 +33,7 @@ from trilogue.actors.protocol.messages import Run, part_of
 from trilogue.client import Client
 from trilogue.client.connection.discovery import find
 from trilogue.client.extras import install_advice
-from trilogue.client.reading.bulk import Span, Stretch
+from trilogue.client.reading.bulk import SeqRange, SessionBounds
 from trilogue.client.reading.tables import SCHEMA, Columns, tables_of
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.export.manifest import RANGES, rows_of
@@ -48,7 +48,7 @@ HEADS_AT_ONCE: Final = 64
 """The maximum number of concurrent requests for a session's first seq."""
 
 
-class Part(NamedTuple):
+class DatasetPart(NamedTuple):
     """The input of one read task: seq ranges of one partition's sessions, read from a store on `host` if possible."""
 
     address: str
@@ -92,7 +92,7 @@ def read_sessions(sessions: Iterable[str] | None = None, columns: Iterable[str] 
 
 async def plan(
     sessions: list[str] | None, address: str | None = None, token: str | None = None
-) -> tuple[list[Part], dict[int, list[str]]]:
+) -> tuple[list[DatasetPart], dict[int, list[str]]]:
     """Return the part for each read task, and {partition: hosts of its stores}."""
     found = await find(address, token)
     address = ",".join(found.addresses)
@@ -100,7 +100,7 @@ async def plan(
         tables = tables_of(client)
         partitions = await tables.partitions()
 
-        async def planned(partition: int) -> tuple[Part, list[str]]:
+        async def planned(partition: int) -> tuple[DatasetPart, list[str]]:
             stores = tables.stores_of(partition)
             if sessions is None:
                 ranges = [one async for one in tables.sessions(stores)]
@@ -110,14 +110,14 @@ async def plan(
                 [pa.array(column) for column in zip(*ranges, strict=True)] or [[], [], []], schema=RANGES
             )
             hosts = [machine_of(one) for one in await stores.addresses()]
-            return Part(address, found.token, partition, table, tls=found.tls), hosts
+            return DatasetPart(address, found.token, partition, table, tls=found.tls), hosts
 
         named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
         plans = await asyncio.gather(*(planned(p) for p in range(partitions) if named is None or p in named))
         return [part for part, _ in plans], {part.partition: hosts for part, hosts in plans}
 
 
-async def _ranges_of(client: Client, sessions: list[str]) -> list[Stretch]:
+async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]:
     """Return the current first and last seq of each non-empty session, sorted by name."""
     turn = asyncio.Semaphore(HEADS_AT_ONCE)
 
@@ -131,13 +131,13 @@ async def _ranges_of(client: Client, sessions: list[str]) -> list[Stretch]:
 
     names = sorted(sessions)
     heads, firsts = await client.heads(names), await asyncio.gather(*map(first, names))
-    return [Stretch(name, at, heads[name]) for name, at in zip(names, firsts, strict=True) if at <= heads[name]]
+    return [SessionBounds(name, at, heads[name]) for name, at in zip(names, firsts, strict=True) if at <= heads[name]]
 
 
-def assign(parts: list[Part], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[Part]]:
+def assign(parts: list[DatasetPart], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[DatasetPart]]:
     """Return {host: parts}, giving each part to the least loaded Ray host with one of its stores, or to "" (any host)."""
     burden: Counter[str] = Counter()
-    assigned: dict[str, list[Part]] = {}
+    assigned: dict[str, list[DatasetPart]] = {}
     for part in parts:
         possible = [host for host in dict.fromkeys(hosts.get(part.partition, ())) if host in nodes]
         host = min(possible, key=lambda one: burden[one]) if possible else ""
@@ -156,16 +156,16 @@ def nodes_of(nodes: list[dict[str, Any]]) -> dict[str, str]:
 # ---------------------------------------------------------------------- a task
 
 
-def read(part: Part, columns: list[str], *, is_again: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
+def read(part: DatasetPart, columns: list[str], *, is_again: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
     """Yield a part's blocks. `is_again` is true if the task may be a retry."""
     for block in _ahead(lambda: _blocks(part, is_again, limits)):
         yield block.select(columns)
 
 
-async def _blocks(part: Part, is_again: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
-    async def spans() -> AsyncIterator[Span]:
+async def _blocks(part: DatasetPart, is_again: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
+    async def spans() -> AsyncIterator[SeqRange]:
         for session, first_seq, last_seq in rows_of(part.ranges):
-            yield Span(session, first_seq - 1, last_seq)
+            yield SeqRange(session, first_seq - 1, last_seq)
 
     cutter = Cutter(limits)
     async with Client(address=part.address, token=part.token, tls=part.tls) as client:

@@ -15,13 +15,13 @@ import pyarrow.parquet as pq
 
 from trilogue.client.reading.tables import SCHEMA
 from trilogue.cluster.export.manifest import DataFile, rows_of
-from trilogue.cluster.export.target import Target
+from trilogue.cluster.export.target import ExportTarget
 
 Bodies = dict[str, dict[int, bytes | None]]
 """Maps session to {seq: current body, or None if erased}."""
 
 
-def edit_file(target: Target, file: DataFile, ranges: pa.Table, bodies: Bodies, writer_of: Callable[[Any], Any]) -> int:
+def edit_file(target: ExportTarget, file: DataFile, ranges: pa.Table, bodies: Bodies, writer_of: Callable[[Any], Any]) -> int:
     """Rewrite the file with the edited `bodies`, and return the number of its messages that were replaced."""
     by_row, at = dict[int, bytes | None](), 0
     for session, first, last in rows_of(ranges):

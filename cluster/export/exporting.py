@@ -32,8 +32,8 @@ from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, UsageEr
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit, Run
-from trilogue.client.reading.bulk import PartitionStores, Span
-from trilogue.client.reading.tables import SCHEMA, Columns, Rows, Tables, tables_of
+from trilogue.client.reading.bulk import PartitionStores, SeqRange
+from trilogue.client.reading.tables import SCHEMA, Columns, RowChunk, Tables, tables_of
 from trilogue.cluster.export.editing import Bodies, edit_file
 from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges_bytes
 from trilogue.cluster.export.manifest import (
@@ -47,15 +47,15 @@ from trilogue.cluster.export.manifest import (
     is_ours,
     messages_in,
 )
-from trilogue.cluster.export.target import Target
-from trilogue.cluster.locate import Known, client_of
+from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
 
 TAKEOVER_WAIT_S: Final = 2.0
 """How long a run without a lock waits for a manifest that the previous run may be writing."""
 
 
-class Chosen(NamedTuple):
+class ExportSelection(NamedTuple):
     """What to export: the listed sessions, one partition, or everything. Only messages with a seq above `after` count."""
 
     sessions: list[str]
@@ -63,14 +63,16 @@ class Chosen(NamedTuple):
     after: int
 
 
-async def export(known: Known, where: str, chosen: Chosen, say: Progress, limits: Limits = DEFAULT_LIMITS) -> dict[str, Any]:
+async def export(
+    known: LocatedSystem, where: str, chosen: ExportSelection, say: Progress, limits: Limits = DEFAULT_LIMITS
+) -> dict[str, Any]:
     """Run an export and return the `--json` report. Raises `UsageError`, `Unavailable`, `WrongCluster`, `OSError`."""
     for session in chosen.sessions:
         check_session(session)
     if chosen.after < 0:
         raise InvalidRange(f"--after {chosen.after}: a seq is 0 or more")
     started = time.monotonic()
-    target = Target.open(where)
+    target = ExportTarget.open(where)
     async with client_of(known) as client:
         tables = tables_of(client)
         partitions = await tables.partitions()
@@ -96,7 +98,7 @@ async def export(known: Known, where: str, chosen: Chosen, say: Progress, limits
     }  # fmt: skip
 
 
-def _check(target: Target, cluster: str, partitions: int) -> tuple[Manifest, set[str]]:
+def _check(target: ExportTarget, cluster: str, partitions: int) -> tuple[Manifest, set[str]]:
     """Return the manifest (a new one if none exists), and the export files that it does not list."""
     manifest = read_manifest(target)
     there = {name for name in target.files() if is_ours(name)}
@@ -109,7 +111,7 @@ def _check(target: Target, cluster: str, partitions: int) -> tuple[Manifest, set
     return manifest, there - manifest.names
 
 
-def begin(target: Target, cluster: str, partitions: int, *, is_alone: bool) -> Manifest:
+def begin(target: ExportTarget, cluster: str, partitions: int, *, is_alone: bool) -> Manifest:
     """Start a run and write its manifest. If `is_alone` (we hold the lock), first remove leftovers of interrupted runs."""
     manifest, rests = _check(target, cluster, partitions)
     for rest in rests if is_alone else ():
@@ -122,7 +124,7 @@ def begin(target: Target, cluster: str, partitions: int, *, is_alone: bool) -> M
 class _Superseded(TrilogueError):
     """Another run has taken over the manifest."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: ExportTarget) -> None:
         super().__init__(f"another export writes to {target.name} now: this one ends; nothing of it was lost")
 
 
@@ -130,7 +132,7 @@ class _Work:
     """One export run, with counters for what it has written."""
 
     def __init__(
-        self, target: Target, manifest: Manifest, tables: Tables, chosen: Chosen, say: Progress, limits: Limits
+        self, target: ExportTarget, manifest: Manifest, tables: Tables, chosen: ExportSelection, say: Progress, limits: Limits
     ) -> None:
         self._target, self._tables, self._chosen, self._say, self._limits = target, tables, chosen, say, limits
         self.manifest = manifest
@@ -231,14 +233,14 @@ class _Work:
                 f"{self._target.name} has lost its metadata for partition {partition}: {error}; export into another directory"
             ) from None
 
-    async def _all(self, stores: PartitionStores, exported: Exported) -> AsyncIterator[Span]:
+    async def _all(self, stores: PartitionStores, exported: Exported) -> AsyncIterator[SeqRange]:
         async for session, first_seq, last_seq in self._tables.sessions(stores):
             after = max(exported.last_seq(session), self._chosen.after, first_seq - 1)
             if after < last_seq:
                 self.sessions += 1
-                yield Span(session, after, last_seq)
+                yield SeqRange(session, after, last_seq)
 
-    async def _listed(self, partition: int, exported: Exported) -> AsyncIterator[Span]:
+    async def _listed(self, partition: int, exported: Exported) -> AsyncIterator[SeqRange]:
         partitions = self.manifest.partitions
         names = sorted({name for name in self._chosen.sessions if partition_of(name, partitions) == partition})
         heads = await self._tables.heads(names)
@@ -246,7 +248,7 @@ class _Work:
             after = max(exported.last_seq(session), self._chosen.after)
             if after < heads[session]:
                 self.sessions += 1
-                yield Span(session, after, heads[session])
+                yield SeqRange(session, after, heads[session])
 
     async def _publish(self, file: DataFile) -> None:
         """Add the file to the manifest, which makes it part of the export."""
@@ -264,7 +266,7 @@ class _File:
     """Writes one data file and its range file, which both appear at `close`. Runs are buffered until they fill a part (one row
     group), which is written while the next is being filled."""
 
-    def __init__(self, target: Target, partition: int, path: str, ranges_path: str, limits: Limits) -> None:
+    def __init__(self, target: ExportTarget, partition: int, path: str, ranges_path: str, limits: Limits) -> None:
         self._target, self._partition, self._path, self._ranges_path = target, partition, path, ranges_path
         self._limits = limits
         self._stack = contextlib.ExitStack()
@@ -272,7 +274,7 @@ class _File:
         self._ranges = Ranges()
         self._first_session = self._last_session = ""
         self._columns = Columns()
-        self._part: list[Rows] = []
+        self._part: list[RowChunk] = []
         self._part_rows = self._part_bytes = 0
         self._writing: asyncio.Task[None] | None = None
         self.rows = self.body_bytes = 0
@@ -374,7 +376,7 @@ def _parquet(stream: Any) -> Any:
     )
 
 
-def read_ranges(target: Target, file: DataFile) -> pa.Table:
+def read_ranges(target: ExportTarget, file: DataFile) -> pa.Table:
     """Read the ranges of a data file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if they are damaged."""
     data = read_ranges_bytes(target, file)
     if data is None:

@@ -15,20 +15,20 @@ import pyarrow as pa
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.reading.tables import SCHEMA
 from trilogue.cluster.export.manifest import FORMAT, MANIFEST, DataFile, Manifest, is_ours
-from trilogue.cluster.export.target import Target
+from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.terminal import Progress
 
 EARLIER_FOLDER: Final = "_trilogue"
 """Only exports of an earlier format have this folder."""
 
 
-def read_manifest(target: Target) -> Manifest | None:
+def read_manifest(target: ExportTarget) -> Manifest | None:
     """Return the manifest of an export, or None if there is none. Changes nothing. Raises `NewerFormat` or `UsageError`."""
     stored = _stored_manifest(target)
     return stored[0] if stored is not None else None
 
 
-def read_ranges_bytes(target: Target, file: DataFile) -> bytes | None:
+def read_ranges_bytes(target: ExportTarget, file: DataFile) -> bytes | None:
     """Return the ranges of a data file as an Arrow file, or None if they are missing."""
     if not file.ranges.startswith(f"{EARLIER_FOLDER}/"):
         return target.read(file.ranges)
@@ -37,8 +37,8 @@ def read_ranges_bytes(target: Target, file: DataFile) -> bytes | None:
     return earlier.read_file(target, file.ranges)
 
 
-def migrate(target: Target, parquet_writer: Callable[[Any], Any], progress: Progress) -> None:
-    """Migrate the export to the current format, if it has an earlier one. The caller holds `Target.lock`."""
+def migrate(target: ExportTarget, parquet_writer: Callable[[Any], Any], progress: Progress) -> None:
+    """Migrate the export to the current format, if it has an earlier one. The caller holds `ExportTarget.lock`."""
 
     def fields_and_format() -> tuple[dict[str, Any], int] | None:
         stored = _stored_manifest(target)
@@ -50,7 +50,7 @@ def migrate(target: Target, parquet_writer: Callable[[Any], Any], progress: Prog
         earlier.migrate(earlier.Migration(target, MANIFEST, FORMAT, SCHEMA, parquet_writer, progress), fields_and_format)
 
 
-def _stored_manifest(target: Target) -> tuple[Manifest, int] | None:
+def _stored_manifest(target: ExportTarget) -> tuple[Manifest, int] | None:
     """Return the valid manifest, and the format from which a migration starts."""
     try:
         data = target.read(MANIFEST)

@@ -34,7 +34,7 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.E
 """The errno values of a file system that does not support locks."""
 
 
-class Target:
+class ExportTarget:
     """The destination of one export. All methods block, and raise `OSError` if the destination is unusable."""
 
     def __init__(self, system: Any, root: str, name: str) -> None:
@@ -42,7 +42,7 @@ class Target:
         self.is_local = isinstance(system, fs.LocalFileSystem)
 
     @classmethod
-    def open(cls, where: str) -> Target:
+    def open(cls, where: str) -> ExportTarget:
         """Open the destination `where`: a URL, or a directory that need not exist yet. Raises `UsageError`."""
         if not where:
             raise UsageError("an export needs a directory or a URL to go to: give --to DIR")

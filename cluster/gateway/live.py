@@ -16,19 +16,19 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import cycle
 
-from trilogue.actors.net.requests import ask_until
+from trilogue.actors.net.requests import retry_until
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.actors.protocol.sequencing.mutations import Relayed
+from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
-from trilogue.client.direct.mutation_requests import Relays
-from trilogue.cluster.gateway.streams import Page, data_event
+from trilogue.client.direct.mutation_requests import MutationSender
+from trilogue.cluster.gateway.streams import StreamPage, data_event
 
 
-class Reader:
+class LiveReader:
     """A request that waits for new messages until `is_over` is set."""
 
     __slots__ = ("_woken", "is_over")
@@ -61,11 +61,11 @@ class Reader:
         self.wake()
 
 
-class Followed:
+class FollowedSession:
     """The cached `state` and most recent messages of a followed session."""
 
-    def __init__(self, state: Relayed, bytes_max: int) -> None:
-        self.state, self.readers = state, set[Reader]()
+    def __init__(self, state: MutationResult, bytes_max: int) -> None:
+        self.state, self.readers = state, set[LiveReader]()
         self.was_used = True
         self._bytes_max = bytes_max
         self._newest: list[Message] = []
@@ -73,7 +73,7 @@ class Followed:
         self._edited_upto = state.head
         self._events: dict[str, tuple[tuple[int, ...], bytes]] = {}  # view -> (cache key, last encoded event)
 
-    def learn(self, state: Relayed) -> None:
+    def learn(self, state: MutationResult) -> None:
         """Merge a reported session state, which may be older than the cached one."""
         known, head = self.state, max(state.head, self.state.head)
         if state.properties.revision > known.properties.revision:
@@ -95,7 +95,7 @@ class Followed:
         """Drop all cached messages."""
         self._newest, self._bytes, self._events = [], 0, {}
 
-    def has_news(self, page: Page) -> bool:
+    def has_news(self, page: StreamPage) -> bool:
         """Return whether the session has a message or revision newer than `page`."""
         return self.state.head > page.upto or self.state.properties.revision > page.state.properties.revision
 
@@ -104,14 +104,14 @@ class Followed:
         skip = seq + 1 - self._newest[0].seq if self._newest else -1
         return self._newest[skip : skip + limit] if skip >= 0 else []
 
-    def event(self, page: Page, view: str) -> bytes:
+    def event(self, page: StreamPage, view: str) -> bytes:
         """Return the page's `data_event`, encoded once for all readers at the same offset."""
         key = page.upto, len(page.messages), page.state.properties.revision
         if view not in self._events or self._events[view][0] != key:
             self._events[view] = key, data_event(page, view)
         return self._events[view][1]
 
-    def _become(self, state: Relayed) -> None:
+    def _become(self, state: MutationResult) -> None:
         self.state = state
         for reader in self.readers:
             reader.wake()
@@ -120,10 +120,10 @@ class Followed:
 class Live:
     """All followed sessions of one gateway."""
 
-    def __init__(self, client: Client, relays: Relays, tasks: Tasks, limits: Limits) -> None:
+    def __init__(self, client: Client, relays: MutationSender, tasks: Tasks, limits: Limits) -> None:
         self._client, self._relays, self._tasks, self._limits = client, relays, tasks, limits
-        self._sessions: dict[str, tuple[Followed, asyncio.Task[None]]] = {}
-        self._turns = [set[Reader]() for _ in range(math.ceil(limits.sse_comment_ms / 1000))]
+        self._sessions: dict[str, tuple[FollowedSession, asyncio.Task[None]]] = {}
+        self._turns = [set[LiveReader]() for _ in range(math.ceil(limits.sse_comment_ms / 1000))]
         self._next_turn = cycle(self._turns)
 
     @property
@@ -132,10 +132,10 @@ class Live:
         return {"readers": sum(map(len, self._turns)), "sessions": len(self._sessions)}
 
     @contextlib.contextmanager
-    def reading(self, session: str, state: Relayed, reader: Reader) -> Iterator[Followed]:
+    def reading(self, session: str, state: MutationResult, reader: LiveReader) -> Iterator[FollowedSession]:
         """Register `reader` for the duration of the block, so that any change after `state` wakes it."""
         if session not in self._sessions or self._sessions[session][1].done():
-            followed = Followed(state, self._limits.live_bytes_max)
+            followed = FollowedSession(state, self._limits.live_bytes_max)
             self._sessions[session] = followed, self._tasks.spawn(self._follow(session, followed), "a followed session")
         followed, turn = self._sessions[session][0], next(self._next_turn)
         followed.learn(state)
@@ -167,7 +167,7 @@ class Live:
             followed.was_used = False
             followed.forget()
 
-    async def _follow(self, session: str, followed: Followed) -> None:
+    async def _follow(self, session: str, followed: FollowedSession) -> None:
         looking: asyncio.Task[None] | None = None
         is_unsure = False
 
@@ -175,7 +175,7 @@ class Live:
             nonlocal is_unsure, looking
             while is_unsure:
                 is_unsure = False
-                followed.learn(await ask_until(math.inf, partial(self._relays.look, session)))
+                followed.learn(await retry_until(math.inf, partial(self._relays.look, session)))
             looking = None
 
         def changed(_: str) -> None:

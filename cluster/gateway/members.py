@@ -68,7 +68,7 @@ class Members:
         self._policy.check(self.has_keys)
         self._polled_s = -math.inf
         self._of_token = lru_cache(limits.http_tokens_kept_max)(self._verified)
-        self._of_name = lru_cache(limits.http_tokens_kept_max)(_believed)
+        self._of_name = lru_cache(limits.http_tokens_kept_max)(_unverified_rights)
 
     def rights_of(self, headers: dict[bytes, bytes], unix_s: float) -> Rights:
         """Return the rights of the request with these headers. Raises `BadRequest` or `UsageError`."""
@@ -130,7 +130,7 @@ class Members:
         return check_rights(Rights(claims["sub"], expires_s=expires_s, **fields))
 
 
-def _believed(name: bytes) -> Rights:
+def _unverified_rights(name: bytes) -> Rights:
     sender, endless = check_sender(unquote_to_bytes(name).decode(errors="replace")), 1 << 60
     return Rights(
         sender, ALL, ALL, ALL, connections_max=endless, requests_per_s=endless, bytes_per_s=endless, expires_s=endless

@@ -24,7 +24,7 @@ class Request(NamedTuple):
     body: bytes = b""
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """A complete (not streamed) HTTP response."""
 
     status: int
@@ -40,15 +40,15 @@ class BadRequest(Exception):
         self.answer = problem(status, detail, *headers)
 
 
-def problem(status: int, detail: str, *headers: Header) -> Answer:
+def problem(status: int, detail: str, *headers: Header) -> HttpResponse:
     """Return an RFC 9457 error response. `detail` tells the client what to do next."""
     body = json_of({"status": status, "title": HTTPStatus(status).phrase, "detail": detail})
-    return Answer(status, [(b"content-type", b"application/problem+json"), NO_STORE, *headers], body + b"\n")
+    return HttpResponse(status, [(b"content-type", b"application/problem+json"), NO_STORE, *headers], body + b"\n")
 
 
-def json_answer(value: Any, status: int = 200) -> Answer:
+def json_http_response(value: Any, status: int = 200) -> HttpResponse:
     """Return an uncacheable JSON response."""
-    return Answer(status, [(b"content-type", JSON.encode()), NO_STORE], json_of(value))
+    return HttpResponse(status, [(b"content-type", JSON.encode()), NO_STORE], json_of(value))
 
 
 _WINDOW_BITS: Final = {b"gzip": 31, b"x-gzip": 31, b"deflate": 15}

@@ -41,28 +41,28 @@ from trilogue.actors.protocol.ids import POSITIONS, check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import messages_of
 from trilogue.actors.protocol.rights import Rights
-from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Outcome, Relay, Relayed
+from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.gateway import streams
-from trilogue.cluster.gateway.live import Followed, Live, Reader
+from trilogue.cluster.gateway.live import FollowedSession, Live, LiveReader
 from trilogue.cluster.gateway.members import Account, Admission, Members, TokenPolicy
 from trilogue.cluster.gateway.responses import (
     RETRY_SOON,
-    Answer,
     BadRequest,
     Header,
+    HttpResponse,
     Request,
     decoded,
     encoding_of,
-    json_answer,
+    json_http_response,
     problem,
     too_large,
     value_of,
 )
-from trilogue.cluster.gateway.streams import FIRST, NOW, Page, Reading
+from trilogue.cluster.gateway.streams import FIRST, NOW, StreamPage, StreamReadQuery
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 
 logger = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ STOPPING_S: Final = 120
 """Seconds after a stop signal during which new streams are closed too, because the server may keep accepting requests."""
 
 
-class Call(NamedTuple):
+class AdmittedRequest(NamedTuple):
     """An authenticated and admitted request, as passed to a route."""
 
     request: Request
@@ -101,7 +101,7 @@ class Call(NamedTuple):
     send: Send
 
 
-Route = Callable[[Call], Awaitable[Answer | None]]
+Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
 """A route handler. It returns None if it has already sent the response."""
 
 
@@ -268,10 +268,10 @@ class Gateway:
             return ALWAYS
         return *ALWAYS, (b"access-control-allow-origin", origin), (b"access-control-expose-headers", b"*"), (b"vary", b"origin")
 
-    async def _answer(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> Answer | None:
+    async def _answer(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> HttpResponse | None:
         method, path = scope["method"], scope["path"].removeprefix(scope.get("root_path", "").rstrip("/"))
         if method == "OPTIONS":
-            return Answer(204, PREFLIGHT)
+            return HttpResponse(204, PREFLIGHT)
         if self._open_in is not asyncio.get_running_loop():
             await self._open_on_demand()
         word, slash, name = path.removeprefix("/v1/").partition("/")
@@ -290,7 +290,7 @@ class Gateway:
 
     async def _admit(
         self, route: Route, request: Request, rights: Rights, scope: Scope, receive: Receive, send: Send
-    ) -> Answer | None:
+    ) -> HttpResponse | None:
         """Wait until the member's limits admit the request, then read the body and call the route."""
         headers, bytes_max = request.headers, self._limits.body_bytes_max
         length, encoding = headers.get(b"content-length", b""), encoding_of(headers)
@@ -311,7 +311,7 @@ class Gateway:
                 self._admission.received(ticket, rights, bytes_max)  # A failed decompression still costs budget.
                 raise
             self._admission.received(ticket, rights, len(body))
-            answer = await route(Call(request._replace(body=body), rights, ticket.account, scope, receive, send))
+            answer = await route(AdmittedRequest(request._replace(body=body), rights, ticket.account, scope, receive, send))
             if answer is not None and answer.body:
                 ticket.account.budget.spend(rights, self._loop.time(), size_bytes=len(answer.body))
             return answer
@@ -325,38 +325,38 @@ class Gateway:
         is_own = origin is None or origin.partition(b"://")[2] == host or bool(self._origins & {b"*", origin})
         return is_own and name in LOOPBACK and (scope.get("client") or ("",))[0] in LOOPBACK
 
-    async def _public(self, method: str, path: str) -> Answer:
+    async def _public(self, method: str, path: str) -> HttpResponse:
         if path == "/healthz":
             links = self._history.links
             for partition in range(await links.partitions()):
                 links.link(partition)
             standing = self._client.state.standing
-            return json_answer({"system": standing, **self._live.counts}, 503 if standing == "offline" else 200)
+            return json_http_response({"system": standing, **self._live.counts}, 503 if standing == "offline" else 200)
         found = _page_files().get("/index.html" if path == "/" else path) if method in ("GET", "HEAD") else None
         return found or problem(404, "nothing is here: sessions are at /v1/stream/NAME")
 
     # ------------------------------------------------------------------ writing
 
-    async def _change(self, call: Call) -> Answer:
+    async def _change(self, call: AdmittedRequest) -> HttpResponse:
         answer = await self._relay(call.rights, *streams.change_of(call.request))
         if answer.status != 201:
             return answer
         scheme, path = call.scope.get("scheme", "http").encode(), quote(call.scope["path"]).encode()
-        return Answer(
+        return HttpResponse(
             201, [*answer.headers, (b"location", b"%b://%b%b" % (scheme, call.request.headers.get(b"host", b""), path))]
         )
 
-    async def _edit(self, call: Call) -> Answer:
+    async def _edit(self, call: AdmittedRequest) -> HttpResponse:
         relay = streams.edit_of(call.request)
         return await self._relay(call.rights, relay._replace(of_anyone=bool(call.rights.may("trim")(relay.session))), "")
 
-    async def _relay(self, rights: Rights, relay: Relay, producer: str) -> Answer:
+    async def _relay(self, rights: Rights, relay: Mutation, producer: str) -> HttpResponse:
         _check(rights, relay._replace(closes=False))
         if relay.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
         if relay.action == CREATE:
             created = await self._relays.create(relay, rights.name)
-            if created.outcome != Outcome.OVERTAKEN:
+            if created.outcome != MutationOutcome.OVERTAKEN:
                 return streams.changed(relay, created)
         if relay.closes and not rights.may("trim")(relay.session):
             life = await self._relays.created_life(relay.session, rights.name) if relay.action == APPEND else None
@@ -364,13 +364,15 @@ class Gateway:
                 return problem(403, f"{rights.name} has not created this session: closing it needs the right to trim")
             relay = relay._replace(life=life)
         answer = await self._submit(relay, rights.name, producer)
-        if answer.outcome == Outcome.OTHER_TYPE and streams.fits_type(relay.content_type, answer.properties.content_type):
+        if answer.outcome == MutationOutcome.OTHER_TYPE and streams.fits_type(
+            relay.content_type, answer.properties.content_type
+        ):
             answer = await self._submit(relay._replace(content_type=answer.properties.content_type), rights.name, producer)
-        if answer.outcome == Outcome.GAP:
+        if answer.outcome == MutationOutcome.GAP:
             await self._delay_repeated_gap(hash((rights.name, relay.session, producer, relay.n, answer.last_n)))
-        return streams.MISSING if answer.outcome == Outcome.OTHER_LIFE else streams.changed(relay, answer)
+        return streams.MISSING if answer.outcome == MutationOutcome.OTHER_LIFE else streams.changed(relay, answer)
 
-    async def _submit(self, relay: Relay, sender: str, producer: str) -> Relayed:
+    async def _submit(self, relay: Mutation, sender: str, producer: str) -> MutationResult:
         return await (self._relays.of_producer(relay, sender, producer) if producer else self._relays.once(relay, sender))
 
     async def _delay_repeated_gap(self, gap: int) -> None:
@@ -382,33 +384,33 @@ class Gateway:
 
     # ------------------------------------------------------------------ members
 
-    async def _me(self, call: Call) -> Answer:
-        return json_answer({"name": call.rights.name, "tokens": self._members.has_keys})
+    async def _me(self, call: AdmittedRequest) -> HttpResponse:
+        return json_http_response({"name": call.rights.name, "tokens": self._members.has_keys})
 
-    async def _unread(self, call: Call) -> Answer:
+    async def _unread(self, call: AdmittedRequest) -> HttpResponse:
         counts = await self._positions.unread(call.rights.name, call.rights.may("read"))
         self._pay_for(call, len(counts))
-        return json_answer(counts)
+        return json_http_response(counts)
 
-    def _pay_for(self, call: Call, sessions: int) -> None:
+    def _pay_for(self, call: AdmittedRequest, sessions: int) -> None:
         call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)
 
-    async def _read(self, call: Call) -> Answer:
+    async def _read(self, call: AdmittedRequest) -> HttpResponse:
         positions, most = value_of(call.request.body), self._limits.heads_sessions_max
         if not isinstance(positions, dict) or len(positions) > most:
             return problem(400, f'send up to {most} sessions with the last seq that was read in each: {{"kitchen": 17}}')
         self._pay_for(call, len(positions))
         for session, seq in positions.items():
             if seq is not None:
-                _check(call.rights, Relay(session))
+                _check(call.rights, Mutation(session))
         await self._positions.read(call.rights.name, positions)
-        return Answer(204)
+        return HttpResponse(204)
 
     # ------------------------------------------------------------------ reading
 
-    async def _get(self, call: Call) -> Answer | None:
+    async def _get(self, call: AdmittedRequest) -> HttpResponse | None:
         request, session = call.request, call.request.name
-        _check(call.rights, Relay(session))
+        _check(call.rights, Mutation(session))
         reading, state = streams.reading_of(request, self._limits), await self._relays.look(session)
         if not state.exists:
             return streams.MISSING
@@ -430,7 +432,7 @@ class Gateway:
             return streams.MISSING
         return streams.read(request, reading, page, streams.cursor_of(reading, time.time(), random.random()))
 
-    async def _first_page(self, session: str, reading: Reading, state: Relayed) -> Page:
+    async def _first_page(self, session: str, reading: StreamReadQuery, state: MutationResult) -> StreamPage:
         after = {FIRST: state.properties.after, NOW: state.head}.get(reading.after, reading.after)
         while True:
             try:
@@ -440,20 +442,24 @@ class Gateway:
                     raise
                 after = trimmed.first_available - 1
 
-    async def _page(self, session: str, state: Relayed, after: int, limit: int, followed: Followed | None = None) -> Page:
+    async def _page(
+        self, session: str, state: MutationResult, after: int, limit: int, followed: FollowedSession | None = None
+    ) -> StreamPage:
         """Return the messages after `after`, up to `state.head`. Readers at the same offset share one read."""
         if (limit := min(limit, state.head - after)) <= 0:
-            return Page(state, after)
+            return StreamPage(state, after)
         if followed is None or not (messages := followed.after(after, limit)):
             read = partial(self._history.page, session, after, limit, self._limits.page_bytes_max)
             runs, _ = await self._tasks.share(f"{after} {limit} {state.properties.revision} {session}", read)
             messages = [message for run in runs for message in messages_of(run)]
-        return Page(state, after + len(messages), messages)
+        return StreamPage(state, after + len(messages), messages)
 
     @contextlib.contextmanager
-    def _waiting(self, call: Call, state: Relayed, seconds: float) -> Iterator[tuple[Reader, Followed]]:
+    def _waiting(
+        self, call: AdmittedRequest, state: MutationResult, seconds: float
+    ) -> Iterator[tuple[LiveReader, FollowedSession]]:
         """Register a live reader that ends after `seconds`, when its token expires, or when its connection closes."""
-        reader = Reader()
+        reader = LiveReader()
         left = asyncio.ensure_future(call.receive())  # After the body, the only event is the disconnect.
         left.add_done_callback(reader.end)
         timer = self._loop.call_later(min(seconds, call.rights.expires_s - time.time()), reader.end)
@@ -464,13 +470,13 @@ class Gateway:
             left.cancel()
             timer.cancel()
 
-    async def _poll(self, call: Call, reading: Reading, page: Page) -> Page:
+    async def _poll(self, call: AdmittedRequest, reading: StreamReadQuery, page: StreamPage) -> StreamPage:
         with self._waiting(call, page.state, self._limits.long_poll_ms / 1000) as (reader, followed):
             while not reader.is_over and not followed.has_news(page):
                 await reader.wait()
             return await self._page(call.request.name, followed.state, page.upto, reading.limit, followed)
 
-    async def _send_events(self, call: Call, reading: Reading, page: Page) -> None:
+    async def _send_events(self, call: AdmittedRequest, reading: StreamReadQuery, page: StreamPage) -> None:
         """Stream server-sent events. On an error the stream just closes; the client gets the error when it reconnects."""
         send, budget, first = call.send, call.account.budget, page.state.properties
         cursor = streams.cursor_of(reading, time.time(), random.random())
@@ -484,7 +490,7 @@ class Gateway:
                 events = (followed.event(page, reading.view) if page.messages else b"") + streams.control_event(page, cursor)
                 await send({"type": "http.response.body", "body": events, "more_body": True})
                 budget.spend(call.rights, self._loop.time(), size_bytes=len(events))
-                page, events = Page(page.state, page.upto), b""  # Free the messages while waiting.
+                page, events = StreamPage(page.state, page.upto), b""  # Free the messages while waiting.
                 await reader.pause(budget.wait_s(self._loop.time()))
                 while not (reader.is_over or page.is_end or followed.has_news(page)):
                     await reader.wait()
@@ -522,13 +528,13 @@ async def _read_body(headers: dict[bytes, bytes], receive: Receive, declared: in
     return bytes(body)
 
 
-def _check(rights: Rights, relay: Relay) -> None:
+def _check(rights: Rights, relay: Mutation) -> None:
     check_session(relay.session)
     if refusal := rights.relay_refusal(relay, rights.name):
         raise BadRequest(403, f"{refusal.rpartition(': ask for')[0]}: ask the application for one that may")
 
 
-def _answer_of(error: TrilogueError) -> Answer:
+def _answer_of(error: TrilogueError) -> HttpResponse:
     if isinstance(error, HistoryTrimmed):
         return streams.gone(error.first_available)
     if isinstance(error, MessageTooLarge):
@@ -540,9 +546,9 @@ def _answer_of(error: TrilogueError) -> Answer:
 
 
 @cache
-def _page_files() -> dict[str, Answer]:
-    def answer_with(file: Path) -> Answer:
+def _page_files() -> dict[str, HttpResponse]:
+    def answer_with(file: Path) -> HttpResponse:
         kind = f"{mimetypes.guess_type(file)[0] or 'text/plain'}; charset=utf-8"
-        return Answer(200, [(b"content-type", kind.encode()), *OF_PAGE], file.read_bytes())
+        return HttpResponse(200, [(b"content-type", kind.encode()), *OF_PAGE], file.read_bytes())
 
     return {f"/{file.name}": answer_with(file) for file in Path(__file__).with_name("page").glob("*.*")}

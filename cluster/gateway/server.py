@@ -59,7 +59,7 @@ async def serve(
     with contextlib.suppress(ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    door = Door(limits, min(limits.http_connections_max, max(files - FILES_SPARED, files // 2)))
+    door = HttpConnectionTracker(limits, min(limits.http_connections_max, max(files - FILES_SPARED, files // 2)))
     protocol: Any = partial(HttpConnection, door)
     config = uvicorn.Config(
         gateway, http=protocol, ws="none", lifespan="off", log_config=None, log_level="error", access_log=False,
@@ -84,7 +84,7 @@ async def serve(
         await gateway.close()
 
 
-class Door:
+class HttpConnectionTracker:
     """Tracks a server's connections, to enforce the connection limit and the request deadlines."""
 
     def __init__(self, limits: Limits, connections_max: int) -> None:
@@ -104,7 +104,7 @@ class Door:
 class HttpConnection(HttpToolsProtocol):
     """uvicorn's HTTP connection, extended with this module's rules."""
 
-    def __init__(self, door: Door, **arguments: Any) -> None:
+    def __init__(self, door: HttpConnectionTracker, **arguments: Any) -> None:
         super().__init__(**arguments)
         self._door = door
         self._head_bytes = 0  # bytes received since the last body chunk

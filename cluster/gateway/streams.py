@@ -30,14 +30,24 @@ from trilogue.actors.protocol.sequencing.mutations import (
     DELETE,
     EPOCH_MAX,
     REPLACE,
-    Outcome,
-    Relay,
-    Relayed,
+    Mutation,
+    MutationOutcome,
+    MutationResult,
     number_of,
     split_number,
     types_match,
 )
-from trilogue.cluster.gateway.responses import JSON, NO_STORE, Answer, BadRequest, Header, Request, json_of, problem, value_of
+from trilogue.cluster.gateway.responses import (
+    JSON,
+    NO_STORE,
+    BadRequest,
+    Header,
+    HttpResponse,
+    Request,
+    json_of,
+    problem,
+    value_of,
+)
 
 BYTES: Final = "application/octet-stream"
 FIRST, NOW = -1, -2
@@ -67,7 +77,7 @@ def check_not_reserved(session: str) -> None:
         raise BadRequest(400, "__ds is reserved for the protocol's subscriptions and webhooks, which are not supported")
 
 
-def for_producer(answer: Answer) -> Answer:
+def for_producer(answer: HttpResponse) -> HttpResponse:
     """Turn a permission error (403) into a 400 for a request with a Producer-Id (rule 6)."""
     if answer.status != 403 or b"producer-epoch" in dict(answer.headers):
         return answer
@@ -88,7 +98,7 @@ def _number(name: str, text: bytes, most: int) -> int:
 # ---------------------------------------------------------------------- writing
 
 
-def change_of(request: Request) -> tuple[Relay, str]:
+def change_of(request: Request) -> tuple[Mutation, str]:
     """Parse a PUT, POST or DELETE of a session into (mutation, producer id or ""). Raises `BadRequest`."""
     method, session, _, headers, raw = request
     for name in NOT_BUILT.keys() & headers.keys():
@@ -96,22 +106,22 @@ def change_of(request: Request) -> tuple[Relay, str]:
     closes = headers.get(b"stream-closed", b"").lower() == b"true"
     if_head = _if_head(headers[b"if-match"]) if b"if-match" in headers else ANY
     if method == "DELETE":
-        return Relay(session, DELETE, if_head=if_head), ""
+        return Mutation(session, DELETE, if_head=if_head), ""
     if method == "PUT":
         kind = _content_type(headers) if b"content-type" in headers else BYTES
-        return Relay(session, CREATE, body=(raw and _stored(kind, raw)) or None, content_type=kind, closes=closes), ""
+        return Mutation(session, CREATE, body=(raw and _stored(kind, raw)) or None, content_type=kind, closes=closes), ""
     kind, body = _message(request) if raw or not closes else ("", None)
     producer, n = _producer(headers)
-    return Relay(session, APPEND, "", n, 0, body, kind, closes, ANY, if_head), producer
+    return Mutation(session, APPEND, "", n, 0, body, kind, closes, ANY, if_head), producer
 
 
-def edit_of(request: Request) -> Relay:
+def edit_of(request: Request) -> Mutation:
     """Parse a PUT or DELETE of SESSION/SEQ into a mutation. Raises `BadRequest`."""
     if b"if-match" in request.headers:
         raise BadRequest(400, "an edit has no condition: leave If-Match out")
     session, _, seq = request.name.rpartition("/")
     kind, body = _message(request) if request.method == "PUT" else ("", None)
-    return Relay(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
+    return Mutation(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
 
 
 def _message(request: Request) -> tuple[str, bytes]:
@@ -181,48 +191,48 @@ def _if_head(tag: bytes) -> int:
     return int(text)
 
 
-def changed(relay: Relay, answer: Relayed) -> Answer:
+def changed(relay: Mutation, answer: MutationResult) -> HttpResponse:
     """Return the response to a mutation. Its offset follows the mutation's own message, if it wrote one."""
     outcome, properties = answer.outcome, answer.properties
     headers = [(b"stream-next-offset", offset_of(answer.seq or answer.head)), *[CLOSED] * properties.closed]
     kind = properties.content_type or BYTES
-    if outcome == Outcome.EXISTS and properties.closed == relay.closes and fits_type(relay.content_type, kind):
-        return Answer(200, [*headers, (b"content-type", kind.encode())])
-    if outcome == Outcome.CLOSED and relay.body is None and not relay.n:
-        return Answer(204, headers)
-    if outcome > Outcome.DUPLICATE:
+    if outcome == MutationOutcome.EXISTS and properties.closed == relay.closes and fits_type(relay.content_type, kind):
+        return HttpResponse(200, [*headers, (b"content-type", kind.encode())])
+    if outcome == MutationOutcome.CLOSED and relay.body is None and not relay.n:
+        return HttpResponse(204, headers)
+    if outcome > MutationOutcome.DUPLICATE:
         return _refused(relay, answer, headers)
     if relay.action == CREATE:
-        return Answer(201, [*headers, (b"content-type", relay.content_type.encode())])
+        return HttpResponse(201, [*headers, (b"content-type", relay.content_type.encode())])
     if relay.n:
         epoch, count = split_number(answer.last_n)
         headers += (b"producer-epoch", b"%d" % epoch), (b"producer-seq", b"%d" % count)
-    return Answer(200 if relay.n and answer.seq and not outcome else 204, headers if relay.action == APPEND else ())
+    return HttpResponse(200 if relay.n and answer.seq and not outcome else 204, headers if relay.action == APPEND else ())
 
 
-def _refused(relay: Relay, answer: Relayed, headers: list[Header]) -> Answer:
+def _refused(relay: Mutation, answer: MutationResult, headers: list[Header]) -> HttpResponse:
     (epoch, count), (last_epoch, last_count), properties = split_number(relay.n), split_number(answer.last_n), answer.properties
     if relay.n:
-        expected = last_count + 1 if answer.outcome == Outcome.OTHER_BODY else count
+        expected = last_count + 1 if answer.outcome == MutationOutcome.OTHER_BODY else count
         headers = [*headers, (b"producer-expected-seq", b"%d" % expected)]
     match answer.outcome:
-        case Outcome.MISSING:
+        case MutationOutcome.MISSING:
             return problem(404, "there is no such message, or not any more") if relay.action == REPLACE else MISSING
-        case Outcome.NOT_OWN:
+        case MutationOutcome.NOT_OWN:
             return problem(403, "this message is from another sender: that needs a token with the right to trim")
-        case Outcome.STALE:
+        case MutationOutcome.STALE:
             return problem(403, f"epoch {last_epoch} has taken over: stop", (b"producer-epoch", b"%d" % last_epoch))
-        case Outcome.GAP if answer.last_n and epoch != last_epoch:
+        case MutationOutcome.GAP if answer.last_n and epoch != last_epoch:
             return problem(400, "a new epoch begins with Producer-Seq 0")
-        case Outcome.GAP:
+        case MutationOutcome.GAP:
             expected = last_count + 1 if answer.last_n else 0
             numbers = (b"producer-expected-seq", b"%d" % expected), (b"producer-received-seq", b"%d" % count)
             return problem(409, f"this would leave a gap: send Producer-Seq {expected} first", *numbers)
-        case Outcome.OTHER_BODY:
+        case MutationOutcome.OTHER_BODY:
             return problem(409, "this Producer-Seq was used for another message: send it again in a new epoch", *headers)
-        case Outcome.CLOSED:
+        case MutationOutcome.CLOSED:
             return problem(409, "the session is closed: write to another one", *headers)
-        case Outcome.OVERTAKEN:
+        case MutationOutcome.OVERTAKEN:
             return problem(412, "another write came first: read the new messages, then decide again", *headers)
     state = "closed" if properties.closed else "open"
     return problem(409, f"the session is {state}, and its Content-Type is {properties.content_type or BYTES}", *headers)
@@ -231,7 +241,7 @@ def _refused(relay: Relay, answer: Relayed, headers: list[Header]) -> Answer:
 # ---------------------------------------------------------------------- reading
 
 
-class Reading(NamedTuple):
+class StreamReadQuery(NamedTuple):
     """The parsed query of a GET. `after` is a seq, `FIRST` or `NOW`."""
 
     after: int
@@ -242,10 +252,10 @@ class Reading(NamedTuple):
     revision: int
 
 
-class Page(NamedTuple):
+class StreamPage(NamedTuple):
     """A page of `messages` ending at seq `upto`. `state` is the session's state from before the read."""
 
-    state: Relayed
+    state: MutationResult
     upto: int
     messages: Sequence[Message] = ()
 
@@ -255,7 +265,7 @@ class Page(NamedTuple):
         return self.state.properties.closed and self.upto >= self.state.head
 
 
-def reading_of(request: Request, limits: Limits) -> Reading:
+def reading_of(request: Request, limits: Limits) -> StreamReadQuery:
     """Parse the query of a GET. Raises `BadRequest`."""
     pairs = parse_qsl(request.query.decode("latin-1"), keep_blank_values=True)
     asked, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
@@ -272,22 +282,24 @@ def reading_of(request: Request, limits: Limits) -> Reading:
         raise BadRequest(400, "an offset is -1, now, or the Stream-Next-Offset of an earlier response")
     limit, revision = (_number(name, asked.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
     most = limits.page_messages_max
-    return Reading(after, live, view, min(limit or most, most), int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision)
+    return StreamReadQuery(
+        after, live, view, min(limit or most, most), int(cursor) if _NUMBER.fullmatch(cursor) else 0, revision
+    )
 
 
-def cursor_of(reading: Reading, now_s: float, chance: float) -> int:
+def cursor_of(reading: StreamReadQuery, now_s: float, chance: float) -> int:
     """Return a cursor above the reader's, so that no cache repeats an empty response. `chance` is random in [0, 1)."""
     now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S
     return now if reading.cursor < now else reading.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
 
 
-def gone(first_available: int) -> Answer:
+def gone(first_available: int) -> HttpResponse:
     """Return the 410 response for an offset whose messages were trimmed or deleted."""
     first = offset_of(first_available - 1)
     return problem(410, f"these messages are gone: continue with offset={first.decode()}", (b"stream-first-offset", first))
 
 
-def _kind(state: Relayed, view: str) -> str:
+def _kind(state: MutationResult, view: str) -> str:
     return JSON if view else state.properties.content_type or BYTES
 
 
@@ -302,7 +314,7 @@ def _values(body: bytes) -> bytes:
         return json_of(body.decode(errors="replace"))
 
 
-def _content(state: Relayed, body: bytes, edit: str) -> bytes:
+def _content(state: MutationResult, body: bytes, edit: str) -> bytes:
     """Encode a message's "edit", "values" and "base64" fields for a JSON view."""
     kind, mark = state.properties.content_type, b'"edit":"%b",' % edit.encode() if edit else b""
     if not body or kind in (JSON, ""):
@@ -312,7 +324,7 @@ def _content(state: Relayed, body: bytes, edit: str) -> bytes:
     return b'%b"values":[],"base64":"%b"' % (mark, base64.b64encode(body))
 
 
-def body_of(page: Page, view: str) -> bytes:
+def body_of(page: StreamPage, view: str) -> bytes:
     """Encode the page's messages as a response body."""
     state, messages = page.state, page.messages
     if view:
@@ -325,43 +337,45 @@ def body_of(page: Page, view: str) -> bytes:
     return b"".join(one.body for one in messages)
 
 
-def _place(page: Page) -> list[Header]:
+def _place(page: StreamPage) -> list[Header]:
     headers = [(b"stream-next-offset", offset_of(page.upto)), (b"stream-revision", b"%d" % page.state.properties.revision)]
     return headers + [UP_TO_DATE] * (page.upto >= page.state.head) + [CLOSED] * page.is_end
 
 
-def described(state: Relayed) -> Answer:
+def described(state: MutationResult) -> HttpResponse:
     """Return the response to a HEAD request."""
-    return Answer(200, [(b"content-type", _kind(state, "").encode()), NO_STORE, *_place(Page(state, state.head))])
+    return HttpResponse(200, [(b"content-type", _kind(state, "").encode()), NO_STORE, *_place(StreamPage(state, state.head))])
 
 
-def read(request: Request, reading: Reading, page: Page, cursor: int) -> Answer:
+def read(request: Request, reading: StreamReadQuery, page: StreamPage, cursor: int) -> HttpResponse:
     """Return the response to a plain GET or a long poll."""
     headers = [*_place(page), *_NO_PAGE, *[(b"stream-cursor", b"%d" % cursor)] * bool(reading.live)]
     if reading.live and not page.messages:
-        return Answer(204, [*headers, NO_STORE])
+        return HttpResponse(204, [*headers, NO_STORE])
     tag = b'"%d:%d:%d:%d"' % (page.upto, len(page.messages), page.state.properties.revision, page.upto >= page.state.head)
     headers += [NO_STORE] if reading.after == NOW else [(b"etag", tag), (b"cache-control", b"private, no-cache")]
     if tag in request.headers.get(b"if-none-match", b""):
-        return Answer(304, headers)
-    return Answer(200, [*headers, (b"content-type", _kind(page.state, reading.view).encode())], body_of(page, reading.view))
+        return HttpResponse(304, headers)
+    return HttpResponse(
+        200, [*headers, (b"content-type", _kind(page.state, reading.view).encode())], body_of(page, reading.view)
+    )
 
 
-def edits_read(state: Relayed, edits: list[Edit], upto: int | None) -> Answer:
+def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
     """Return the response for `view=edits`. Unless `upto` is None, more edits follow after that revision."""
     rows = ((one.seq, _content(state, one.body or b"", "erased" if one.body is None else "replaced")) for one in edits)
     revision = b"%d" % (state.properties.revision if upto is None else upto)
     headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision), *[UP_TO_DATE] * (upto is None)]
-    return Answer(200, headers, b"[%b]" % b",".join(b'{"seq":%d,%b}' % row for row in rows))
+    return HttpResponse(200, headers, b"[%b]" % b",".join(b'{"seq":%d,%b}' % row for row in rows))
 
 
-def events_headers(state: Relayed, view: str) -> list[Header]:
+def events_headers(state: MutationResult, view: str) -> list[Header]:
     """Return the response headers for a stream of server-sent events."""
     headers = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-cache"), (b"x-accel-buffering", b"no")]
     return headers if _is_text(_kind(state, view)) else [*headers, (b"stream-sse-data-encoding", b"base64")]
 
 
-def data_event(page: Page, view: str) -> bytes:
+def data_event(page: StreamPage, view: str) -> bytes:
     """Encode the page as one SSE data event. Line breaks in the messages cannot start another event."""
     data, kind = body_of(page, view), _kind(page.state, view)
     if _is_text(kind) and _codec_of(kind) not in ("utf-8", ""):  # An event stream is always UTF-8.
@@ -371,7 +385,7 @@ def data_event(page: Page, view: str) -> bytes:
     return b"event: data\n%bid:%b\n\n" % (fields, offset_of(page.upto))
 
 
-def control_event(page: Page, cursor: int) -> bytes:
+def control_event(page: StreamPage, cursor: int) -> bytes:
     """Encode the SSE control event that reports the reader's next offset."""
     more = b'"streamClosed":true' if page.is_end else b'"streamCursor":"%d"' % cursor
     more += b',"upToDate":true' * (page.upto >= page.state.head)

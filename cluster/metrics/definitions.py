@@ -71,7 +71,7 @@ OF_WRITERS: Final = (
     Metric("followed_sessions", "Sessions with a subscription", lambda s: s["subscriptions"]),
     Metric("reader_lag_messages", "Committed messages not yet delivered (a lower bound)", lambda s: s["readers_lag"]),
     Metric("missing_copies", "Complete copies short of --copies", lambda s: max(0, s["copies_wanted"] - s["whole_copies"])),
-    Metric("refilling_stores", "Replicas that are being backfilled", lambda s: len(refilling(s))),
+    Metric("refilling_stores", "Replicas that are being backfilled", lambda s: len(backfilling_replicas(s))),
     Metric("takeover_seconds", "Time from takeover order to open partition", lambda s: s["took_ms"]["open"] / 1000),
     Metric("log_time_ahead_seconds", "How far the log's time is ahead of the stores' clocks", lambda s: s["clock_ahead_s"]),
 )
@@ -110,12 +110,12 @@ OF_GATEWAYS: Final = (
 METRICS: Final = (*OF_ACTORS, *OF_WRITERS, *OF_STORES, *OF_THE_LEADER, *OF_GROUPS, *OF_GATEWAYS)
 
 
-def refilling(writer: Status) -> list[str]:
+def backfilling_replicas(writer: Status) -> list[str]:
     """Return the partition's replicas that still lack older frames."""
     return [name for name in writer["members"] if any(name not in stores for _, stores in writer["ranges"])]
 
 
-class Sample(NamedTuple):
+class MetricSample(NamedTuple):
     """The current value of one series."""
 
     metric: Metric
@@ -124,7 +124,7 @@ class Sample(NamedTuple):
     value: float
 
 
-def samples_of(system: str, status: Status) -> Iterator[Sample]:
+def samples_of(system: str, status: Status) -> Iterator[MetricSample]:
     """Yield all series of one status. An actor of an older release yields none."""
     if "group" in status:
         yield from _samples(OF_GROUPS, status, {"system": system, "group": status["group"]})
@@ -141,19 +141,19 @@ def samples_of(system: str, status: Status) -> Iterator[Sample]:
             yield from _samples(OF_WRITERS, status, {**labels, "partition": str(status["partition"])})
 
 
-def _samples(metrics: Iterable[Metric], status: Status, labels: dict[str, str]) -> Iterator[Sample]:
+def _samples(metrics: Iterable[Metric], status: Status, labels: dict[str, str]) -> Iterator[MetricSample]:
     for metric in metrics:
         name, value = PREFIX + metric.name, metric.value(status)
         if metric.kind == "histogram":
             for bound, count in zip((*BUCKETS_S, "+Inf"), accumulate(value["waits"]), strict=True):
-                yield Sample(metric, f"{name}_bucket", {**labels, "le": str(bound)}, float(count))
-            yield Sample(metric, f"{name}_count", labels, float(sum(value["waits"])))
-            yield Sample(metric, f"{name}_sum", labels, value["waited_s"])
+                yield MetricSample(metric, f"{name}_bucket", {**labels, "le": str(bound)}, float(count))
+            yield MetricSample(metric, f"{name}_count", labels, float(sum(value["waits"])))
+            yield MetricSample(metric, f"{name}_sum", labels, value["waited_s"])
         elif metric.label:
             for key, number in value.items():
-                yield Sample(metric, name, {**labels, metric.label: str(key).lower()}, float(number))
+                yield MetricSample(metric, name, {**labels, metric.label: str(key).lower()}, float(number))
         elif value is not None:
-            yield Sample(metric, name, labels, float(value))
+            yield MetricSample(metric, name, labels, float(value))
 
 
 class RayExport:
@@ -163,7 +163,7 @@ class RayExport:
         self._metrics: dict[str, Any] = {}
         self._counted: dict[tuple[str, ...], float] = {}
 
-    def put(self, samples: Iterable[Sample]) -> None:
+    def put(self, samples: Iterable[MetricSample]) -> None:
         """Publish the current values."""
         from ray.util.metrics import Counter, Gauge
 

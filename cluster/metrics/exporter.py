@@ -17,8 +17,8 @@ from trilogue.actors.net.connection import join_address
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.handlers import operating
-from trilogue.cluster.locate import Known
-from trilogue.cluster.metrics.definitions import PREFIX, Sample, samples_of
+from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.metrics.definitions import PREFIX, MetricSample, samples_of
 from trilogue.cluster.status import Watcher
 
 
@@ -28,7 +28,7 @@ class SystemCollector(Collector):
     There are no series while no actor responds. Handler metrics require the system token.
     """
 
-    def __init__(self, known: Known) -> None:
+    def __init__(self, known: LocatedSystem) -> None:
         """Take the first sample. Raises `Unavailable` or `NotAuthorized` if the system cannot be queried."""
         self._watcher, self._lock = Watcher(known), threading.Lock()
         self._groups: list[dict[str, Any]] = []
@@ -62,7 +62,7 @@ class SystemCollector(Collector):
             families[metric.name].add_sample(name, labels, value)
         return families.values()
 
-    async def _ask(self) -> list[Sample]:
+    async def _ask(self) -> list[MetricSample]:
         status, known, limits = await self._watcher.status(), self._watcher.known, DEFAULT_LIMITS
         if known.trust.rights is None and monotonic() - self._groups_s >= limits.handlers_metrics_ms / 1000:
             self._groups, self._groups_s = [], monotonic()

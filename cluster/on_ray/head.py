@@ -253,7 +253,7 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
     if environment:
         os.environ.update(environment)
     else:
-        check_welcome(address)
+        check_ray_accepts_token(address)
     import ray
 
     try:
@@ -287,7 +287,7 @@ def check_reachable(address: str) -> None:
         raise LaunchError(f"no Ray at {address}: {error.strerror or error}; is its head up?") from None
 
 
-def check_welcome(address: str) -> None:
+def check_ray_accepts_token(address: str) -> None:
     """Raise `LaunchError` quickly if the Ray at `address` requires a token that this process lacks. A subprocess tries to
     connect and is killed at the first refusal, because Ray would retry for 20 seconds."""
     ask = "import sys, ray; ray.init(address=sys.argv[1], log_to_driver=False); print('WELCOME', flush=True)"

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, Trilogu
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
-from trilogue.client.connection.discovery import SUPERVISORS, Found, forget, namespace_of, remember
+from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, forget, namespace_of, remember
 from trilogue.cluster.config.settings import (
     KeepBytes,
     KeepFor,
@@ -45,11 +45,11 @@ from trilogue.cluster.files import (
     remove_run_files,
     store_name,
 )
-from trilogue.cluster.locate import Known, locate, wait_for
+from trilogue.cluster.locate import LocatedSystem, locate, wait_for
 from trilogue.cluster.machines import adopt, living_nodes
 from trilogue.cluster.on_ray.head import head_environment, join, keep_logs, start_private
 from trilogue.cluster.on_ray.startup import answers_of, check_free, end_actors, sized_for_cluster, start_lock, start_system
-from trilogue.cluster.terminal import run, to_paste
+from trilogue.cluster.terminal import run, shell_command_line
 
 
 class Cluster:
@@ -59,7 +59,7 @@ class Cluster:
         self._desired, self._known = desired, known
         self._created, self._owns_ray, self._ended = created, owns_ray, False
         self._pid = ownership.pid
-        remember(Found(self.addresses, self.token, "launch()", known.tls), desired.record.namespace)
+        remember(DiscoveredSystem(self.addresses, self.token, "launch()", known.tls), desired.record.namespace)
 
     @property
     def address(self) -> str:
@@ -91,7 +91,7 @@ class Cluster:
         from trilogue.cluster.status import gather
 
         known = _run_file_of(self._desired) or self._known
-        return run(gather(Known(known.addresses, self.token, known, tls=known.tls)))
+        return run(gather(LocatedSystem(known.addresses, self.token, known, tls=known.tls)))
 
     def shutdown(self) -> None:
         """Stop the system's actors, and Ray if `launch` started it. The data is kept.
@@ -277,7 +277,7 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
     if differ := {name: value for name, value in changes(settings).items() if value != getattr(desired.record, name)}:
         options = " ".join(option_text(name, value) for name, value in differ.items())
         raise SettingsDiffer(
-            f"the system runs with other settings: `{to_paste('up', '--data', desired.data)} {options}` changes them"
+            f"the system runs with other settings: `{shell_command_line('up', '--data', desired.data)} {options}` changes them"
         )
     known = _run_file_of(desired)
     if known is None:
@@ -287,7 +287,7 @@ def find_running(settings: Settings, *, data_is_given: bool) -> Cluster | None:
     return Cluster(desired, replace(known, actors=known.actors | where["actors"]), created=False, owns_ray=False)
 
 
-def join_system(known: Known | None) -> None:
+def join_system(known: LocatedSystem | None) -> None:
     """Join the Ray of the given system, or of the last `up`, unless already connected. Raises `LaunchError`."""
     if _is_connected():
         return
@@ -304,7 +304,7 @@ def join_system(known: Known | None) -> None:
             "start them with `trilogue handlers run MODULE:APP --workers N`"
         )
     join(ray_run.address, head_environment(Path(ray_run.token_file)) if ray_run.session_id else None)
-    remember(Found(known.addresses, known.token, "the run file", known.tls), record.namespace)
+    remember(DiscoveredSystem(known.addresses, known.token, "the run file", known.tls), record.namespace)
 
 
 def _run_file_of(desired: Desired) -> RunFile | None:
@@ -317,7 +317,7 @@ def _run_file_of(desired: Desired) -> RunFile | None:
 
 def _is_connected() -> bool:
     """Return whether this process is connected to Ray, without importing it. Raises `LaunchError` in a forked child."""
-    if process.ray_is_inherited:
+    if ownership.ray_is_inherited:
         raise LaunchError(
             "this process was forked from one that uses Ray, which does not work after a fork: call launch() in the parent, "
             'and open clients here; or start this process with multiprocessing.get_context("spawn")'

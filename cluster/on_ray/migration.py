@@ -22,7 +22,7 @@ from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import redis_credentials
 from trilogue.cluster.files import ClusterRecord, read_record, store_names, write_record
 from trilogue.cluster.machines import living_nodes, on_each
-from trilogue.cluster.terminal import to_paste
+from trilogue.cluster.terminal import shell_command_line
 
 PROGRESS_INTERVAL_S: Final = 2.0
 MACHINE_TIMEOUT_MS: Final = 7 * 24 * 3600 * 1000
@@ -58,7 +58,7 @@ def check_stopped(record: ClusterRecord, data: Path) -> None:
             with lock_out_old_release(Path(old_directory or own_directory(record, name, data))):
                 pass
         except DirectoryInUse as error:
-            down = to_paste("down", "--data", data)
+            down = shell_command_line("down", "--data", data)
             raise DirectoryInUse(f"{error}: stop that system first, with `{down}` if `up` started it") from None
 
 

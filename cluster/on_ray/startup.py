@@ -19,7 +19,7 @@ from typing import Any
 
 from trilogue.actors.config import NOBODY
 from trilogue.actors.journal import try_lock
-from trilogue.actors.journal.media.redis_address import WITNESS, parse_place
+from trilogue.actors.journal.media.redis_address import WITNESS, parse_redis_url
 from trilogue.actors.protocol.errors import (
     DirectoryInUse,
     DirectoryUnusable,
@@ -52,10 +52,10 @@ from trilogue.cluster.files import (
     store_names,
     write_record,
 )
-from trilogue.cluster.locate import Known, first_that_answers, stop_workers, wait_for
+from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.machines import System, check_tls, find_stores, keep, living_nodes, note, on_each, others
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
-from trilogue.cluster.terminal import Progress, one_line, run, to_paste
+from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line
 
 
 class NeedsRescue(LaunchError):
@@ -145,7 +145,7 @@ def _head_is_alive(ray_run: RayRun) -> bool:
 def answers(known: RunFile) -> bool:
     """Return whether any of the system's actors responds."""
     try:
-        return bool(run(first_that_answers(known.addresses, Known.of(known).trust)))
+        return bool(run(first_responding_address(known.addresses, LocatedSystem.of(known).trust)))
     except TrilogueError as error:
         # An expired certificate must not make a live system look dead and get cleaned up.
         return bool(known.tls) and isinstance(error, NotAuthorized) and known.tls in str(error)
@@ -178,7 +178,7 @@ def check_free(settings: Settings) -> None:
     if (known := find_alive(settings.data)) is not None:
         raise DirectoryInUse(
             f"{settings.data} is in use by the running system at {known.addresses[0]}: use it as it is, or end it first "
-            f"(`{to_paste('down', '--data', settings.data)}` if `up` started it)"
+            f"(`{shell_command_line('down', '--data', settings.data)}` if `up` started it)"
         )
     record, _ = open_data(settings)
     if record.unmigrated:
@@ -213,7 +213,7 @@ def _check_servers(settings: Settings, record: ClusterRecord) -> None:
 
         credentials = redis_credentials()
         for name, server in new.items():
-            check_server(parse_place(server), credentials, record.cluster, name)
+            check_server(parse_redis_url(server), credentials, record.cluster, name)
 
 
 def _check_disk(settings: Settings) -> None:
@@ -399,8 +399,8 @@ def _needs_rescue(data: str, register: dict[str, Any]) -> NeedsRescue:
     lost = (word for name in gone for word in ("--lost", name))
     return NeedsRescue(
         f"no partition can open: too few stores of the metadata quorum ({', '.join(register['stores'])}) still have their "
-        f"data: {what}; `{to_paste('down', '--data', data)}` and put their directories back, or, if they are permanently lost, "
-        f"`{to_paste('rescue', '--data', data, *lost)}`"
+        f"data: {what}; `{shell_command_line('down', '--data', data)}` and put their directories back, or, if they are permanently lost, "
+        f"`{shell_command_line('rescue', '--data', data, *lost)}`"
     )
 
 
@@ -422,7 +422,7 @@ def answers_of(actor: Any, *methods: str) -> list[Any] | None:
 def end_workers(known: RunFile) -> None:
     """Stop all handler workers after their pending commits, on a best-effort basis."""
     with contextlib.suppress(TrilogueError):
-        run(stop_workers(Known.of(known)))
+        run(stop_workers(LocatedSystem.of(known)))
 
 
 def end_actors(desired: Desired) -> None:

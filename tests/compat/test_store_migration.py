@@ -23,7 +23,7 @@ import redis
 import golden
 from local_system.system import LocalSystem
 from trilogue.actors.journal import FilesMedium
-from trilogue.actors.journal.media.redis_server import Link
+from trilogue.actors.journal.media.redis_server import RedisConnection
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, LaunchError, ServerUnusable
 from trilogue.client import HistoryTrimmed, SyncClient
 from trilogue.cluster.admin.verify.stopped_system import verify_down
@@ -103,9 +103,9 @@ def migrate_and_die(data, operations):
 
         for name in ("rename", "unlink", "rmdir", "pwritev"):
             setattr(os, name, fatal(getattr(os, name)))
-        ask_all = Link.ask_all
+        ask_all = RedisConnection.ask_all
         changes = lambda commands: commands[0][0] in ("UNLINK", "HSET") or "KEYS[1], 'owner'" in str(commands[0][1:2])  # noqa: E731
-        Link.ask_all = lambda link, commands: (fatal(ask_all) if changes(commands) else ask_all)(link, commands)
+        RedisConnection.ask_all = lambda link, commands: (fatal(ask_all) if changes(commands) else ask_all)(link, commands)
         migrate_data(data)
 
     process = multiprocessing.get_context("fork").Process(target=child)

@@ -21,7 +21,7 @@ from local_system.waiting import eventually
 from public_surface import check_json
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.cluster.admin.verify.running_system import verify
-from trilogue.cluster.locate import Known, locate
+from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.on_ray.head import alive
 from trilogue.cluster.status import gather
 
@@ -221,7 +221,7 @@ def what_stays(status: dict[str, Any]) -> dict[str, Any]:
 def seen_from(running: Shell, address: str) -> dict[str, Any]:
     """Return the status as seen by a caller that has only this address and the token."""
     token = (running.data / "token").read_text().strip()
-    return what_stays(asyncio.run(gather(Known([address], token, None))))
+    return what_stays(asyncio.run(gather(LocatedSystem([address], token, None))))
 
 
 def test_status_is_the_same_through_every_address_including_a_store_that_missed_a_failover(running: Shell) -> None:

@@ -25,7 +25,7 @@ from local_system.system import LocalSystem
 from trilogue.actors.net.connection import connect, pack, split_address
 from trilogue.actors.net.tls import Tls
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.client import Client, Rights, new_token
 from trilogue.cluster.admin.certs import issue
@@ -37,7 +37,7 @@ async def intrude(token: str, tls: str, *addresses: str) -> None:
     deaf = await connect(addresses[0], Trust(token, tls=tls), on_message=lambda *_: None, on_closed=lambda *_: None)
     deaf.pause_reading()
     print("ready", flush=True)
-    deaf.send_packed(pack([Say.HISTORY, 1, "large", 0, 1]) * 10_000)
+    deaf.send_packed(pack([MessageType.HISTORY, 1, "large", 0, 1]) * 10_000)
     hello = bytearray() if tls else pack([b"TRLG", 4, bytes(32), bytes(32)])
     if tls:
         Tls(tls, hello.extend, accepts=False)

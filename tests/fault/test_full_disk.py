@@ -14,7 +14,7 @@ import pytest
 from local_system.campaign import ACTOR_BOUND_S, SPARE_BOUND_S, Campaign
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.locate import connection_to
 
 pytestmark = pytest.mark.long
@@ -100,6 +100,6 @@ def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_returns_when_spac
 def _newest_frames(system: LocalSystem, address: str, upto: int) -> list[bytes]:
     async def read() -> list[bytes]:
         async with connection_to(address, system.token) as connection:
-            return list(await connection.request(Say.FRAMES, 0, max(1, upto - 3), upto))
+            return list(await connection.request(MessageType.FRAMES, 0, max(1, upto - 3), upto))
 
     return asyncio.run(read())

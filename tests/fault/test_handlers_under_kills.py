@@ -29,7 +29,7 @@ BURST = 60
 GAP_S = 0.3
 
 
-class Diarist:
+class RestartingWorker:
     """A worker process that is restarted whenever it is killed."""
 
     def __init__(self, system: LocalSystem, place: int, places: int) -> None:
@@ -81,11 +81,13 @@ def test_states_match_their_sessions_sends_are_stored_once_and_step_results_neve
             assert await judged(system, client, names) == []
 
     with LocalSystem(PARTITIONS) as system, contextlib.ExitStack() as ends:
-        workers = [ends.enter_context(contextlib.closing(Diarist(system, *seat))) for seat in SEATS]
+        workers = [ends.enter_context(contextlib.closing(RestartingWorker(system, *seat))) for seat in SEATS]
         asyncio.run(campaign())
 
 
-async def hurt(fault: str, system: LocalSystem, workers: list[Diarist], client: Client, names: list[str], dice: Random) -> None:
+async def hurt(
+    fault: str, system: LocalSystem, workers: list[RestartingWorker], client: Client, names: list[str], dice: Random
+) -> None:
     """Send a burst of messages, and inject the fault while they are being handled."""
     while not (running := [one for one in workers if not one.is_stopped]):  # noqa: ASYNC110
         await asyncio.sleep(GAP_S)

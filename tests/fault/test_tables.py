@@ -8,7 +8,7 @@ from pathlib import Path
 
 from local_system.bare import NO_TIMEOUTS, BareSystem
 from trilogue.client import Client, Overloaded
-from trilogue.client.reading.bulk import Span
+from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.reading.tables import tables_of
 
 MESSAGES = 60_000
@@ -54,9 +54,9 @@ def test_table_does_not_wait_for_a_store_that_is_paused_G11(tmp_path: Path) -> N
     in_system(tmp_path, talk)
 
 
-async def all_of(session: str, messages: int) -> AsyncIterator[Span]:
+async def all_of(session: str, messages: int) -> AsyncIterator[SeqRange]:
     """Yield one span that covers the whole session."""
-    yield Span(session, 0, messages)
+    yield SeqRange(session, 0, messages)
 
 
 def name_of(system: BareSystem, address: str) -> str:

@@ -19,7 +19,7 @@ from zlib import crc32
 
 import msgpack
 
-from asgi import Asked
+from asgi import AsgiRequest
 from in_process_system import TOKEN, System
 from local_system.gateway import SECRET as KEY
 from local_system.gateway import token_of
@@ -31,14 +31,14 @@ from trilogue.actors.net.tokens import Trust, rights_in
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, ProtocolError, Unavailable, UsageError
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
 from trilogue.actors.protocol.messages import unpack_records
 from trilogue.actors.protocol.replication.partition_record import decode_record
 from trilogue.actors.runtime.event_log import line_of, read_logs
 from trilogue.client import Rights, new_token
 from trilogue.client.connection.discovery import split_addresses
-from trilogue.client.reading.bulk import runs_in
+from trilogue.client.reading.bulk import unpack_runs
 from trilogue.cluster.admin.certs import issue
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import ClusterRecord, Places, actor_names, fields_of, read_record, read_run_file
@@ -109,7 +109,7 @@ def principal(data: bytes) -> None:
         for frame in frames_of(data):
             connection.send_packed(frame)
         with suppress(Unavailable, Refused, NotAuthorized):  # The fuzzed request ids may collide with the client's.
-            await connection.request(Say.PING)
+            await connection.request(MessageType.PING)
         assert await system.client.heads(["closed"]) == {"closed": 1}
         connection.close()
 
@@ -152,7 +152,7 @@ def http(data: bytes) -> None:
     headers = {"authorization": _BEARER} | {name: text for name, text in said.items() if "-" in name or name == "authorization"}
 
     async def ask() -> None:
-        answer = await Asked(gateway, method, path, body, **headers).leave()
+        answer = await AsgiRequest(gateway, method, path, body, **headers).leave()
         assert answer.status < 500 or answer.status == 501
         assert SECRET[1:-1] not in answer.body or path.startswith("stream/o") or answer.status >= 400
         assert await _system().bodies("closed") == [SECRET]
@@ -168,7 +168,7 @@ def _frame(payload: bytes, index: int = 1, prev_crc: int = 0, flags: int = 0) ->
 
 def payloads(data: bytes) -> None:
     """Decode frames, their records, journal control records and register values."""
-    for read in (unpack_records, runs_in, decode_record, lambda one: header_of(one, MIB)):
+    for read in (unpack_records, unpack_runs, decode_record, lambda one: header_of(one, MIB)):
         with suppress(ProtocolError):
             read(data)
     for bit in range(8):

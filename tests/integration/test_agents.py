@@ -24,7 +24,7 @@ import msgpack
 import pytest
 
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import Client, ConflictingRetry, SyncClient, Unavailable, UsageError
 from trilogue.client.agents.openai import TrilogueSession
 from trilogue.client.connection.links import Links
@@ -458,7 +458,9 @@ def test_shared_value_is_stored_again_before_retention_removes_it(client, thread
     ask_actor = Links.ask
 
     async def with_retention(links, where, read, say, *rest):
-        return await ask_actor(links, where, (lambda one: read(one | retention)) if say is Say.STATUS else read, say, *rest)
+        return await ask_actor(
+            links, where, (lambda one: read(one | retention)) if say is MessageType.STATUS else read, say, *rest
+        )
 
     monkeypatch.setattr(Links, "ask", with_retention)
     assert state_after_the_first_turn_is_trimmed(client, thread, saver_on(client)) == {"image": IMAGE, "count": 6}

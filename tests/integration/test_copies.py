@@ -10,9 +10,9 @@ from typing import Any
 
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.protocol.format.frames import decode_frame
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.cluster.locate import Known
+from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import gather
 
 from .conftest import read, run, say
@@ -24,7 +24,7 @@ def frames_of(system: BareSystem, store: str, last: int) -> list[tuple[int, int]
     """Return (index, CRC) of the partition's frames up to `last`, as the store serves them."""
     found: list[tuple[int, int]] = []
     while len(found) < last:
-        page = system.ask(store, Say.FRAMES, 0, len(found) + 1, last)
+        page = system.ask(store, MessageType.FRAMES, 0, len(found) + 1, last)
         if not page:
             break
         found += [(header.index, header.header_crc) for header in (decode_frame(frame, 1 << 23) for frame in page)]
@@ -41,7 +41,7 @@ def test_with_min_copies_two_acks_report_two_copies_until_the_lost_store_returns
 
         system.kill("store-2")
         assert [(ack.seq, ack.copies) for ack in say(system, b"3", b"4")] == [(3, 2), (4, 2)]
-        shown: dict[str, Any] = run(gather(Known(system.addresses, TOKEN, None)))
+        shown: dict[str, Any] = run(gather(LocatedSystem(system.addresses, TOKEN, None)))
         (partition,) = shown["partitions"]
         assert (partition["state"], partition["copies"]) == ("open", 2)
         assert partition["stores"] == ["store-1", "store-3"]
@@ -87,4 +87,4 @@ def test_a_store_that_starts_slowly_is_not_replaced_by_a_spare_g2(tmp_path: Path
         after = system.until("session-0", state="open")
         assert after["ranges"] == before["ranges"]
         assert read(system) == [b"1", b"2"]
-        assert system.ask("store-4", Say.PARTITIONS) == []
+        assert system.ask("store-4", MessageType.PARTITIONS) == []

@@ -14,8 +14,8 @@ from werkzeug.serving import make_server
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue.cluster.admin.verify.export_comparison import compare
-from trilogue.cluster.export.exporting import Chosen, export
-from trilogue.cluster.locate import Known
+from trilogue.cluster.export.exporting import ExportSelection, export
+from trilogue.cluster.locate import LocatedSystem
 
 PREFIX = "team/export"
 NO_BARS = SimpleNamespace(advance=lambda *_: None)
@@ -58,7 +58,7 @@ def seqs_in(s3):
 
 
 async def run_export(known, s3):
-    await export(known, s3.url, Chosen([], None, 0), lambda _: None)
+    await export(known, s3.url, ExportSelection([], None, 0), lambda _: None)
 
 
 @pytest.mark.parametrize("dies_at", [("PUT", "/part-"), ("DELETE", "_writing-part-"), ("POST", "_writing-_part-")], ids=str)
@@ -101,4 +101,4 @@ async def test_credentials_for_one_prefix_can_export_and_verify(s3):
 async def system_with_ten_messages():
     actor = FakeSessionActor(Cluster())
     actor.cluster.sessions["room"] = [(f"ann/{'0' * 32}", n, b"hello") for n in range(1, 11)]
-    return actor, Known([await actor.start()], TOKEN, None)
+    return actor, LocatedSystem([await actor.start()], TOKEN, None)

@@ -11,11 +11,11 @@ import pytest
 from local_system.bare import TOKEN, BareSystem, serving
 from trilogue.actors.net.connection import connect
 from trilogue.actors.protocol.format.frames import decode_frame, payload_of
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import ALIAS, KEYED, unpack_items
 from trilogue.client import Ack, ConflictingKey
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionJudge
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 
 FEW = Limits(session_keys_hot_max=256, keys_hot_max=256, index_recent_bytes_max=64 * 1024, index_resting_bytes_max=64 * 1024)
 REQUESTS = [(f"order-{k % 3}", f"request-{k}", b"pay %d" % k) for k in range(900)]
@@ -44,7 +44,7 @@ async def request_all(system: BareSystem, sender: str) -> list[Ack]:
 async def frames_of(system: BareSystem, store: str) -> list[bytes]:
     connection = await connect(system.address_of(store), TOKEN, on_message=lambda *_: None, on_closed=lambda *_: None)
     frames: list[bytes] = []
-    while more := await connection.request(Say.FRAMES, 0, len(frames) + 1, 1 << 30):
+    while more := await connection.request(MessageType.FRAMES, 0, len(frames) + 1, 1 << 30):
         frames += more
     connection.close()
     return frames
@@ -75,7 +75,7 @@ def test_request_retried_after_a_takeover_or_a_full_restart_is_stored_once_g2_g4
 
     findings = Findings()
     frames = asyncio.run(frames_of(system, "store-1"))
-    judge = PartitionJudge(0, 1, {"store-1": 1}, None, FEW.frame_bytes_max, findings)
+    judge = PartitionChecker(0, 1, {"store-1": 1}, None, FEW.frame_bytes_max, findings)
     judge.take("store-1", frames)
     judge.finish(len(frames))
     assert findings.problems == []

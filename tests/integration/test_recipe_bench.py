@@ -15,9 +15,9 @@ from redis import Redis
 
 from local_system.system import directory_on_disk
 from redis_server import NewServer
-from trilogue.bench.load.checker import Ledger, Reading, Verdict
+from trilogue.bench.load.checker import Ledger, ReadChecker, Verdict
 from trilogue.bench.load.workload import at_random
-from trilogue.bench.scenarios.redis_recipe import Entry, Stored, acks_of, connected, parcels_of, rows_in
+from trilogue.bench.scenarios.redis_recipe import RecipeAck, StreamEntry, acks_of, connected, recipe_messages_of, rows_in
 from trilogue.cluster.commands.cli import run
 
 KILLS = 8
@@ -62,13 +62,13 @@ def test_recipe_loses_messages_only_when_its_sender_is_killed_between_set_nx_and
 def test_checker_detects_stream_entries_that_were_deleted_or_added_externally(new_server: NewServer) -> None:
     server = new_server(appendonly="yes", appendfsync="always")
     workload = at_random(2000, 1, 32, seed=1)
-    parcels = parcels_of(workload)
+    parcels = recipe_messages_of(workload)
 
-    async def store() -> list[Stored]:
+    async def store() -> list[RecipeAck]:
         async with connected(server.url) as recipe:
             return await recipe.store(parcels)
 
-    async def read() -> list[Entry]:
+    async def read() -> list[StreamEntry]:
         async with connected(server.url) as recipe:
             return await recipe.read_all("session-0")
 
@@ -76,7 +76,7 @@ def test_checker_detects_stream_entries_that_were_deleted_or_added_externally(ne
 
     def judged() -> tuple[int, int]:
         verdict = Verdict()
-        reading = Reading(Ledger(workload, 2000, acks).session(0), verdict)
+        reading = ReadChecker(Ledger(workload, 2000, acks).session(0), verdict)
         reading.take(rows_in(asyncio.run(read())))
         reading.end()
         return verdict.lost, verdict.duplicated

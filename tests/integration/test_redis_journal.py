@@ -31,8 +31,8 @@ from trilogue.actors.journal import FillRecord, IncarnationRaised, JoinRecord, J
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.media import redis as medium_module
 from trilogue.actors.journal.media.redis import APPEND, read_witness, remove_store, write_witness
-from trilogue.actors.journal.media.redis_address import parse_place
-from trilogue.actors.journal.media.redis_server import Link
+from trilogue.actors.journal.media.redis_address import parse_redis_url
+from trilogue.actors.journal.media.redis_server import RedisConnection
 from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.format.frames import decode_frame
@@ -155,7 +155,7 @@ def test_the_checkers_independent_reader_sees_the_records_and_the_damage(server:
 def test_remove_store_deletes_only_that_stores_keys(store: RedisStore) -> None:
     client = client_of(store.server)
     client.set("somebody's", "own")
-    place = parse_place(store.server.url)
+    place = parse_redis_url(store.server.url)
     assert remove_store(place, Credentials(), "d" * 32, "store-1") == 0
     assert remove_store(place, Credentials(), CLUSTER, "store-10") == 0
     assert remove_store(place, Credentials(), CLUSTER, "store-1") == 2
@@ -388,10 +388,10 @@ def test_loss_of_writes_acked_in_the_last_second_is_detected_after_any_exit_reas
 def test_an_append_concurrent_with_a_failed_check_is_witnessed_or_refused_G2(
     store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    journal, ask_all = store.opened, Link.ask_all
+    journal, ask_all = store.opened, RedisConnection.ask_all
     wrote, watched = threading.Event(), threading.Thread(target=journal.reason_to_end)
 
-    def slow(self: Link, commands: Any) -> Any:
+    def slow(self: RedisConnection, commands: Any) -> Any:
         """Let the periodic check fail after the server has stored the append but before its response arrives."""
         answers = ask_all(self, commands)
         if commands[0][1:2] == (APPEND,):
@@ -404,7 +404,7 @@ def test_an_append_concurrent_with_a_failed_check_is_witnessed_or_refused_G2(
         wrote.set()
         write_witness(*args, **named)
 
-    monkeypatch.setattr(Link, "ask_all", slow)
+    monkeypatch.setattr(RedisConnection, "ask_all", slow)
     monkeypatch.setattr(medium_module, "write_witness", witness)
     store.append(store.frame(2, b"acked"))
     watched.join()

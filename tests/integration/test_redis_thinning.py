@@ -15,8 +15,8 @@ from redis_store import DURABLE
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal import JournalBroken, Medium
 from trilogue.actors.journal.media.redis import REPLACE, RedisMedium
-from trilogue.actors.journal.media.redis_address import parse_place
-from trilogue.actors.journal.media.redis_server import Link, LinkLost
+from trilogue.actors.journal.media.redis_address import parse_redis_url
+from trilogue.actors.journal.media.redis_server import RedisConnection, RedisConnectionLost
 from trilogue.actors.protocol.format.compacted_frame import is_compacted
 from trilogue.actors.protocol.messages import FLOOR, TRIM
 from trilogue.bench.harness.redis_process import RedisServer
@@ -35,7 +35,7 @@ def server(new_server: NewServer) -> RedisServer:
 @pytest.fixture
 def store(server: RedisServer, tmp_path: Path) -> Store:
     """A store with two interleaved sessions: about 25 MiB in three closed segments and one open segment."""
-    place = parse_place(f"redis://{server.address}/0")
+    place = parse_redis_url(f"redis://{server.address}/0")
 
     def medium() -> Medium:
         owner = f"owner-{next(_owners)}"
@@ -100,15 +100,15 @@ def test_connection_loss_during_segment_replacement_stops_the_store_and_the_log_
 ) -> None:
     other = store.runs("t", 0)
     store.append((TRIM, "s", LAST + 1, 9))
-    ask_all = Link.ask_all
+    ask_all = RedisConnection.ask_all
 
-    def lose(self: Link, commands: Any) -> Any:
+    def lose(self: RedisConnection, commands: Any) -> Any:
         answers = ask_all(self, commands)
         if commands[0][1:2] == (REPLACE,):
-            raise LinkLost("it is lost behind the change")
+            raise RedisConnectionLost("it is lost behind the change")
         return answers
 
-    monkeypatch.setattr(Link, "ask_all", lose)
+    monkeypatch.setattr(RedisConnection, "ask_all", lose)
     with pytest.raises(JournalBroken, match="lost behind the change"):
         store.thin()
     monkeypatch.undo()

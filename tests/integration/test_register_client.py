@@ -12,10 +12,10 @@ import pytest
 from trilogue.actors.net.connection import Connection, connect
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.actors.protocol.register.proposal import Found, NotInForce, Set
-from trilogue.actors.protocol.register.voter_set import Charter
+from trilogue.actors.protocol.register.proposal import ValueFound, ValueWritten, VersionConflict
+from trilogue.actors.protocol.register.voter_set import VoterSet
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.store.acceptor import VOTES, Acceptor
 
@@ -109,11 +109,11 @@ def play(place: Path, story: Callable[[System], Coroutine[Any, Any, None]], *up:
 def test_register_serves_after_all_initial_voters_bootstrap_it(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
-        assert await client.charter() == Charter(1, {name: f"id of {name}" for name in FOUNDERS})
-        assert await client.read("k") == Found(0, None)
-        assert await client.compare_and_set("k", 0, b"a") == Set(1)
-        assert await client.compare_and_set("k", 0, b"b") == NotInForce(1, b"a", False)
-        assert await system.client().read("k") == Found(1, b"a")
+        assert await client.charter() == VoterSet(1, {name: f"id of {name}" for name in FOUNDERS})
+        assert await client.read("k") == ValueFound(0, None)
+        assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
+        assert await client.compare_and_set("k", 0, b"b") == VersionConflict(1, b"a", False)
+        assert await system.client().read("k") == ValueFound(1, b"a")
 
     play(tmp_path, story)
 
@@ -124,7 +124,7 @@ def test_register_is_not_bootstrapped_while_an_initial_voter_is_missing(tmp_path
             await system.client(QUICK).compare_and_set("k", 0, b"a")
         assert all(store.acceptor.charter is None for name, store in system.stores.items() if name != "store-3")
         await system.up("store-3")
-        assert await system.client().compare_and_set("k", 0, b"a") == Set(1)
+        assert await system.client().compare_and_set("k", 0, b"a") == ValueWritten(1)
 
     play(tmp_path, story, "store-1", "store-2", "store-4")
 
@@ -133,9 +133,11 @@ def test_concurrent_bootstraps_agree(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         clients = [system.client() for _ in range(5)]
         outcomes = await asyncio.gather(*(client.compare_and_set("k", 0, b"%d" % k) for k, client in enumerate(clients)))
-        assert sum(isinstance(outcome, Set) for outcome in outcomes) == 1
+        assert sum(isinstance(outcome, ValueWritten) for outcome in outcomes) == 1
         found = await clients[0].read("k")
-        assert all(outcome in (Set(1), NotInForce(found.version, found.data, outcome[-1])) for outcome in outcomes)  # type: ignore[misc]
+        assert all(
+            outcome in (ValueWritten(1), VersionConflict(found.version, found.data, outcome[-1])) for outcome in outcomes
+        )  # type: ignore[misc]
 
     play(tmp_path, story)
 
@@ -145,10 +147,10 @@ def test_write_takes_two_rounds_and_read_takes_one_round_without_writing(tmp_pat
         client = system.client()
         await client.charter()
         system.asked("store-1")
-        assert await client.compare_and_set("k", 0, b"a") == Set(1)
-        assert system.asked("store-1") == [Say.PREPARE, Say.ACCEPT]
-        assert await client.read("k") == Found(1, b"a")
-        assert system.asked("store-1") == [Say.PREPARE]
+        assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
+        assert system.asked("store-1") == [MessageType.PREPARE, MessageType.ACCEPT]
+        assert await client.read("k") == ValueFound(1, b"a")
+        assert system.asked("store-1") == [MessageType.PREPARE]
 
     play(tmp_path, story)
 
@@ -160,11 +162,11 @@ def test_dead_or_unresponsive_acceptor_does_not_delay_operations_G11(tmp_path: P
         )  # No timeout may be needed.
         await client.charter()
         system.stores["store-1"].silent = True
-        assert await client.compare_and_set("k", 0, b"a") == Set(1)
+        assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
         system.stores["store-1"].silent = False
         await system.down("store-2")
-        assert await client.compare_and_set("k", 1, b"b") == Set(2)
-        assert await client.read("k") == Found(2, b"b")
+        assert await client.compare_and_set("k", 1, b"b") == ValueWritten(2)
+        assert await client.read("k") == ValueFound(2, b"b")
 
     play(tmp_path, story)
 
@@ -191,10 +193,10 @@ def test_operation_resumes_when_the_quorum_returns(tmp_path: Path) -> None:
         await system.down("store-1", "store-2")
         change = asyncio.create_task(client.compare_and_set("k", 0, b"a"))
         system.asked("store-3")
-        while Say.CHARTER not in system.stores["store-3"].asked:  # noqa: ASYNC110  # a round has failed
+        while MessageType.CHARTER not in system.stores["store-3"].asked:  # noqa: ASYNC110  # a round has failed
             await asyncio.sleep(0)
         await system.up("store-1")
-        assert await change == Set(1)
+        assert await change == ValueWritten(1)
 
     play(tmp_path, story)
 
@@ -205,7 +207,7 @@ def test_concurrent_clients_increment_a_counter_without_gaps_G2(tmp_path: Path) 
         while len(made) < 4:
             found = await client.read("k")
             outcome = await client.compare_and_set("k", found.version, f"{name} {found.version}".encode())
-            if isinstance(outcome, Set):
+            if isinstance(outcome, ValueWritten):
                 made.append(outcome.version)
         return made
 
@@ -219,9 +221,9 @@ def test_concurrent_clients_increment_a_counter_without_gaps_G2(tmp_path: Path) 
 def test_wiped_acceptor_cannot_vote_until_a_new_voter_set_includes_it(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
-        assert await client.compare_and_set("k", 0, b"a") == Set(1)
+        assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
         await system.empty("store-1")
-        assert await client.read("k") == Found(1, b"a")
+        assert await client.read("k") == ValueFound(1, b"a")
         system.stores["store-2"].silent = True
         with pytest.raises(Unavailable, match=r"store-1 .*does not vote in voter set 1"):
             await client.compare_and_set("k", 1, b"b", timeout_ms=1_500)
@@ -238,33 +240,33 @@ def test_wiped_acceptor_cannot_vote_until_a_new_voter_set_includes_it(tmp_path: 
 def test_every_client_follows_a_voter_set_change_G11(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         mover, old = system.client(), system.client()
-        assert await old.compare_and_set("k", 0, b"a") == Set(1)
+        assert await old.compare_and_set("k", 0, b"a") == ValueWritten(1)
         await system.down("store-1")
         moved = await mover.move_charter(("store-2", "store-3", "store-4"), ["k", "absent"])
-        assert moved == Charter(2, {name: f"id of {name}" for name in ("store-2", "store-3", "store-4")})
+        assert moved == VoterSet(2, {name: f"id of {name}" for name in ("store-2", "store-3", "store-4")})
         assert await mover.move_charter(("store-2", "store-3", "store-4"), ["k", "absent"]) == moved
-        assert await old.compare_and_set("k", 1, b"b") == Set(2)
+        assert await old.compare_and_set("k", 1, b"b") == ValueWritten(2)
         assert await old.charter() == moved
         await system.down("store-2")  # Only store-3 remains of voter set 1, but the moved keys are still served.
         fresh = system.client()
-        assert await fresh.read("k") == Found(2, b"b")
-        assert await fresh.compare_and_set("absent", 0, b"c") == Set(1)
+        assert await fresh.read("k") == ValueFound(2, b"b")
+        assert await fresh.compare_and_set("absent", 0, b"c") == ValueWritten(1)
 
     play(tmp_path, story)
 
 
-@pytest.mark.parametrize("last", [Say.FOUND, Say.PREPARE], ids=["decided", "told"])
-def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Path, last: Say) -> None:
+@pytest.mark.parametrize("last", [MessageType.FOUND, MessageType.PREPARE], ids=["decided", "told"])
+def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Path, last: MessageType) -> None:
     async def story(system: System) -> None:
         mover, other = system.client(), system.client()
-        assert await mover.compare_and_set("k", 0, b"a") == Set(1)
-        chosen = Charter(2, {name: f"id of {name}" for name in STORES[1:]})
+        assert await mover.compare_and_set("k", 0, b"a") == ValueWritten(1)
+        chosen = VoterSet(2, {name: f"id of {name}" for name in STORES[1:]})
         moving = asyncio.create_task(mover.move_charter(STORES[1:], ["k"]))
         while last not in system.stores["store-4"].asked:  # noqa: ASYNC110  # it is the only new voter
             await asyncio.sleep(0)
         moving.cancel()
-        assert await other.move_charter(FOUNDERS[:2], ["k"]) in (chosen, Charter(3, {n: f"id of {n}" for n in FOUNDERS[:2]}))
-        assert await system.client().read("k") == Found(1, b"a")
+        assert await other.move_charter(FOUNDERS[:2], ["k"]) in (chosen, VoterSet(3, {n: f"id of {n}" for n in FOUNDERS[:2]}))
+        assert await system.client().read("k") == ValueFound(1, b"a")
         assert system.stores["store-4"].acceptor.charter is not None
 
     play(tmp_path, story)
@@ -277,7 +279,7 @@ def test_concurrent_voter_set_changes_agree_on_one_set_per_number(tmp_path: Path
         moved = await asyncio.gather(first.move_charter(STORES[1:], ["k"]), second.move_charter(STORES[:1], ["k"]))
         by_number = {charter.number: charter for charter in moved}
         assert all(by_number[charter.number] == charter for charter in moved)
-        assert await system.client().read("k") == Found(1, b"a")
+        assert await system.client().read("k") == ValueFound(1, b"a")
 
     play(tmp_path, story)
 
@@ -289,7 +291,7 @@ def test_voter_set_survives_a_restart_of_all_stores(tmp_path: Path) -> None:
         await client.move_charter(STORES[1:], ["k"])
         await system.down(*STORES)
         await system.up(*STORES)
-        assert await client.read("k") == Found(1, b"a")
+        assert await client.read("k") == ValueFound(1, b"a")
         assert (await system.client().charter()).number == 2
 
     play(tmp_path, story)

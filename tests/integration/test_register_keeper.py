@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.register.proposal import Found, Set
-from trilogue.actors.protocol.register.voter_set import Charter
+from trilogue.actors.protocol.register.proposal import ValueFound, ValueWritten
+from trilogue.actors.protocol.register.voter_set import VoterSet
 from trilogue.cluster.control.register_keeper import RegisterKeeper
 
 from .test_register_client import FOUNDERS, STORES, System, play
@@ -31,16 +31,16 @@ async def until(keeper: RegisterKeeper, condition: Callable[[dict[str, Any]], bo
 def test_g11_stores_wiped_one_after_another_rejoin_the_voter_set_without_data_loss(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         writer = system.client()
-        assert await writer.compare_and_set("k", 0, b"a") == Set(1)
+        assert await writer.compare_and_set("k", 0, b"a") == ValueWritten(1)
         keeper = keeper_of(system)
         for number, name in enumerate(FOUNDERS, 2):
             await system.empty(name)
             keeper.look_soon()
             status = await until(keeper, lambda status, number=number: status["charter"] == number)  # type: ignore[misc]
             assert set(status["stores"]) == set(FOUNDERS)
-        assert await writer.read("k") == Found(1, b"a")
-        assert await writer.compare_and_set("k", 1, b"b") == Set(2)
-        assert await system.client().compare_and_set("absent", 0, b"c") == Set(1)
+        assert await writer.read("k") == ValueFound(1, b"a")
+        assert await writer.compare_and_set("k", 1, b"b") == ValueWritten(2)
+        assert await system.client().compare_and_set("absent", 0, b"c") == ValueWritten(1)
 
     play(tmp_path, story)
 
@@ -59,7 +59,7 @@ def test_g11_a_voter_is_replaced_by_the_spare_only_if_it_does_not_return_in_time
         status = await until(keeper, lambda status: status["charter"] == 2)
         assert status["stores"] == ["store-4", "store-2", "store-3"]
         await system.down("store-2")
-        assert await system.client().read("k") == Found(1, b"a")
+        assert await system.client().read("k") == ValueFound(1, b"a")
 
     play(tmp_path, story)
 
@@ -72,7 +72,7 @@ def test_g2_an_interrupted_voter_set_change_is_finished_before_the_old_set_is_re
         keeper = keeper_of(system)
         await until(keeper, lambda _: keeper.settled == 2)
         await system.down("store-2")
-        assert await system.client().read("k") == Found(1, b"a")
+        assert await system.client().read("k") == ValueFound(1, b"a")
 
     play(tmp_path, story)
 
@@ -95,7 +95,7 @@ def test_every_store_is_notified_of_the_newest_voter_set(tmp_path: Path) -> None
         client = system.client()
         await client.compare_and_set("k", 0, b"a")
         keeper_of(system)
-        while system.stores["store-4"].acceptor.charter != Charter(1, {n: f"id of {n}" for n in FOUNDERS}):  # noqa: ASYNC110
+        while system.stores["store-4"].acceptor.charter != VoterSet(1, {n: f"id of {n}" for n in FOUNDERS}):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
     play(tmp_path, story)

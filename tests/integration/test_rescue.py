@@ -11,11 +11,11 @@ import pytest
 
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.register.voter_set import ERA, founders_of
 from trilogue.actors.protocol.replication.partition_record import decode_record, record_key
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.cluster.admin.rescue import Facts, Layout, Rescue
+from trilogue.cluster.admin.rescue import Layout, Rescue, RescueFacts
 from trilogue.cluster.admin.rescue_plan import is_vacant
 from trilogue.cluster.locate import connection_to
 
@@ -24,10 +24,12 @@ from .conftest import read, run, say
 COPIES = 3
 
 
-def rescue(system: BareSystem, *lost: str, min_copies: int = COPIES, accept_loss: bool = False) -> tuple[Facts, dict[str, Any]]:
+def rescue(
+    system: BareSystem, *lost: str, min_copies: int = COPIES, accept_loss: bool = False
+) -> tuple[RescueFacts, dict[str, Any]]:
     """Inspect and rescue the system, as the command does after confirmation."""
 
-    async def work() -> tuple[Facts, dict[str, Any]]:
+    async def work() -> tuple[RescueFacts, dict[str, Any]]:
         async with AsyncExitStack() as stack:
             connections = {}
             for name, address in zip(system.stores, system.addresses, strict=False):
@@ -39,7 +41,7 @@ def rescue(system: BareSystem, *lost: str, min_copies: int = COPIES, accept_loss
             facts = await one.look()
             return facts, await one.carry_out(facts, lambda _: None, accept_loss=accept_loss)
 
-    done: tuple[Facts, dict[str, Any]] = run(work())
+    done: tuple[RescueFacts, dict[str, Any]] = run(work())
     return done
 
 
@@ -59,7 +61,7 @@ def started(root: Path, stores: int = 4, min_copies: int = COPIES) -> BareSystem
 
 def known_epoch(system: BareSystem) -> int:
     """Return the highest epoch that store-1 knows."""
-    return int(system.ask("store-1", Say.INSPECT, 0)[0])
+    return int(system.ask("store-1", MessageType.INSPECT, 0)[0])
 
 
 def record_of(system: BareSystem) -> Any:
@@ -161,7 +163,7 @@ def test_losing_min_copies_stores_is_reported_as_possible_data_loss_g8(tmp_path:
         say(system, b"1")
         lose(system, "store-2", "store-3")
 
-        async def facts() -> Facts:
+        async def facts() -> RescueFacts:
             async with AsyncExitStack() as stack:
                 named = dict(zip(system.stores, system.addresses, strict=False))
                 connections = {

@@ -15,7 +15,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import Client
 from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.files import find_run_file
-from trilogue.cluster.locate import Known
+from trilogue.cluster.locate import LocatedSystem
 
 from .conftest import COPIES, PARTITIONS, back, eventually, owner_of, pid_of, run, well
 
@@ -137,7 +137,7 @@ def test_every_frame_on_every_store_is_valid_after_all_restarts(system: Any) -> 
     """G2, G3, G4, G5: checked directly on the stores."""
     run_file = find_run_file(system.data)
     assert run_file is not None
-    report = run(verify(Known(run_file.addresses, run_file.token(), run_file), NoBars()))
+    report = run(verify(LocatedSystem(run_file.addresses, run_file.token(), run_file), NoBars()))
     assert report["problems"] == []
     assert report["ok"]
     assert report["stores"] == ["store-1", "store-2", "store-3", "store-4"]

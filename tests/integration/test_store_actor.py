@@ -16,7 +16,7 @@ from trilogue.actors.journal.records import HeadRecord, encode_control
 from trilogue.actors.net.connection import Connection, Refused, connect
 from trilogue.actors.protocol.errors import NewerFormat, Unavailable
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import RUN, Run, pack_records
 from trilogue.actors.store import actor as store_actor
@@ -113,7 +113,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario],
 
 async def join(writer: Connection, epoch: int, number: int, first: int, *kept: list[int], name: str = "w") -> list[Any]:
     prev_crc = crc(LOG[first - 2]) if first > 1 else 0
-    answer: list[Any] = await writer.request(Say.JOIN, 0, epoch, name, "h:1", number, first, prev_crc, list(kept))
+    answer: list[Any] = await writer.request(MessageType.JOIN, 0, epoch, name, "h:1", number, first, prev_crc, list(kept))
     return answer
 
 
@@ -128,8 +128,8 @@ def test_a_store_serves_discovery_even_if_it_cannot_open_its_journal_g9(run: Cal
         asker = await world.writer()
         await join(asker, 3, 1, 1)
         actors = {"supervisor": "h:7", "session-1": "h:8"}
-        await asker.request(Say.WHERE, actors)
-        route = await asker.request(Say.WHERE)
+        await asker.request(MessageType.WHERE, actors)
+        route = await asker.request(MessageType.WHERE)
         assert route["writers"] == {0: [3, "h:1"]}
         assert {*route["addresses"]} == {asker.peer, "h:1", "h:7", "h:8"}
         assert route["actors"] == actors
@@ -139,8 +139,8 @@ def test_a_store_serves_discovery_even_if_it_cannot_open_its_journal_g9(run: Cal
         with pytest.raises(NewerFormat):
             await world.start()
         asker = await world.writer()
-        await asker.request(Say.WHERE, actors)
-        route = await asker.request(Say.WHERE)
+        await asker.request(MessageType.WHERE, actors)
+        route = await asker.request(MessageType.WHERE)
         assert "writers" not in route, "it cannot know them"
         assert {*route["addresses"]} >= {"h:7", "h:8"}
 
@@ -157,26 +157,26 @@ def test_g2_joined_store_eventually_holds_and_serves_the_whole_log_even_after_a_
         await world.start()
         writer = await world.writer()
         assert await join(writer, 2, 1, 11) == [0, True, 11, [[10, 0, crc(LOG[9])]]]
-        writer.send([Say.APPEND, 0, 2, "w", LOG[10:]])
-        await world.heard([Say.STORED, 0, 2, 20, crc(LOG[19])])
-        assert await writer.request(Say.FRAMES, 0, 11, 12) == LOG[10:12]
-        assert await writer.request(Say.FRAMES, 0, 10, 12) == []
-        for say, *rest in ((Say.STATES, []), (Say.RUNS, "s", 0, 10), (Say.RECALL, "s", SENDER, 1, 1)):
+        writer.send([MessageType.APPEND, 0, 2, "w", LOG[10:]])
+        await world.heard([MessageType.STORED, 0, 2, 20, crc(LOG[19])])
+        assert await writer.request(MessageType.FRAMES, 0, 11, 12) == LOG[10:12]
+        assert await writer.request(MessageType.FRAMES, 0, 10, 12) == []
+        for say, *rest in ((MessageType.STATES, []), (MessageType.RUNS, "s", 0, 10), (MessageType.RECALL, "s", SENDER, 1, 1)):
             with pytest.raises(Refused, match="from frame 11 on only") as refused:
                 await writer.request(say, 0, 19, *rest)
             assert refused.value.code == Code.UNAVAILABLE
-        assert await writer.request(Say.FILL, 0, 2, "w", LOG[5:10]) == [6, 5, crc(LOG[4])]
-        assert await writer.request(Say.FILL, 0, 2, "w", LOG[:4]) == [6, 5, crc(LOG[4])]
-        assert await writer.request(Say.FRAMES, 0, 1, 9) == [], "what does not lie right below the base was not taken"
+        assert await writer.request(MessageType.FILL, 0, 2, "w", LOG[5:10]) == [6, 5, crc(LOG[4])]
+        assert await writer.request(MessageType.FILL, 0, 2, "w", LOG[:4]) == [6, 5, crc(LOG[4])]
+        assert await writer.request(MessageType.FRAMES, 0, 1, 9) == [], "what does not lie right below the base was not taken"
         assert (await world.store.status())["partitions"][0]["base"] == 6
-        assert await writer.request(Say.FILL, 0, 2, "w", LOG[:5]) == [1, 0, 0]
+        assert await writer.request(MessageType.FILL, 0, 2, "w", LOG[:5]) == [1, 0, 0]
         for _ in range(2):
-            assert await writer.request(Say.FRAMES, 0, 1, 20) == LOG
-            states = await writer.request(Say.STATES, 0, 20, [["s", [SENDER], []], ["unknown", [], []]])
+            assert await writer.request(MessageType.FRAMES, 0, 1, 20) == LOG
+            states = await writer.request(MessageType.STATES, 0, 20, [["s", [SENDER], []], ["unknown", [], []]])
             assert states[1:] == [20, [[20, {SENDER: 20}, True, {}, False], [0, {}, True, {}, False]], []]
-            runs = await writer.request(Say.RUNS, 0, 20, "s", 4, 2)
+            runs = await writer.request(MessageType.RUNS, 0, 20, "s", 4, 2)
             assert [body for one in runs for body in one[7]] == [b"message 5", b"message 6"]
-            assert await writer.request(Say.FENCE, 0, 2, "w", "h:1") == [
+            assert await writer.request(MessageType.FENCE, 0, 2, "w", "h:1") == [
                 19,
                 True,
                 1,
@@ -195,9 +195,9 @@ def test_g2_damaged_store_serves_its_intact_frames_and_requests_backfill_even_af
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        await writer.request(Say.FENCE, 0, 2, "w", "h:1")
-        writer.send([Say.APPEND, 0, 2, "w", LOG])
-        await world.heard([Say.STORED, 0, 2, 20, crc(LOG[19])])
+        await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
+        writer.send([MessageType.APPEND, 0, 2, "w", LOG])
+        await world.heard([MessageType.STORED, 0, 2, 20, crc(LOG[19])])
         world.crash()
         for index in (4, 12):
             world.damage(LOG[index - 1][:64])
@@ -205,17 +205,17 @@ def test_g2_damaged_store_serves_its_intact_frames_and_requests_backfill_even_af
         writer = await world.writer()
         status = await world.store.status()
         assert (status["incarnation"], [damage["segment"] for damage in status["damage"]]) == (2, [1, 1])
-        assert await writer.request(Say.FRAMES, 0, 13, 20) == LOG[12:]
-        assert await writer.request(Say.LACKS, 0) == [13, 12, crc(LOG[11])]
+        assert await writer.request(MessageType.FRAMES, 0, 13, 20) == LOG[12:]
+        assert await writer.request(MessageType.LACKS, 0) == [13, 12, crc(LOG[11])]
         assert (await join(writer, 3, 1, 20))[2] == 13, "nothing is cut"
-        assert await writer.request(Say.FILL, 0, 3, "w", [LOG[11]]) == [5, 4, crc(LOG[3])]
+        assert await writer.request(MessageType.FILL, 0, 3, "w", [LOG[11]]) == [5, 4, crc(LOG[3])]
         world.crash()
         await world.start()
         writer = await world.writer()
-        assert await writer.request(Say.LACKS, 0) == [5, 4, crc(LOG[3])]
-        assert await writer.request(Say.FILL, 0, 3, "w", [LOG[3]]) == [1, 0, 0]
-        assert await writer.request(Say.FRAMES, 0, 1, 20) == LOG
-        runs = await writer.request(Say.RUNS, 0, 20, "s", 0, 20)
+        assert await writer.request(MessageType.LACKS, 0) == [5, 4, crc(LOG[3])]
+        assert await writer.request(MessageType.FILL, 0, 3, "w", [LOG[3]]) == [1, 0, 0]
+        assert await writer.request(MessageType.FRAMES, 0, 1, 20) == LOG
+        runs = await writer.request(MessageType.RUNS, 0, 20, "s", 0, 20)
         assert [one[4] for one in runs] == [*range(1, 21)]
 
     run(scenario)
@@ -227,7 +227,7 @@ def test_g9_join_and_backfill_from_a_deposed_writer_are_refused(run: Callable[[S
         old, new = await world.writer(), await world.writer()
         await join(old, 2, 1, 11)
         await join(new, 3, 1, 11, name="v")
-        for request in (join(old, 2, 2, 11), old.request(Say.FILL, 0, 2, "w", LOG[:1])):
+        for request in (join(old, 2, 2, 11), old.request(MessageType.FILL, 0, 2, "w", LOG[:1])):
             with pytest.raises(Refused, match="epoch 2 is too low") as refused:
                 await request
             assert refused.value.code == Code.DEPOSED
@@ -242,19 +242,19 @@ def test_g9_join_and_backfill_from_a_deposed_writer_are_refused(run: Callable[[S
 @pytest.mark.parametrize(
     "message",
     [
-        [Say.JOIN, 1, 0, 2, "w", "h:1", 0, 11, 5, []],
-        [Say.JOIN, 1, 0, 2, "w", "h:1", 1, 0, 5, []],
-        [Say.JOIN, 1, 0, 2, "w", "h:1", 1, 1, 5, []],
-        [Say.JOIN, 1, 0, 2, "w", "h:1", 1, 11, 1 << 32, []],
-        [Say.JOIN, 1, 0, 2, "w", "h:1", 1, 11, 5, [[3, 2]]],
-        [Say.JOIN, 1, 0, 2, "w", "h:1", 1, 11, 5, [[3]]],
-        [Say.JOIN, 1, 2, 2, "w", "h:1", 1, 11, 5, []],
-        [Say.FILL, 1, 0, 2, "w", ["text"]],
-        [Say.FILL, 1, 2, 2, "w", []],
-        [Say.HEARD, 1, 2],
-        [Say.INSPECT, 1, 0, 2],
-        [Say.HEARTBEAT, 2, 1, "w", False],
-        [Say.HEARTBEAT, 0, 1, "w"],
+        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 0, 11, 5, []],
+        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 0, 5, []],
+        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 1, 5, []],
+        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 11, 1 << 32, []],
+        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 11, 5, [[3, 2]]],
+        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 11, 5, [[3]]],
+        [MessageType.JOIN, 1, 2, 2, "w", "h:1", 1, 11, 5, []],
+        [MessageType.FILL, 1, 0, 2, "w", ["text"]],
+        [MessageType.FILL, 1, 2, 2, "w", []],
+        [MessageType.HEARD, 1, 2],
+        [MessageType.INSPECT, 1, 0, 2],
+        [MessageType.HEARTBEAT, 2, 1, "w", False],
+        [MessageType.HEARTBEAT, 0, 1, "w"],
     ],
 )
 def test_malformed_message_only_closes_its_connection(run: Callable[[Scenario], None], message: list[Any]) -> None:
@@ -264,7 +264,7 @@ def test_malformed_message_only_closes_its_connection(run: Callable[[Scenario], 
         writer.send(message)
         await world.until(lambda: writer.closed)
         assert all(one["epoch"] == 0 for one in (await world.store.status())["partitions"].values())
-        assert await (await world.writer()).request(Say.PING) == ["store", "store-1"]
+        assert await (await world.writer()).request(MessageType.PING) == ["store", "store-1"]
 
     run(scenario)
 
@@ -277,25 +277,25 @@ def test_g11_store_reports_the_time_since_it_last_heard_from_the_writer(run: Cal
         await world.start()
         writer, spare = await world.writer(), await world.writer()
         patience_ms = DEFAULT_LIMITS.writer_silent_ms
-        assert await spare.request(Say.HEARD, 0) == [0, -1, 0]
-        await writer.request(Say.FENCE, 0, 2, "w", "h:1")
-        epoch, silent_ms, may_be_silent_ms = await spare.request(Say.HEARD, 0)
+        assert await spare.request(MessageType.HEARD, 0) == [0, -1, 0]
+        await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
+        epoch, silent_ms, may_be_silent_ms = await spare.request(MessageType.HEARD, 0)
         assert (epoch, silent_ms < 1000, may_be_silent_ms) == (2, True, patience_ms)
         world.pass_time(5)
-        await spare.request(Say.INSPECT, 0)
-        spare.send([Say.HEARTBEAT, 0, 2, "another", False])
+        await spare.request(MessageType.INSPECT, 0)
+        spare.send([MessageType.HEARTBEAT, 0, 2, "another", False])
         with pytest.raises(Refused):
-            await spare.request(Say.FENCE, 0, 1, "another", "h:1")
-        assert 5000 <= (await spare.request(Say.HEARD, 0))[1] < 20_000, "what others say is not the writer's voice"
-        writer.send([Say.HEARTBEAT, 0, 2, "w", True])
-        await writer.request(Say.PING)  # Ensure that the earlier messages have been processed.
-        assert 0 <= (await spare.request(Say.HEARD, 0))[1] < 1000
+            await spare.request(MessageType.FENCE, 0, 1, "another", "h:1")
+        assert 5000 <= (await spare.request(MessageType.HEARD, 0))[1] < 20_000, "what others say is not the writer's voice"
+        writer.send([MessageType.HEARTBEAT, 0, 2, "w", True])
+        await writer.request(MessageType.PING)  # Ensure that the earlier messages have been processed.
+        assert 0 <= (await spare.request(MessageType.HEARD, 0))[1] < 1000
         world.pass_time(5)
-        writer.send([Say.APPEND, 0, 2, "w", LOG[:1]])
-        await world.heard([Say.STORED, 0, 2, 1, crc(LOG[0])])
-        assert 0 <= (await spare.request(Say.HEARD, 0))[1] < 1000
+        writer.send([MessageType.APPEND, 0, 2, "w", LOG[:1]])
+        await world.heard([MessageType.STORED, 0, 2, 1, crc(LOG[0])])
+        assert 0 <= (await spare.request(MessageType.HEARD, 0))[1] < 1000
         writer.close()
-        while await spare.request(Say.HEARD, 0) != [2, -1, 0]:  # noqa: ASYNC110
+        while await spare.request(MessageType.HEARD, 0) != [2, -1, 0]:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 
     run(scenario)
@@ -305,14 +305,14 @@ def test_g9_heartbeat_gets_a_response_only_after_another_writer_took_over(run: C
     async def scenario(world: World) -> None:
         await world.start()
         old, new = await world.writer(), await world.writer()
-        await old.request(Say.FENCE, 0, 2, "w", "h:1")
-        old.send([Say.HEARTBEAT, 0, 2, "w", True])
-        await old.request(Say.PING)
+        await old.request(MessageType.FENCE, 0, 2, "w", "h:1")
+        old.send([MessageType.HEARTBEAT, 0, 2, "w", True])
+        await old.request(MessageType.PING)
         assert world.said == []
-        await new.request(Say.FENCE, 0, 3, "v", "h:2")
-        old.send([Say.HEARTBEAT, 0, 2, "w", True])
-        await old.request(Say.PING)
-        assert [said[:4] for said in world.said] == [[Say.NOT_STORED, 0, 2, Code.DEPOSED]]
+        await new.request(MessageType.FENCE, 0, 3, "v", "h:2")
+        old.send([MessageType.HEARTBEAT, 0, 2, "w", True])
+        await old.request(MessageType.PING)
+        assert [said[:4] for said in world.said] == [[MessageType.NOT_STORED, 0, 2, Code.DEPOSED]]
 
     run(scenario)
 
@@ -321,17 +321,17 @@ def test_g2_writer_is_notified_of_a_corrupted_frame_on_its_next_heartbeat(run: C
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        await writer.request(Say.FENCE, 0, 2, "w", "h:1")
-        writer.send([Say.APPEND, 0, 2, "w", LOG])
-        await world.heard([Say.STORED, 0, 2, 20, crc(LOG[19])])
+        await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
+        writer.send([MessageType.APPEND, 0, 2, "w", LOG])
+        await world.heard([MessageType.STORED, 0, 2, 20, crc(LOG[19])])
         world.damage(b"message 5")
         with pytest.raises(Refused):
-            await writer.request(Say.FRAMES, 0, 5, 5)
-        writer.send([Say.HEARTBEAT, 0, 2, "w", True])
-        await world.heard([Say.BAD_FRAMES, 0])
-        assert await writer.request(Say.LACKS, 0) == [1, 5, crc(LOG[4])]
-        assert await writer.request(Say.FILL, 0, 2, "w", [LOG[4]]) == [1, 0, 0]
-        assert await writer.request(Say.FRAMES, 0, 5, 5) == [LOG[4]]
+            await writer.request(MessageType.FRAMES, 0, 5, 5)
+        writer.send([MessageType.HEARTBEAT, 0, 2, "w", True])
+        await world.heard([MessageType.BAD_FRAMES, 0])
+        assert await writer.request(MessageType.LACKS, 0) == [1, 5, crc(LOG[4])]
+        assert await writer.request(MessageType.FILL, 0, 2, "w", [LOG[4]]) == [1, 0, 0]
+        assert await writer.request(MessageType.FRAMES, 0, 5, 5) == [LOG[4]]
 
     run(scenario)
 
@@ -343,9 +343,9 @@ def test_index_is_updated_in_the_background_up_to_the_commit_index(run: Callable
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        await writer.request(Say.FENCE, 0, 2, "w", "h:1")
-        writer.send([Say.APPEND, 0, 2, "w", LOG])
-        await world.heard([Say.STORED, 0, 2, 20, crc(LOG[19])])
+        await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
+        writer.send([MessageType.APPEND, 0, 2, "w", LOG])
+        await world.heard([MessageType.STORED, 0, 2, 20, crc(LOG[19])])
 
         async def indexed_upto() -> int:
             return int((await world.store.status())["index"]["indexed_upto"].get(0, 0))
@@ -361,7 +361,12 @@ def test_index_is_updated_in_the_background_up_to_the_commit_index(run: Callable
 def test_new_store_knows_no_session(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
-        assert await (await world.writer()).request(Say.STATES, 0, 0, [["s", [], []]]) == [0, 0, [[0, {}, True, {}, False]], []]
+        assert await (await world.writer()).request(MessageType.STATES, 0, 0, [["s", [], []]]) == [
+            0,
+            0,
+            [[0, {}, True, {}, False]],
+            [],
+        ]
 
     run(scenario)
 
@@ -375,21 +380,21 @@ def test_register_is_served_while_the_journal_is_refused_or_full(
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        acceptor, number, _ = await writer.request(Say.CHARTER)
+        acceptor, number, _ = await writer.request(MessageType.CHARTER)
         assert (len(acceptor), number) == (32, 0)
         with monkeypatch.context() as patch:
             patch.setattr(Journal, "append", full)
             with pytest.raises(Unavailable, match="is full"):
-                await writer.request(Say.FENCE, 0, 2, "w", "h:1")
-        assert (await (await world.writer()).request(Say.CHARTER))[0] == acceptor
+                await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
+        assert (await (await world.writer()).request(MessageType.CHARTER))[0] == acceptor
         world.crash()
         world.upgrade()
         with pytest.raises(NewerFormat):
             await world.start()
         again = await world.writer()
-        assert (await again.request(Say.CHARTER))[0] == acceptor
+        assert (await again.request(MessageType.CHARTER))[0] == acceptor
         with pytest.raises(Refused, match="refuses to serve"):
-            await again.request(Say.INSPECT, 0)
+            await again.request(MessageType.INSPECT, 0)
 
     run(scenario)
 

@@ -16,8 +16,8 @@ from trilogue.client.reading.tables import tables_of
 from trilogue.cluster import read_sessions
 from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export.datasets import plan
-from trilogue.cluster.export.exporting import Chosen, export
-from trilogue.cluster.locate import Known
+from trilogue.cluster.export.exporting import ExportSelection, export
+from trilogue.cluster.locate import LocatedSystem
 
 from .conftest import run
 
@@ -161,8 +161,8 @@ def test_export_of_a_running_system_is_read_by_ray_data_and_by_duckdb(system: An
     async def talk() -> None:
         async with Client(sender="ann") as client:
             await asyncio.gather(*(client.send(f"exported-{k % 7}", b"%d" % k) for k in range(300)))
-        known = Known(system.addresses, system.token, None)
-        report = await export(known, str(tmp_path), Chosen([], None, 0), lambda said: None)
+        known = LocatedSystem(system.addresses, system.token, None)
+        report = await export(known, str(tmp_path), ExportSelection([], None, 0), lambda said: None)
         assert report["messages"] >= 300
         assert (await compare(known, str(tmp_path), NoBars()))["ok"]
 

@@ -16,14 +16,14 @@ import pytest
 
 import next_version
 import releases
-from asgi import Asked, producer
+from asgi import AsgiRequest, producer
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import TrilogueError, VersionMismatch
 from trilogue.cluster.files import Desired, Places
 from trilogue.cluster.gateway import Gateway
-from trilogue.cluster.locate import Known
+from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import gather
 
 from .conftest import eventually, read, run, say
@@ -88,7 +88,7 @@ def test_large_bodies_wait_for_the_upgrade_and_the_released_version_reads_them(t
     async def post(seq: int, body: bytes) -> int:
         gateway = Gateway(client=lambda limits: system.client("gateway", limits=limits))
         await gateway.open()
-        ask = partial(Asked, gateway, content_type="text/plain; charset=utf-8")
+        ask = partial(AsgiRequest, gateway, content_type="text/plain; charset=utf-8")
         assert (await ask("PUT", "stream/room")).status in (200, 201)
         status = (await ask("POST", "stream/room", body, **producer(seq), content_type="text/plain")).status
         await gateway.close()
@@ -128,7 +128,8 @@ def test_without_a_common_version_the_error_names_what_to_upgrade(tmp_path: Path
     with BareSystem(tmp_path, stores=1) as system:
         system.start("store-1", code=next_version.install(tmp_path / "next", alone=True))
         eventually(
-            lambda: "too old" in problem_of(gather(Known(system.addresses, TOKEN, None))), "`trilogue status` reports it"
+            lambda: "too old" in problem_of(gather(LocatedSystem(system.addresses, TOKEN, None))),
+            "`trilogue status` reports it",
         )
         with pytest.raises(VersionMismatch, match=r"the trilogue on 127\.0\.0\.1 is too old.*upgrade it there"):
             run(system.client("alice").open())

@@ -23,13 +23,13 @@ from real_shells.bugs import REAL_BUGS
 from real_shells.seeded_run import plan_of, play
 from simulated.bugs import BUGS, plant
 from simulated.plan import PROFILES
-from simulated.seeded_run import Story
+from simulated.seeded_run import PartitionRun
 from simulated.shrink import anomalies_of, kind_of, shrink, shrunk
 
 
 def replay(seed: int, profile: str, only: set[int] | None) -> bool:
     """Print the trace of one seeded run, and return whether it violated a guarantee."""
-    story = Story(seed, profile, only)
+    story = PartitionRun(seed, profile, only)
     story.keep_trace = True
     print(f"seed {seed}, profile {story.profile}, the plan:")
     for step in story.steps:
@@ -50,7 +50,7 @@ def shrink_and_replay(seed: int, profile: str) -> bool:
     if not anomalies_of(seed, profile):
         print(f"seed {seed} violates no guarantee: there is nothing to shrink")
         return False
-    before = len(Story(seed, profile).steps)
+    before = len(PartitionRun(seed, profile).steps)
     left, _ = shrink(seed, profile)
     numbers = ",".join(str(step.number) for step in left)
     print(f"{len(left)} of {before} steps are left: --only {numbers}")
@@ -94,7 +94,7 @@ def replay_real(first: int, last: int | None, bug: str | None, only: set[int] | 
 
 def replay_handlers(seed: int) -> bool:
     """Replay one seed of the handler simulation."""
-    story = handled.Story(seed)
+    story = handled.HandlerRun(seed)
     anomalies = story.play()
     print(*story.trace(), *(f"ANOMALY {anomaly}" for anomaly in anomalies), sep="\n")
     return bool(anomalies)

@@ -27,7 +27,7 @@ sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from handled import seeded_run as handled
 from real_shells.seeded_run import play
-from simulated.seeded_run import Story
+from simulated.seeded_run import PartitionRun
 from simulated.shrink import anomalies_of
 
 CHUNK = 20
@@ -35,7 +35,7 @@ SAY_EVERY_S = 30.0
 REPLAY = ".venv/bin/python tests/simulation/replay.py"
 
 
-class Played(NamedTuple):
+class SoakResult(NamedTuple):
     """The combined result of several seeded runs."""
 
     seeds: int
@@ -43,12 +43,12 @@ class Played(NamedTuple):
     failed: list[tuple[int, str]]
 
 
-def play_chunk(first: int, count: int) -> Played:
+def play_chunk(first: int, count: int) -> SoakResult:
     """Run `count` consecutive seeds, starting at `first`."""
     covered: Counter[str] = Counter()
     failed: list[tuple[int, str]] = []
     for seed in range(first, first + count):
-        story = Story(seed)
+        story = PartitionRun(seed)
         try:
             anomalies = story.play().anomalies
         except Exception:
@@ -58,21 +58,21 @@ def play_chunk(first: int, count: int) -> Played:
         covered.update(f"history: {fact[0]}" for fact in story.history)
         if anomalies:
             failed.append((seed, anomalies[0]))
-    return Played(count, covered, failed)
+    return SoakResult(count, covered, failed)
 
 
-def play_real_chunk(first: int, count: int) -> Played:
+def play_real_chunk(first: int, count: int) -> SoakResult:
     """Like `play_chunk`, for the real processes."""
     outcomes = [play(seed) for seed in range(first, first + count)]
     covered: Counter[str] = Counter()
     for outcome in outcomes:
         covered.update(outcome.covered)
-    return Played(count, covered, [(outcome.seed, outcome.anomalies[0]) for outcome in outcomes if outcome.anomalies])
+    return SoakResult(count, covered, [(outcome.seed, outcome.anomalies[0]) for outcome in outcomes if outcome.anomalies])
 
 
-def play_handlers_chunk(first: int, count: int) -> Played:
+def play_handlers_chunk(first: int, count: int) -> SoakResult:
     """Like `play_chunk`, for handlers."""
-    played = Played(count, Counter(), [])
+    played = SoakResult(count, Counter(), [])
     for seed in range(first, first + count):
         anomalies, covered = handled.play(seed)
         played.covered.update(covered)
@@ -104,7 +104,7 @@ def soak(first: int, seeds: int | None, minutes: float | None, processes: int, o
     covered: Counter[str] = Counter()
     played = failed = 0
     chunks = itertools.count(first, CHUNK) if last is None else iter(range(first, last, CHUNK))
-    running: set[Future[Played]] = set()
+    running: set[Future[SoakResult]] = set()
     gc.freeze()
     gc.set_threshold(200_000)  # Less frequent garbage collection saves a sixth of the time.
     with ProcessPoolExecutor(processes) as pool:

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from bug_table import TABLE, known_seeds
 from real_shells.bugs import A_STORE_IS_GIVEN_UP, REAL_BUGS, first_real_anomaly
-from real_shells.gateways import GATEWAY_BUGS, GatewaysStory, first_anomaly_with
-from real_shells.handlers import HandlersStory
-from real_shells.recent import CACHE_BUGS, RecentStory, first_anomaly_with_cache_bug
+from real_shells.gateways import GATEWAY_BUGS, GatewaySystemRun, first_anomaly_with
+from real_shells.handlers import HandlerSystemRun
+from real_shells.recent import CACHE_BUGS, RecentReadsRun, first_anomaly_with_cache_bug
 from real_shells.seeded_run import FAULTS, play
 from soak import play_real_chunk
 
@@ -38,13 +38,13 @@ def test_no_seeded_run_of_the_real_processes_violates_a_guarantee_G1_G2_G3_G4_G5
 
 
 def test_real_workers_handle_each_event_once_under_faults_G5(pool: ProcessPoolExecutor) -> None:
-    outcomes = [*pool.map(partial(play, kind=HandlersStory), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
+    outcomes = [*pool.map(partial(play, kind=HandlerSystemRun), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert min(one.covered["events handled"] for one in outcomes) >= 80
 
 
 def test_real_gateways_match_their_model_under_faults_G3_G5_G7_G8(pool: ProcessPoolExecutor) -> None:
-    outcomes = [*pool.map(partial(play, kind=GatewaysStory), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
+    outcomes = [*pool.map(partial(play, kind=GatewaySystemRun), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["requests"] for one in outcomes) >= 100 * HANDLERS_SEEDS
 
@@ -56,7 +56,7 @@ def test_each_bug_planted_in_mutations_is_detected(pool: ProcessPoolExecutor) ->
 
 
 def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults_G7(pool) -> None:
-    outcomes = [*pool.map(partial(play, kind=RecentStory), range(HANDLERS_SEEDS // 4))]
+    outcomes = [*pool.map(partial(play, kind=RecentReadsRun), range(HANDLERS_SEEDS // 4))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["recent reads"] for one in outcomes) >= 50 * len(outcomes)
     assert all(pool.map(first_anomaly_with_cache_bug, CACHE_BUGS))

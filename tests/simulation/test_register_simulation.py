@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from simulated.register_bugs import REGISTER_BUGS, first_register_anomaly, plant_in_register
-from simulated.register_checker import Judge
+from simulated.register_checker import RegisterChecker
 from simulated.register_world import World
 
 CHUNKS, CHUNK_SEEDS = 4, 500
@@ -55,7 +55,7 @@ B1, B2 = (1, "p"), (2, "q")
 
 
 def judged(*facts: tuple[Any, ...]) -> str:
-    judge = Judge({"a", "b", "c"})
+    judge = RegisterChecker({"a", "b", "c"})
     for kind, *parts in facts:
         getattr(judge, kind)(*parts)
     return judge.anomalies[0] if judge.anomalies else ""

@@ -16,10 +16,10 @@ import pytest
 from bug_table import TABLE, first_anomaly, known_seeds
 from real_shells.bugs import REAL_BUGS
 from simulated.bugs import ABSENT, BUGS, CAUGHT_BY_THE_JUDGE_ALONE, LOG_MODEL
-from simulated.checker import judge
+from simulated.checker import check_run
 from simulated.plan import FAULTS
 from simulated.register_bugs import REGISTER_BUGS, REGISTER_MODEL
-from simulated.seeded_run import Story, play
+from simulated.seeded_run import PartitionRun, play
 from simulated.shrink import anomalies_of, shrunk
 from soak import play_chunk
 
@@ -101,8 +101,8 @@ def test_regression_seeds_violate_no_guarantee(name: str) -> None:
 
 
 def test_removing_steps_leaves_the_other_steps_unchanged() -> None:
-    steps = Story(3).steps
-    few = Story(3, only={step.number for step in steps[::3]}).steps
+    steps = PartitionRun(3).steps
+    few = PartitionRun(3, only={step.number for step in steps[::3]}).steps
     assert few == steps[::3]
     assert {step.what for step in steps if not step.who} <= set(FAULTS)
 
@@ -113,7 +113,7 @@ def test_shrinking_keeps_the_required_steps_and_few_others() -> None:
 
 def test_steady_sending_survives_a_link_that_flaps_for_5_minutes_g4_g5() -> None:
     """The link is up for 2 s and down for 5 s. The checker counts failed connection attempts and stored messages."""
-    story = Story(0, "weather", only=())
+    story = PartitionRun(0, "weather", only=())
     up_ms, down_ms, end_ms = 2_000, 5_000, 300_000
     for when in range(0, end_ms, up_ms + down_ms):
         for client in story.clients:
@@ -193,7 +193,7 @@ def three(frames: list[bytes]) -> dict[str, list[bytes]]:
 
 def test_checker_finds_nothing_in_a_good_history() -> None:
     read = [("read", 9, "c", S, 1, A, 1, b"x")]
-    assert judge([*HANDED, *ACKED, *read], three(GOOD), 0) == []
+    assert check_run([*HANDED, *ACKED, *read], three(GOOD), 0) == []
 
 
 @pytest.mark.parametrize(
@@ -219,10 +219,10 @@ def test_checker_finds_nothing_in_a_good_history() -> None:
     ],
 )
 def test_checker_finds_each_kind_of_anomaly(kind: str, history: list[tuple[object, ...]], frames: list[bytes]) -> None:
-    assert kind in {anomaly.partition(":")[0] for anomaly in judge(history, three(frames), 0)}
+    assert kind in {anomaly.partition(":")[0] for anomaly in check_run(history, three(frames), 0)}
 
 
 def test_checker_finds_stores_that_disagree_and_messages_that_are_never_acked() -> None:
     other = frames_of([run_record(1, 1, b"other")])
-    assert judge(HANDED, {**three(GOOD), "store-3": other}, 0)[0].startswith("disagree: store-3")
-    assert judge(HANDED, three(GOOD), 4) == ["stuck: 4 messages were never answered"]
+    assert check_run(HANDED, {**three(GOOD), "store-3": other}, 0)[0].startswith("disagree: store-3")
+    assert check_run(HANDED, three(GOOD), 4) == ["stuck: 4 messages were never answered"]

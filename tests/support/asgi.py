@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 
-class Asked:
+class AsgiRequest:
     """An awaitable request in flight. A `value` that is not bytes is sent as JSON. In header names, `_` stands for `-`."""
 
     def __init__(self, app: Any, method: str, path: str, value: Any = b"", peer: str = "127.0.0.1", **headers: object) -> None:
@@ -36,7 +36,7 @@ class Asked:
         yield from self.task.__await__()
         return self
 
-    def leave(self) -> Asked:
+    def leave(self) -> AsgiRequest:
         """Close the connection."""
         self._incoming.put_nowait({"type": "http.disconnect"})
         return self

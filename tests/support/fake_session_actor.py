@@ -18,7 +18,7 @@ import msgpack
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
-from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, Say
+from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Client, SyncClient
 
@@ -221,7 +221,7 @@ class FakeSessionActor:
         entries = self.cluster.sessions.get(session, [])[after : after + limit]
         return [[1, session, i, n, seq, 7, [5], [body]] for seq, (i, n, body) in enumerate(entries, after + 1)]
 
-    def said(self, what: Say) -> list[list[Any]]:
+    def said(self, what: MessageType) -> list[list[Any]]:
         """Return all received messages of type `what`."""
         return [message for message in self.heard if message[0] == what]
 
@@ -229,36 +229,36 @@ class FakeSessionActor:
 
     def _on_opened(self, connection: Connection) -> None:
         if self.is_spare:
-            connection.send([Say.WAITING, -1, "it is a spare: it owns no partition", False])
+            connection.send([MessageType.WAITING, -1, "it is a spare: it owns no partition", False])
         elif self.waiting_text is not None:
-            connection.send([Say.WAITING, self.partition, self.waiting_text, False])
+            connection.send([MessageType.WAITING, self.partition, self.waiting_text, False])
         else:
-            connection.send([Say.OPEN, self.partition, self.epoch, 3, self.limits.body_bytes_max])
+            connection.send([MessageType.OPEN, self.partition, self.epoch, 3, self.limits.body_bytes_max])
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
         self.heard.append(message)
         if self.silent:
             return
         match message:
-            case [Say.SUBMIT, runs]:
+            case [MessageType.SUBMIT, runs]:
                 self.submitter = connection
                 self._submit(connection, runs)
-            case [Say.GIVE_UP, numbers]:
+            case [MessageType.GIVE_UP, numbers]:
                 known = {(s, i, n): self.cluster.numbers(s, i).get(n) for s, i, n in numbers}
                 self.cluster.skips |= {number for number, seq in known.items() if seq is None}
                 acks = [[*number, 1, seq or 0, seq is not None] for number, seq in known.items()]
-                self._answer(connection, [Say.ACKED, self.epoch, 3, acks, 1])
-            case [Say.CREDIT, number, messages, size]:
+                self._answer(connection, [MessageType.ACKED, self.epoch, 3, acks, 1])
+            case [MessageType.CREDIT, number, messages, size]:
                 if number in self.credit:
                     self._give(number, messages, size)
                     self._feed()
-            case [Say.UNSUBSCRIBE, number]:
+            case [MessageType.UNSUBSCRIBE, number]:
                 self.credit.pop(number, None)
                 self.subscriptions = {key: value for key, value in self.subscriptions.items() if key[0] != number}
-            case [Say.TRIM, int(request), session, before] if not 0 < before <= self._head(session) + 1:
+            case [MessageType.TRIM, int(request), session, before] if not 0 < before <= self._head(session) + 1:
                 connection.refuse(request, Code.INVALID_RANGE, f"before={before}: 1 to {self._head(session) + 1}")
             case [_, int(request), *items]:
-                if message[0] not in (Say.WHERE, Say.PING) and self.refuse_requests:
+                if message[0] not in (MessageType.WHERE, MessageType.PING) and self.refuse_requests:
                     code, text = self.refuse_requests.pop(0)
                     connection.refuse(request, Code(code), text)
                 else:
@@ -268,34 +268,36 @@ class FakeSessionActor:
     def answer(self, connection: Connection, say: int, items: list[Any]) -> Any:
         cluster = self.cluster
         match say, items:
-            case Say.WHERE, _:
+            case MessageType.WHERE, _:
                 writers = {partition: list(writer) for partition, writer in cluster.writers.items()}
                 return {"cluster": "test", "partitions": cluster.partitions, "writers": writers, "addresses": []}
-            case Say.HISTORY, [session, after, limit] if after + 1 < cluster.first(session) and after < self._head(session):
+            case MessageType.HISTORY, [session, after, limit] if after + 1 < cluster.first(session) and after < self._head(
+                session
+            ):
                 return [cluster.first(session), self._head(session)]
-            case Say.HISTORY, [session, after, limit]:
+            case MessageType.HISTORY, [session, after, limit]:
                 return [self.runs(session, after, min(limit, self.page_messages)), self._head(session)]
-            case Say.NEWEST, [session, last]:
+            case MessageType.NEWEST, [session, last]:
                 head = self._head(session)
                 start = max(head - min(last, self.page_messages), cluster.first(session) - 1)
                 return [self.runs(session, start, last), head]
-            case Say.TRIM, [session, before]:
+            case MessageType.TRIM, [session, before]:
                 cluster.trimmed[session] = max(before, cluster.first(session))
                 return cluster.first(session)
-            case Say.HEADS, [sessions]:
+            case MessageType.HEADS, [sessions]:
                 return [self._head(session) for session in sessions]
-            case Say.HOLDERS, [_]:
+            case MessageType.HOLDERS, [_]:
                 return [1, [self.server.address]]  # The fake also acts as the store.
-            case Say.RECORDS, [_, _, pieces]:
+            case MessageType.RECORDS, [_, _, pieces]:
                 records = [run for session, after, last, _ in pieces for run in self.runs(session, after, last - after)]
                 return [b"".join(map(msgpack.packb, records[: self.page_messages])), None]
-            case Say.EDITS, _:
+            case MessageType.EDITS, _:
                 return [[], None]
-            case Say.SESSIONS, [_, _, above]:
+            case MessageType.SESSIONS, [_, _, above]:
                 named = sorted(name for name in cluster.sessions if name > above)
                 page = [[name, 1, len(cluster.sessions[name])] for name in named[: self.page_messages]]
                 return [page, named[self.page_messages - 1] if len(named) > self.page_messages else ""]
-            case Say.SUBSCRIBE, [number, sessions, messages, size]:
+            case MessageType.SUBSCRIBE, [number, sessions, messages, size]:
                 self._give(number, messages, size)
                 begun = []
                 for session, after in sessions:
@@ -338,9 +340,9 @@ class FakeSessionActor:
                 if refused is not None:
                     refusals.append([session, sender_id, n, 1, *refused])
         if acks:
-            self._answer(connection, [Say.ACKED, self.epoch, 3, acks, 1])
+            self._answer(connection, [MessageType.ACKED, self.epoch, 3, acks, 1])
         if refusals:
-            connection.send([Say.REFUSED, self.epoch, refusals])
+            connection.send([MessageType.REFUSED, self.epoch, refusals])
         self._feed()
 
     def _repeats(self, *number: Any) -> int:
@@ -363,7 +365,7 @@ class FakeSessionActor:
             credit, due = self.credit[number], []
             first = self.cluster.first(session)
             if at + 1 < first and at < len(self.cluster.sessions[session]) and min(credit) > 0:
-                connection.send([Say.ENDED, number, Code.TRIMMED, f"begins with {first}", session, first])
+                connection.send([MessageType.ENDED, number, Code.TRIMMED, f"begins with {first}", session, first])
                 del self.credit[number]
                 self.subscriptions = {key: value for key, value in self.subscriptions.items() if key[0] != number}
                 continue
@@ -375,4 +377,4 @@ class FakeSessionActor:
                 credit[1] -= len(run[7][0]) + MESSAGE_COST_BYTES
             if due:
                 self.subscriptions[number, session] = (connection, at + len(due))
-                connection.send([Say.DELIVER, [number], due])
+                connection.send([MessageType.DELIVER, [number], due])

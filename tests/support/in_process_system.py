@@ -14,8 +14,8 @@ import pytest
 
 from local_system.bare import FixedBook
 from trilogue.actors.config import SessionConfig, StoreConfig
-from trilogue.actors.protocol.delivery.feeds import Seat
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.delivery.feeds import WorkerSlot
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
@@ -23,7 +23,7 @@ from trilogue.actors.store import actor as store_actor
 from trilogue.client import Client
 from trilogue.client.handlers import operating, worker
 from trilogue.cluster import App
-from trilogue.cluster.locate import Known, ask
+from trilogue.cluster.locate import LocatedSystem, ask
 from virtual_time import monotonic_ns
 
 TOKEN = "the token"
@@ -40,11 +40,11 @@ class System:
         store = store_actor.StoreActor(StoreConfig("store-1", str(root), "c", 7, PARTITIONS, TOKEN, "127.0.0.1:0", True))
         self.store_address = await store.ready()
         book = FixedBook({"store-1": self.store_address})
-        self.known = Known([], TOKEN, None)
+        self.known = LocatedSystem([], TOKEN, None)
         for number in range(PARTITIONS):
             config = SessionConfig(f"session-{number}", PARTITIONS, "c", 7, ("store-1",), 1, 1, TOKEN, "127.0.0.1:0")
             self.known.addresses.append(await session_actor.SessionActor(config, book).ready())
-            await ask(self.known.addresses[-1], TOKEN, Say.TAKE, number, 0)
+            await ask(self.known.addresses[-1], TOKEN, MessageType.TAKE, number, 0)
 
     def new_client(self, limits: Limits = DEFAULT_LIMITS) -> Client:
         return Client("alice", address=",".join(self.known.addresses), token=TOKEN, limits=limits)
@@ -55,7 +55,9 @@ class System:
     ) -> AsyncIterator[asyncio.Task[None]]:
         """Run a worker inside the block. Cancel its task to simulate a kill."""
         ready, client = asyncio.Event(), self.new_client(limits)
-        one = worker.Worker(app.group, client, Seat("rival" if is_rival else app.group.name, f"w{place}", place, places))
+        one = worker.HandlerWorker(
+            app.group, client, WorkerSlot("rival" if is_rival else app.group.name, f"w{place}", place, places)
+        )
 
         async def work() -> None:
             async with client:

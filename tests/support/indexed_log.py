@@ -6,8 +6,8 @@ import hashlib
 from pathlib import Path
 from typing import Any
 
-from trilogue.actors.index.entries import Place
-from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.index.entries import RecordLocation
+from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
 from trilogue.actors.protocol.limits import Limits
@@ -73,19 +73,19 @@ class Log:
             return None
         return decode_frame(self.frames[index - 1], 1 << 30).header_crc
 
-    def keeper(self, directory: Path | None = None, mark: str = "mark") -> IndexKeeper:
-        """Return an `IndexKeeper` for a store that holds this log."""
-        return IndexKeeper(directory, mark, self.crc_at, SMALL)
+    def keeper(self, directory: Path | None = None, mark: str = "mark") -> IndexManager:
+        """Return an `IndexManager` for a store that holds this log."""
+        return IndexManager(directory, mark, self.crc_at, SMALL)
 
     def frame(self, index: int) -> bytes:
         """The frame at `index`."""
         return self.frames[index - 1]
 
-    def read(self, _: str, place: Place) -> bytes:
+    def read(self, _: str, place: RecordLocation) -> bytes:
         """The bytes of a record."""
         return self.frames[place.frame_index - 1][place.offset : place.offset + place.size]
 
-    def index(self, keeper: IndexKeeper | None = None, upto: int | None = None) -> PartitionIndex:
+    def index(self, keeper: IndexManager | None = None, upto: int | None = None) -> PartitionIndex:
         """Return the partition's index, built up to the frame `upto`."""
         keeper = keeper or self.keeper()
         keeper.advance(0, len(self.frames) if upto is None else upto, self.frame, FOR_EVER)

@@ -18,7 +18,7 @@ from trilogue.actors.config import Credentials
 from trilogue.actors.journal import FilesMedium, Medium
 from trilogue.actors.journal.media.memory import MemoryDisk, MemoryMedium
 from trilogue.actors.journal.media.redis import RedisMedium, Witness, store_key, write_witness
-from trilogue.actors.journal.media.redis_address import parse_place
+from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.bench.harness.redis_process import RedisServer
 
 Files = dict[str, bytes]
@@ -134,7 +134,7 @@ class RedisPlace(_WithSummaries):
 
     def medium(self, segment_bytes: int) -> Medium:
         self._segment_bytes = segment_bytes
-        place = parse_place(f"redis://{self._server.address}/0")
+        place = parse_redis_url(f"redis://{self._server.address}/0")
         medium = RedisMedium(place, Credentials(), self.directory, CLUSTER, self.name, owner=f"owner-{next(_numbers)}")
         medium.segment_bytes = segment_bytes
         return medium

@@ -36,7 +36,15 @@ from trilogue.actors.protocol.format.compacted_frame import compact_frame, heade
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame, payload_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import RUN
-from trilogue.actors.protocol.storage.store_state import AppendAsked, Event, FenceAsked, FillAsked, JoinAsked, Tell, WriteFrame
+from trilogue.actors.protocol.storage.store_state import (
+    AppendRequestEvent,
+    BackfillRequestEvent,
+    Event,
+    FenceRequestEvent,
+    JoinRequestEvent,
+    RespondEffect,
+    WriteFrame,
+)
 from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.contents import StoreContents
 
@@ -192,7 +200,7 @@ class Store:
 
     def ask(self, event: Event) -> None:
         """Pass a request to the open store's state machine, and write the resulting records."""
-        writes = [effect for effect in self.held.state.handle(event) if not isinstance(effect, Tell)]
+        writes = [effect for effect in self.held.state.handle(event) if not isinstance(effect, RespondEffect)]
         records = [write.frame if isinstance(write, WriteFrame) else record_of(write) for write in writes]
         self.held.stored(writes, self.opened.append(records) if records else [])
 
@@ -359,12 +367,12 @@ class Store:
             first, end = whole.committed_upto + 1, whole.last + 1
             asked = 1, first, whole.crc_before(first), []
             there = 0 if state.certain else first - 1
-            self.ask(FenceAsked(None, 1, *who, "") if state.certain else JoinAsked(None, 1, *who, "", *asked))
+            self.ask(FenceRequestEvent(None, 1, *who, "") if state.certain else JoinRequestEvent(None, 1, *who, "", *asked))
             known = (index for index in range(whole.base, end) if state.crc_at(index) == whole.crc_before(index + 1))
             behind = range(max(there, *known, 0) + 1, end)
-            self.ask(AppendAsked(None, *who, [self.frames[partition, i, whole.crc_before(i + 1)] for i in behind]))
+            self.ask(AppendRequestEvent(None, *who, [self.frames[partition, i, whole.crc_before(i + 1)] for i in behind]))
             while (lacks := state.lacks) is not None:
-                self.ask(FillAsked(None, 1, *who, [self.frames[partition, *lacks]]))
+                self.ask(BackfillRequestEvent(None, 1, *who, [self.frames[partition, *lacks]]))
                 assert state.lacks != lacks, "the store must accept the missing frames"
             assert (state.base, state.last_index, state.last_crc) == (1, whole.last, whole.crc_before(whole.last + 1))
             assert state.certain

@@ -1,4 +1,4 @@
-"""A harness for outbox tests: one open `Flow` with an outbox and waiting callers.
+"""A harness for outbox tests: one open `PartitionFlow` with an outbox and waiting callers.
 
 It exposes the runs that would be submitted, and simulates the SessionActor's responses.
 """
@@ -10,8 +10,8 @@ from typing import Any
 
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
-from trilogue.client.outbox.durable import Commit, FileOutbox, Stored
-from trilogue.client.outbox.outbox import Lane, Outbox
+from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents
+from trilogue.client.outbox.outbox import Outbox, SenderQueue
 
 LIMITS = Limits()
 FIRST_ID = f"{1:032x}"
@@ -33,17 +33,17 @@ class Caller:
         self.outcome = exception
 
 
-def file_outbox(limits: Limits = LIMITS, stored: Stored | None = None) -> tuple[FileOutbox, list[Commit]]:
+def file_outbox(limits: Limits = LIMITS, stored: OutboxContents | None = None) -> tuple[FileOutbox, list[OutboxCommit]]:
     """Return a `FileOutbox` without a real file, and the list that collects its requested commits in order."""
-    commits: list[Commit] = []
+    commits: list[OutboxCommit] = []
     ids = itertools.count(1)
     outbox = FileOutbox(limits, lambda: f"{next(ids):032x}", lambda: None, commits.append, lambda: None)
-    outbox.restore("a.db", stored or Stored("a" * 32, [], []))
+    outbox.restore("a.db", stored or OutboxContents("a" * 32, [], []))
     return outbox, commits
 
 
-class Bench:
-    """An outbox and the open `Flow` of its only partition."""
+class OutboxHarness:
+    """An outbox and the open `PartitionFlow` of its only partition."""
 
     def __init__(self, outbox: Outbox | None = None, limits: Limits = LIMITS) -> None:
         ids = itertools.count(1)
@@ -69,7 +69,7 @@ class Bench:
         return found
 
     def ack(
-        self, first_n: int, count: int, first_seq: int, *, lane: Lane | None = None, epoch: int = 1, now: float = 0.0
+        self, first_n: int, count: int, first_seq: int, *, lane: SenderQueue | None = None, epoch: int = 1, now: float = 0.0
     ) -> None:
         sender_id = (lane or self.lane).sender_id
         self.flow.acked(now, epoch, 3, [["red", sender_id, first_n, count, first_seq, False]])
@@ -79,7 +79,7 @@ class Bench:
         return self.flow.refused(now, 1, [refusal])
 
     @property
-    def lane(self) -> Lane:
+    def lane(self) -> SenderQueue:
         return self.outbox.lanes[("red", "ann")]
 
 

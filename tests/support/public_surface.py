@@ -179,7 +179,7 @@ def _benchmark_keys() -> Iterator[str]:
     """The keys of `trilogue bench … --json`. They are read from the source, because running every benchmark takes minutes."""
     from trilogue.bench.output import report
 
-    for cls in (report.Result, report.Latency, report.CpuUs, report.FloorFigures):
+    for cls in (report.BenchResult, report.Latency, report.CpuUs, report.BaselineFigures):
         yield from (f"benchmark {cls.__name__} has {field.name}" for field in dataclasses.fields(cls) if field.name != "own")
     for path in (ROOT / "bench").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):

@@ -18,7 +18,7 @@ HOPELESS = (b"poison", b"deadly", b"hang")
 TARGETS = ("out-1", "out-2", "out-3")
 
 
-class Diary:
+class RecordingHandler:
     """The handler's state. Each entry is [seq or timer name, mark, sends, {timer: mark or None}]."""
 
     def __init__(self, dice: Random, longest_s: float) -> None:

@@ -23,7 +23,7 @@ from trilogue.actors.journal import (
     open_identity,
 )
 from trilogue.actors.journal.media.redis import RedisMedium
-from trilogue.actors.journal.media.redis_address import parse_place
+from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.bench.harness.redis_process import RedisServer
@@ -50,7 +50,7 @@ class RedisStore:
 
     def medium(self, url: str = "", owner: str = "") -> RedisMedium:
         """Return a new connection to the store's log."""
-        place = parse_place(url or f"redis://{self.server.address}/0{self.options}")
+        place = parse_redis_url(url or f"redis://{self.server.address}/0{self.options}")
         return RedisMedium(
             place, self.credentials, self.directory, CLUSTER, "store-1", self.limits, owner=owner, jump=JUMP if owner else 0
         )

@@ -10,18 +10,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from trilogue.actors.index.entries import Place, sender_crc
-from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.index.entries import RecordLocation, sender_crc
+from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.journal import FilesMedium, Journal, Medium, open_identity
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.limits import KIB, Limits
-from trilogue.actors.protocol.messages import RUN, Gone, Run, pack_records
-from trilogue.actors.protocol.storage.store_state import FenceAsked, FillAsked
+from trilogue.actors.protocol.messages import RUN, Run, TrimmedRun, pack_records
+from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, FenceRequestEvent
 from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.frame_positions import FramePlaces
+from trilogue.actors.store.frame_positions import FramePositions
 
 LOG_ID, EPOCH = 7, 1
 FILLER = 2, "w"
@@ -48,14 +48,14 @@ class Store:
         identity = open_identity(self.medium, cluster="c", log_id=LOG_ID, fresh_store="a" * 32)
         self.journal = Journal.open(self.medium, identity, self.held.replay, summaries=summaries)
         if not self.held.places:
-            self.held.places[0] = FramePlaces()
+            self.held.places[0] = FramePositions()
         mark = f"{identity.store} {identity.log_id}"
-        self.indexes = IndexKeeper(directory, mark, self.held.crc_at, SMALL)
+        self.indexes = IndexManager(directory, mark, self.held.crc_at, SMALL)
         self.compactor = Compactor(self.journal, self.held, self.indexes, SMALL, lambda number: None, self.found_bad)
         self.catch_up()
 
     @property
-    def places(self) -> FramePlaces:
+    def places(self) -> FramePositions:
         return self.held.places[0]
 
     def append(self, *records: Any) -> int:
@@ -79,7 +79,7 @@ class Store:
 
     def fill(self, *frames: bytes) -> list[int]:
         """Backfill frames as a writer would. Return the next missing frame as [base, index, CRC]."""
-        for event in (FenceAsked(None, 1, 0, *FILLER, ""), FillAsked(None, 1, 0, *FILLER, list(frames))):
+        for event in (FenceRequestEvent(None, 1, 0, *FILLER, ""), BackfillRequestEvent(None, 1, 0, *FILLER, list(frames))):
             *writes, tell = self.held.state.handle(event)
             self.held.stored(writes, self.journal.append([record_of(write) for write in writes]))
         lacks: list[int] = tell.message[3]
@@ -94,7 +94,7 @@ class Store:
         assert position is not None
         return self.journal.read(position)
 
-    def read(self, session: str, place: Place) -> bytes:
+    def read(self, session: str, place: RecordLocation) -> bytes:
         record = find_record(self.frame(place.frame_index), session, place.sender, place.first_n, sender_crc)
         assert record is not None
         return record
@@ -112,9 +112,9 @@ class Store:
         """Return the mapping from n to seq that a retry would receive."""
         found: dict[int, int] = {}
         for record in self.indexes.of(0).recall(session, ANN, first_n, last_n, self.read):
-            count = len(record.bodies) if isinstance(record, Run) else record.messages if isinstance(record, Gone) else 0
-            first = record.first_n if isinstance(record, Run | Gone) else 0
-            seq = record.first_seq if isinstance(record, Run | Gone) else 0
+            count = len(record.bodies) if isinstance(record, Run) else record.messages if isinstance(record, TrimmedRun) else 0
+            first = record.first_n if isinstance(record, Run | TrimmedRun) else 0
+            seq = record.first_seq if isinstance(record, Run | TrimmedRun) else 0
             found |= {first + k: seq + k for k in range(count)}
         return found
 

@@ -1,7 +1,7 @@
 """Helpers for unit tests of a partition's writer: five named stores, chained frames and an in-memory store.
 
-`Desk` wraps the real store state machine with a disk that completes writes immediately. It responds as a real store would, so
-tests need no handwritten responses.
+`InMemoryStore` wraps the real store state machine with a disk that completes writes immediately. It responds as a real store
+would, so tests need no handwritten responses.
 """
 
 from __future__ import annotations
@@ -10,35 +10,41 @@ from collections.abc import Sequence
 from typing import Any
 
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
-from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, Say, StoreView, TailEntry
+from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import pack_records
-from trilogue.actors.protocol.replication.partition_record import Member
-from trilogue.actors.protocol.replication.takeover import FenceRefused
-from trilogue.actors.protocol.replication.writer_events import AskJoin, Fenced, Joined, NotStored, Stored
+from trilogue.actors.protocol.replication.partition_record import Replica
+from trilogue.actors.protocol.replication.takeover import FenceRefusedEvent
+from trilogue.actors.protocol.replication.writer_events import (
+    FencedEvent,
+    FramesRefusedEvent,
+    FramesStoredEvent,
+    JoinedEvent,
+    SendJoinEffect,
+)
 from trilogue.actors.protocol.storage.partition_state import Fence
 from trilogue.actors.protocol.storage.store_state import (
-    AppendAsked,
-    FenceAsked,
-    FillAsked,
-    JoinAsked,
+    AppendRequestEvent,
+    BackfillRequestEvent,
+    FenceRequestEvent,
+    JoinRequestEvent,
+    RespondEffect,
     StoreState,
-    Tell,
     WriteFill,
     WriteFrame,
 )
 
 LOG_ID, PARTITION = 7, 3
-A, B, C, D, E = (Member(f"store-{letter}", f"uuid-{letter}", 1) for letter in "abcde")
+A, B, C, D, E = (Replica(f"store-{letter}", f"uuid-{letter}", 1) for letter in "abcde")
 LIMITS = Limits(frames_in_flight_max=3, join_frames_max=6)
 
 
-def damaged(member: Member) -> Member:
+def damaged(member: Replica) -> Replica:
     """Return the same store with a raised incarnation, as after truncating a damaged tail."""
     return member._replace(incarnation=member.incarnation + 1)
 
 
-def emptied(member: Member) -> Member:
+def emptied(member: Replica) -> Replica:
     """Return a new store with the same name, as after losing the directory."""
     return member._replace(store=f"{member.store}-anew", incarnation=1)
 
@@ -60,24 +66,24 @@ def chain(*epochs: int, before: Sequence[bytes] = (), committed: int = 0, salt: 
     return frames
 
 
-def answer(frames: Sequence[bytes], committed_upto: int = 0, certain: bool = True, base: int = 1) -> FenceAnswer:
+def answer(frames: Sequence[bytes], committed_upto: int = 0, certain: bool = True, base: int = 1) -> FenceResponse:
     """Return the fence response of a store that holds only the frames from `base` on. `frames` starts at the log's first
     frame."""
     first = max(base, min(committed_upto, len(frames)))
     tail = [TailEntry(h.index, h.epoch, h.header_crc) for h in map(head, frames[first - 1 :])]
     if first == base > 1:
         tail.insert(0, TailEntry(base - 1, 0, head(frames[base - 2]).header_crc))
-    return FenceAnswer(committed_upto, certain, base, tail)
+    return FenceResponse(committed_upto, certain, base, tail)
 
 
-class Desk:
+class InMemoryStore:
     """An in-memory store for one partition. Each write is durable before the store responds."""
 
-    def __init__(self, member: Member, frames: Sequence[bytes] = (), epoch: int = 0) -> None:
+    def __init__(self, member: Replica, frames: Sequence[bytes] = (), epoch: int = 0) -> None:
         """Create a store that holds `frames` and is fenced by a former writer of `epoch`."""
         self._replay(member, frames, Fence(epoch, f"writer of {epoch}", ""))
 
-    def _replay(self, member: Member, frames: Sequence[bytes], fence: Fence) -> None:
+    def _replay(self, member: Replica, frames: Sequence[bytes], fence: Fence) -> None:
         self.member = member
         self._state = StoreState(LOG_ID, LIMITS)
         self._bytes: dict[int, bytes] = {}
@@ -134,22 +140,26 @@ class Desk:
     def view(self) -> StoreView:
         return self._state.view(PARTITION)
 
-    def fence(self, epoch: int, writer: str) -> Fenced | FenceRefused:
-        code, value = self._reply(FenceAsked(None, 1, PARTITION, epoch, writer, ""))
-        return FenceRefused(self.key, value) if code else Fenced(self.key, FenceAnswer.of(value))
+    def fence(self, epoch: int, writer: str) -> FencedEvent | FenceRefusedEvent:
+        code, value = self._reply(FenceRequestEvent(None, 1, PARTITION, epoch, writer, ""))
+        return FenceRefusedEvent(self.key, value) if code else FencedEvent(self.key, FenceResponse.of(value))
 
-    def join(self, epoch: int, writer: str, ask: AskJoin) -> Joined | NotStored:
-        asked = JoinAsked(None, 1, PARTITION, epoch, writer, "", ask.number, ask.first, ask.prev_crc, ask.intervals)
+    def join(self, epoch: int, writer: str, ask: SendJoinEffect) -> JoinedEvent | FramesRefusedEvent:
+        asked = JoinRequestEvent(None, 1, PARTITION, epoch, writer, "", ask.number, ask.first, ask.prev_crc, ask.intervals)
         code, value = self._reply(asked)
-        return NotStored(self.key, epoch, Code(code), value) if code else Joined(self.key, ask.number, FenceAnswer.of(value))
+        return (
+            FramesRefusedEvent(self.key, epoch, Code(code), value)
+            if code
+            else JoinedEvent(self.key, ask.number, FenceResponse.of(value))
+        )
 
-    def append(self, epoch: int, writer: str, frame: bytes) -> Stored | NotStored:
-        (message,) = self._do(AppendAsked(None, PARTITION, epoch, writer, [frame]))
+    def append(self, epoch: int, writer: str, frame: bytes) -> FramesStoredEvent | FramesRefusedEvent:
+        (message,) = self._do(AppendRequestEvent(None, PARTITION, epoch, writer, [frame]))
         match message:
-            case [int(say), _, int(epoch), int(index), int(crc)] if say == Say.STORED:
-                return Stored(self.key, epoch, index, crc)
+            case [int(say), _, int(epoch), int(index), int(crc)] if say == MessageType.STORED:
+                return FramesStoredEvent(self.key, epoch, index, crc)
             case [_, _, int(epoch), int(code), str(text)]:
-                return NotStored(self.key, epoch, Code(code), text)
+                return FramesRefusedEvent(self.key, epoch, Code(code), text)
         raise AssertionError(message)
 
     def lacks(self) -> list[int]:
@@ -158,14 +168,14 @@ class Desk:
 
     def fill(self, epoch: int, writer: str, frames: list[bytes]) -> list[int]:
         """Backfill these frames, and return the next missing frame as `lacks` does."""
-        code, value = self._reply(FillAsked(None, 1, PARTITION, epoch, writer, frames))
+        code, value = self._reply(BackfillRequestEvent(None, 1, PARTITION, epoch, writer, frames))
         assert code == 0, value
         assert isinstance(value, list)
         return value
 
     def _reply(self, event: Any) -> tuple[int, Any]:
         (message,) = self._do(event)
-        assert message[0] == Say.REPLY
+        assert message[0] == MessageType.REPLY
         return message[2], message[3]
 
     def _do(self, event: Any) -> list[list[Any]]:
@@ -174,6 +184,6 @@ class Desk:
             match effect:
                 case WriteFrame(_, index, frame) | WriteFill(_, index, frame, _):
                     self._bytes[index] = frame
-                case Tell(_, message, _):
+                case RespondEffect(_, message, _):
                     messages.append(message)
         return messages

@@ -36,15 +36,15 @@ from trilogue.actors.config import Credentials
 from trilogue.actors.journal.identity import encode_identity, unusable
 from trilogue.actors.journal.media.files import sync_directory
 from trilogue.actors.journal.media.memory import MemoryDraft
-from trilogue.actors.journal.media.redis_address import WITNESS, Node, RedisPlace
+from trilogue.actors.journal.media.redis_address import WITNESS, RedisAddress, RedisClusterNode
 from trilogue.actors.journal.media.redis_server import (
     GET_SYNC_SETTINGS,
+    CheckedRedisServer,
     Command,
-    LinkLost,
-    Refusal,
-    Server,
+    RedisConnectionLost,
+    RedisErrorReply,
     Word,
-    cannot_promise,
+    not_durable_message,
     sync_problem,
 )
 from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, JournalFull
@@ -121,7 +121,7 @@ class Witness(NamedTuple):
     incarnation: int
     owners: tuple[str, ...]
     changes: int
-    nodes: tuple[Node, ...] = ()
+    nodes: tuple[RedisClusterNode, ...] = ()
 
 
 def read_witness(directory: Path) -> Witness | None:
@@ -138,7 +138,7 @@ def read_witness(directory: Path) -> Witness | None:
             int(said["incarnation"]),
             tuple(map(str, said["owners"])),
             int(said["changes"]),
-            tuple(Node(str(name), str(host), int(port)) for name, host, port in said["nodes"]),
+            tuple(RedisClusterNode(str(name), str(host), int(port)) for name, host, port in said["nodes"]),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None
@@ -163,7 +163,7 @@ class RedisMedium:
 
     def __init__(
         self,
-        place: RedisPlace,
+        place: RedisAddress,
         credentials: Credentials,
         directory: Path,
         cluster: str,
@@ -196,7 +196,7 @@ class RedisMedium:
         self._changes_seen = 0
         known = self._witness.nodes if self._witness is not None else ()
         reach = place, credentials, self._key.encode(), limits.redis_timeout_ms
-        self._server = Server.reach(*reach, known=known, opening=bool(owner))
+        self._server = CheckedRedisServer.reach(*reach, known=known, opening=bool(owner))
         self._reads = _Reads(self._server, reach)
 
     # ------------------------------------------------------------------ the identity
@@ -217,7 +217,7 @@ class RedisMedium:
             raise ServerUnusable(str(self._full()))
         try:
             answer = self._ask_all(CLAIM, "", owner)[0]
-        except LinkLost as lost:
+        except RedisConnectionLost as lost:
             raise ServerUnusable(str(lost)) from None
         if answer != 1:
             raise ServerUnusable(f"{self.name}: {_text(answer)}: wait, or stop the other process")
@@ -315,9 +315,9 @@ class RedisMedium:
             raise JournalBroken(*self._stopped.args)
         try:
             answer, *proofs = self._ask_all(script, segment_key, *arguments)
-        except LinkLost as lost:
+        except RedisConnectionLost as lost:
             raise self._stop(str(lost)) from None
-        if isinstance(answer, Refusal) and answer.code == "OOM":
+        if isinstance(answer, RedisErrorReply) and answer.code == "OOM":
             raise self._full()
         if answer != 1:
             raise self._stop(f"{self.name}: {_text(answer)}")
@@ -342,9 +342,9 @@ class RedisMedium:
         """Check the responses that follow a script's. Return why the write may not be durable, or "" if it is."""
         settings, *waited = responses
         if problem := sync_problem(settings):
-            return cannot_promise(self._place, problem)
+            return not_durable_message(self._place, problem)
         for answer in waited:
-            if isinstance(answer, Refusal):
+            if isinstance(answer, RedisErrorReply):
                 return f"{self.name}: {answer.text}"
             if answer[0] < 1 or answer[1] < self._place.replicas:
                 return f"{self.name}: its disk or its replicas' have not confirmed in time: {answer}"
@@ -373,7 +373,7 @@ class RedisMedium:
         commands = self._commands(REPLACE, self._segment_key(segment), segment, bytes(data))
         try:
             answer, *proofs = self._reads.ask_all(commands)
-        except LinkLost as lost:
+        except RedisConnectionLost as lost:
             raise self._stop(str(lost)) from None
         if answer != 1:
             raise Unavailable(f"{self.name}: {_text(answer)}: it will be retried")
@@ -403,7 +403,7 @@ class RedisMedium:
             owner = self._reads.ask("HGET", self._key, "owner")
             self._reads.look()
             self._keep_alive()
-        except (Unavailable, ServerUnusable, LinkLost) as error:
+        except (Unavailable, ServerUnusable, RedisConnectionLost) as error:
             return str(error)
         if owner is None:
             return f"{self.name} was emptied: the data stored there is lost"
@@ -414,7 +414,8 @@ class RedisMedium:
         return ""
 
     def _keep_alive(self) -> None:
-        """Ping the append connection if idle since the last call, so no server or firewall closes it. Raises `LinkLost`."""
+        """Ping the append connection if idle since the last call, so no server or firewall closes it. Raises
+        `RedisConnectionLost`."""
         with self._appending:
             if self._changes == self._changes_seen and self._stopped is None:
                 self._server.link.ask("PING")
@@ -439,7 +440,7 @@ class RedisMedium:
 class _Reads:
     """The thread-safe connection for everything except appends. If it is lost, the next request reconnects."""
 
-    def __init__(self, server: Server, reach: tuple[RedisPlace, Credentials, bytes, int]) -> None:
+    def __init__(self, server: CheckedRedisServer, reach: tuple[RedisAddress, Credentials, bytes, int]) -> None:
         """`server` has just been checked over another connection."""
         self.server = server
         self._reach = reach
@@ -451,20 +452,21 @@ class _Reads:
         with self._asking:
             try:
                 answer = self._reached().link.ask(*command)
-            except LinkLost as lost:
+            except RedisConnectionLost as lost:
                 raise Unavailable(f"{lost}: try again") from None
-        if isinstance(answer, Refusal):
+        if isinstance(answer, RedisErrorReply):
             raise Unavailable(f"{self._reach[0].shown}: {answer.text}: try again")
         return answer
 
     def ask_all(self, commands: Sequence[Command]) -> list[Any]:
-        """Send several commands and return their responses. Raises `Unavailable` (nothing was sent) or `LinkLost`."""
+        """Send several commands and return their responses. Raises `Unavailable` (nothing was sent) or
+        `RedisConnectionLost`."""
         self.ask("PING")
         with self._asking:
             return self.server.link.ask_all(commands)
 
     def look(self) -> None:
-        """Check the server again. Raises `ServerUnusable`, `Unavailable` or `LinkLost`."""
+        """Check the server again. Raises `ServerUnusable`, `Unavailable` or `RedisConnectionLost`."""
         with self._asking:
             self._reached().look()
 
@@ -474,11 +476,11 @@ class _Reads:
             if self._open:
                 self.server.link.close()
 
-    def _reached(self) -> Server:
+    def _reached(self) -> CheckedRedisServer:
         if not self._open or self.server.link.lost:
             self._open = False
             try:
-                self.server = Server.reach(*self._reach, known=self.server.nodes)
+                self.server = CheckedRedisServer.reach(*self._reach, known=self.server.nodes)
             except ServerUnusable as error:
                 raise Unavailable(f"{error}: try again") from None
             self._open = True
@@ -486,7 +488,7 @@ class _Reads:
 
 
 def _text(answer: object) -> str:
-    if isinstance(answer, Refusal):
+    if isinstance(answer, RedisErrorReply):
         return answer.text
     return answer.decode(errors="replace") if isinstance(answer, bytes) else str(answer)
 
@@ -494,31 +496,31 @@ def _text(answer: object) -> str:
 # ---------------------------------------------------------------------- without opening a log
 
 
-class RefusedStore:
+class UnusableStoreWatcher:
     """Polls a store that could not be opened, until an operator removes or replaces its data on the server. Read-only.
 
     The store must be reopened if its identity or owner changes; a restored backup has a different owner.
     """
 
     def __init__(
-        self, place: RedisPlace, credentials: Credentials, directory: Path, cluster: str, name: str, limits: Limits
+        self, place: RedisAddress, credentials: Credentials, directory: Path, cluster: str, name: str, limits: Limits
     ) -> None:
         witness = read_witness(directory)
         self._known = witness.nodes if witness is not None else ()
         self._key, self._name = store_key(cluster, name), name
         self._reach = place, credentials, self._key.encode(), limits.redis_timeout_ms
-        self._server: Server | None = None
+        self._server: CheckedRedisServer | None = None
         self._seen: Any = None
 
     def reason_to_end(self) -> str:
         """Return why the store must be reopened, or "" if nothing changed or the server is unreachable. Blocking."""
         try:
             if self._server is None:
-                self._server = Server.reach(*self._reach, known=self._known)
+                self._server = CheckedRedisServer.reach(*self._reach, known=self._known)
             there = self._server.link.ask("HMGET", self._key, "identity", "owner")
-        except (LinkLost, ServerUnusable):
+        except (RedisConnectionLost, ServerUnusable):
             there = None
-        if there is None or isinstance(there, Refusal):
+        if there is None or isinstance(there, RedisErrorReply):
             self.close()
             return ""
         if there[0] is None:
@@ -535,30 +537,32 @@ class RefusedStore:
             self._server = None
 
 
-def check_server(place: RedisPlace, credentials: Credentials, cluster: str, name: str) -> None:
+def check_server(place: RedisAddress, credentials: Credentials, cluster: str, name: str) -> None:
     """Raise `ServerUnusable` unless the server for the store `name` is reachable and configured for durability."""
-    Server.reach(place, credentials, store_key(cluster, name).encode(), DEFAULT_LIMITS.redis_timeout_ms).link.close()
+    CheckedRedisServer.reach(
+        place, credentials, store_key(cluster, name).encode(), DEFAULT_LIMITS.redis_timeout_ms
+    ).link.close()
 
 
-def remove_store(place: RedisPlace, credentials: Credentials, cluster: str, name: str) -> int:
+def remove_store(place: RedisAddress, credentials: Credentials, cluster: str, name: str) -> int:
     """Permanently remove all keys of the store `name` and return their count. Raises `ServerUnusable`.
 
     Only for benchmarks and tests.
     """
     key = store_key(cluster, name)
-    link = Server.reach(place, credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms).link
+    link = CheckedRedisServer.reach(place, credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms).link
     removed, cursor = 0, b"0"
     try:
         while True:
             answer = link.ask("SCAN", cursor, "MATCH", f"{key}*", "COUNT", KEYS_AT_ONCE)
-            if isinstance(answer, Refusal):
+            if isinstance(answer, RedisErrorReply):
                 raise ServerUnusable(f"{place.shown}: {answer.text}")
             cursor, keys = answer
             link.ask_all([("UNLINK", key) for key in keys])
             removed += len(keys)
             if int(cursor) == 0:
                 return removed
-    except LinkLost as lost:
+    except RedisConnectionLost as lost:
         raise ServerUnusable(str(lost)) from None
     finally:
         link.close()

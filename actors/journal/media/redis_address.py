@@ -22,7 +22,7 @@ _HOST: Final = re.compile(r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?(?:/\d{1,
 _OPTION: Final = re.compile(r"[a-z_]{1,20}")
 
 
-class RedisPlace(NamedTuple):
+class RedisAddress(NamedTuple):
     """The address of one database on a Redis server, or on the cluster that the server belongs to."""
 
     host: str
@@ -51,7 +51,7 @@ WITNESS: Final = "witness.json"
 """The file in a store's directory that records what its Redis server has acknowledged (``redis``)."""
 
 
-class Node(NamedTuple):
+class RedisClusterNode(NamedTuple):
     """A node of a Redis Cluster, master or replica. `name` is its id in the cluster."""
 
     name: str
@@ -64,9 +64,9 @@ def is_redis(url: str) -> bool:
     return url.partition("://")[0].lower() in SCHEMES and "://" in url
 
 
-def parse_place(url: str) -> RedisPlace:
+def parse_redis_url(url: str) -> RedisAddress:
     """Parse a Redis URL. Raises `InvalidSettings`, whose message never includes a possible password."""
-    shown = shown_of(url)
+    shown = redact_store_url(url)
     scheme, _, rest = url.partition("://")
     if "@" in rest:
         raise InvalidSettings(
@@ -92,10 +92,10 @@ def parse_place(url: str) -> RedisPlace:
         raise InvalidSettings(f"--store {shown}: the database must be a whole number")
     if not _is_number(replicas, REPLICAS_MAX):
         raise InvalidSettings(f"--store {shown}: replicas must be a whole number from 0 to {REPLICAS_MAX}")
-    return RedisPlace(host, port, int(database), scheme.lower() == "rediss", int(replicas), ca_file)
+    return RedisAddress(host, port, int(database), scheme.lower() == "rediss", int(replicas), ca_file)
 
 
-def shown_of(url: str) -> str:
+def redact_store_url(url: str) -> str:
     """Return the part of a URL that is safe to display: its scheme, and its host if that cannot be a password."""
     scheme, separator, rest = url.partition("://")
     if not separator or not scheme.isalpha():

@@ -1,14 +1,14 @@
 """Connects to the Redis server or Redis Cluster node that holds a store's keys, and checks its settings.
 
 1. A connection is never reused after a failure, because the outcome of the commands in flight is unknown.
-2. An error reply from the server is returned as a response (`Refusal`), not raised.
+2. An error reply from the server is returned as a response (`RedisErrorReply`), not raised.
 3. No error message contains a user name or password.
-4. A server is used only if it guarantees durability (`look_at`): acknowledged writes are on its disk and stay there. It must
-   write an append-only file and sync it before it responds. It must not skip syncs, evict keys or be a replica, and must have
-   as many replicas as the URL specifies. A hidden setting counts as wrong. WAITAOF is no substitute for `appendfsync always`:
-   with `everysec`, Valkey 8.0 responds to it before the sync.
+4. A server is used only if it guarantees durability (`inspect_redis_server`): acknowledged writes are on its disk and stay
+   there. It must write an append-only file and sync it before it responds. It must not skip syncs, evict keys or be a replica,
+   and must have as many replicas as the URL specifies. A hidden setting counts as wrong. WAITAOF is no substitute for
+   `appendfsync always`: with `everysec`, Valkey 8.0 responds to it before the sync.
 5. All keys of a store are in one hash slot, whose node is located when connecting. If the slot moves later, the response is
-   MOVED, a `Refusal`. If the node in the URL is gone or has become a replica, the other known cluster nodes are tried.
+   MOVED, a `RedisErrorReply`. If the node in the URL is gone or has become a replica, the other known cluster nodes are tried.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from redis.crc import key_slot
 from redis.retry import Retry
 
 from trilogue.actors.config import Credentials
-from trilogue.actors.journal.media.redis_address import Node, RedisPlace
+from trilogue.actors.journal.media.redis_address import RedisAddress, RedisClusterNode
 from trilogue.actors.net.tls import read_pem
 from trilogue.actors.protocol.errors import ServerUnusable
 
@@ -33,11 +33,11 @@ Word = bytes | str | int
 Command = Sequence[Word]
 
 
-class LinkLost(Exception):
+class RedisConnectionLost(Exception):
     """The server is unreachable or timed out, so the commands may or may not have run. The message is one actionable line."""
 
 
-class Refusal(NamedTuple):
+class RedisErrorReply(NamedTuple):
     """An error reply from the server. `code` is its first word: OOM, READONLY, NOSCRIPT, …"""
 
     code: str
@@ -52,10 +52,10 @@ def _authority(ca_file: str) -> dict[str, str | None]:
     return {"ssl_ca_certs": ca_file or None}
 
 
-class Link:
+class RedisConnection:
     """A connection to a Redis server, opened on first use. Not thread-safe."""
 
-    def __init__(self, place: RedisPlace, credentials: Credentials, timeout_ms: int) -> None:
+    def __init__(self, place: RedisAddress, credentials: Credentials, timeout_ms: int) -> None:
         self.place = place
         self.lost = False
         self._hidden = [word for word in (credentials.password, credentials.username) if word and word != "default"]
@@ -77,13 +77,13 @@ class Link:
         self._open = False
 
     def ask(self, *command: Word) -> Any:
-        """Send one command and return its response, which may be a `Refusal`. Raises `LinkLost`."""
+        """Send one command and return its response, which may be a `RedisErrorReply`. Raises `RedisConnectionLost`."""
         return self.ask_all([command])[0]
 
     def ask_all(self, commands: Sequence[Command]) -> list[Any]:
-        """Pipeline the commands and return their responses. After `LinkLost`, any of them may have been executed."""
+        """Pipeline the commands and return their responses. After `RedisConnectionLost`, any of them may have been executed."""
         if self.lost:
-            raise LinkLost(f"the connection to {self.place.shown} was lost")
+            raise RedisConnectionLost(f"the connection to {self.place.shown} was lost")
         connection = self._connection
         try:
             if not self._open:
@@ -96,18 +96,18 @@ class Link:
             return [self._answer() for _ in commands]
         except (exceptions.RedisError, OSError) as error:
             self.close()
-            raise LinkLost(f"{self.place.shown} {self._without_secrets(_in_words(error))}") from None
+            raise RedisConnectionLost(f"{self.place.shown} {self._without_secrets(_describe_redis_error(error))}") from None
 
     def _answer(self) -> Any:
         try:
             return self._connection.read_response()
         except exceptions.ConnectionError as error:
             if isinstance(error, exceptions.BusyLoadingError):
-                return Refusal("LOADING", _line(error))
+                return RedisErrorReply("LOADING", _line(error))
             raise
         except exceptions.ResponseError as error:
             code, line = _code(error), self._without_secrets(_line(error))
-            return Refusal(code, f"{code} {line}" if code in ("MOVED", "ASK") else line)
+            return RedisErrorReply(code, f"{code} {line}" if code in ("MOVED", "ASK") else line)
 
     def _without_secrets(self, text: str) -> str:
         for word in self._hidden:
@@ -141,7 +141,7 @@ def _code(error: exceptions.ResponseError) -> str:
     return first if first.isupper() else "ERR"
 
 
-def _in_words(error: Exception) -> str:
+def _describe_redis_error(error: Exception) -> str:
     if isinstance(error, exceptions.AuthenticationError | exceptions.NoPermissionError):
         return (
             "denied access: set TRILOGUE_REDIS_PASSWORD (or TRILOGUE_REDIS_PASSWORD_FILE) and, if it has users, "
@@ -161,24 +161,24 @@ def _line(error: Exception) -> str:
 # ---------------------------------------------------------------------- the node that has the keys
 
 
-class Server:
+class CheckedRedisServer:
     """The node that holds a store's keys. `promise` is the result of the last check; `nodes` lists its cluster's nodes."""
 
-    def __init__(self, link: Link, promise: Promise, nodes: Sequence[Node]) -> None:
+    def __init__(self, link: RedisConnection, promise: RedisServerInfo, nodes: Sequence[RedisClusterNode]) -> None:
         self.link, self.promise, self.nodes = link, promise, tuple(nodes)
 
     @classmethod
     def reach(
         cls,
-        place: RedisPlace,
+        place: RedisAddress,
         credentials: Credentials,
         key: bytes,
         timeout_ms: int,
         *,
-        known: Iterable[Node] = (),
+        known: Iterable[RedisClusterNode] = (),
         opening: bool = False,
-    ) -> Server:
-        """Connect to the node that holds `key`, and check it with `look_at`. Raises `ServerUnusable`.
+    ) -> CheckedRedisServer:
+        """Connect to the node that holds `key`, and check it with `inspect_redis_server`. Raises `ServerUnusable`.
 
         `known` lists previously seen cluster nodes, which are tried if the key cannot be reached through `place`.
         """
@@ -186,30 +186,32 @@ class Server:
         addresses = dict.fromkeys([(place.host, place.port), *((node.host, node.port) for node in known)])
         problem: ServerUnusable | None = None
         for host, port in addresses:
-            link = Link(place._replace(host=host, port=port), credentials, timeout_ms)
+            link = RedisConnection(place._replace(host=host, port=port), credentials, timeout_ms)
             try:
                 nodes, (host, port) = _locate(link, key, known if problem else ())
                 if (host, port) != link.place[:2]:
                     link.close()
-                    link = Link(place._replace(host=host, port=port), credentials, timeout_ms)
-                promise = look_at(link, opening=opening)
+                    link = RedisConnection(place._replace(host=host, port=port), credentials, timeout_ms)
+                promise = inspect_redis_server(link, opening=opening)
                 if opening and place.replicas:
                     _check_replicas(link, credentials, timeout_ms)
                 return cls(link, promise, nodes)
-            except (LinkLost, ServerUnusable) as error:
+            except (RedisConnectionLost, ServerUnusable) as error:
                 link.close()
                 problem = problem or ServerUnusable(str(error))
         assert problem is not None
         raise problem
 
     def look(self) -> None:
-        """Check the server again and refresh the node list. Raises `ServerUnusable` or `LinkLost`."""
-        self.promise = look_at(self.link)
+        """Check the server again and refresh the node list. Raises `ServerUnusable` or `RedisConnectionLost`."""
+        self.promise = inspect_redis_server(self.link)
         if self.nodes:
             self.nodes = tuple(dict.fromkeys(node for _, _, nodes in _slots(self.link) for node in nodes))
 
 
-def _locate(link: Link, key: bytes, known: Sequence[Node]) -> tuple[list[Node], tuple[str, int]]:
+def _locate(
+    link: RedisConnection, key: bytes, known: Sequence[RedisClusterNode]
+) -> tuple[list[RedisClusterNode], tuple[str, int]]:
     """Return the cluster's nodes and the address that holds `key`. If `known` is given, the nodes must overlap with it."""
     ranges = _slots(link)
     nodes = [node for _, _, some in ranges for node in some]
@@ -224,19 +226,22 @@ def _locate(link: Link, key: bytes, known: Sequence[Node]) -> tuple[list[Node], 
     raise ServerUnusable(f"{link.place.shown} is a Redis Cluster without a node for slot {slot}: finish setting it up")
 
 
-def _slots(link: Link) -> list[tuple[int, int, list[Node]]]:
+def _slots(link: RedisConnection) -> list[tuple[int, int, list[RedisClusterNode]]]:
     """Return (first slot, last slot, [master, *replicas]) for each slot range, or [] for a standalone server."""
     if _info(link.place, link.ask("INFO")).get("cluster_enabled") != "1":
         return []
     answer = link.ask("CLUSTER", "SLOTS")
-    if isinstance(answer, Refusal) or not answer:
-        why = answer.text if isinstance(answer, Refusal) else "no node has any slot"
+    if isinstance(answer, RedisErrorReply) or not answer:
+        why = answer.text if isinstance(answer, RedisErrorReply) else "no node has any slot"
         raise ServerUnusable(f"{link.place.shown} is a Redis Cluster that does not work ({why}): finish setting it up")
     return [
         (
             int(start),
             int(end),
-            [Node(name.decode(), (host or link.place.host.encode()).decode(), int(port)) for host, port, name, *_ in nodes],
+            [
+                RedisClusterNode(name.decode(), (host or link.place.host.encode()).decode(), int(port))
+                for host, port, name, *_ in nodes
+            ],
         )
         for start, end, *nodes in answer
     ]
@@ -249,7 +254,7 @@ ROOM_BYTES: Final = 64 * 1024 * 1024
 ROOM_SHARE: Final = 20
 
 
-class Promise(NamedTuple):
+class RedisServerInfo(NamedTuple):
     """The properties that a server reports. `waits` is True if it supports WAITAOF. `memory_max` is 0 if unlimited."""
 
     version: str
@@ -270,7 +275,7 @@ class Promise(NamedTuple):
         return free is None or free >= min(ROOM_BYTES, self.memory_max // ROOM_SHARE)
 
 
-def look_at(link: Link, *, opening: bool = False) -> Promise:
+def inspect_redis_server(link: RedisConnection, *, opening: bool = False) -> RedisServerInfo:
     """Check the server's settings and return its properties. Raises `ServerUnusable` with the problem found.
 
     With `opening`, a server without WAITAOF is refused while it rewrites its append-only file: this may be the first file since
@@ -279,18 +284,18 @@ def look_at(link: Link, *, opening: bool = False) -> Promise:
     place = link.place
     try:
         said, known, settings = link.ask_all([("INFO",), ("COMMAND", "INFO", "WAITAOF"), GET_SYNC_SETTINGS])
-    except LinkLost as lost:
+    except RedisConnectionLost as lost:
         raise ServerUnusable(str(lost)) from None
     info = _info(place, said)
     waits = isinstance(known, list) and any(isinstance(one, list) and one for one in known)
     for problem in _problems(info, place.replicas, waits, settings):
-        raise ServerUnusable(cannot_promise(place, problem))
+        raise ServerUnusable(not_durable_message(place, problem))
     rewriting = any(info.get(name) == "1" for name in ("aof_rewrite_in_progress", "aof_rewrite_scheduled"))
     if opening and rewriting and not waits:
         raise ServerUnusable(f"{place.shown} is rewriting its append-only file: wait until it has finished")
     if info.get("cluster_enabled") == "1" and place.database:
         raise ServerUnusable(f"{place.shown} is a Redis Cluster, which has one database only: write /0")
-    return Promise(
+    return RedisServerInfo(
         version=_version(info),
         waits=waits,
         cluster=info.get("cluster_enabled") == "1",
@@ -299,8 +304,8 @@ def look_at(link: Link, *, opening: bool = False) -> Promise:
     )
 
 
-def _info(place: RedisPlace, said: object) -> dict[str, str]:
-    if isinstance(said, Refusal):
+def _info(place: RedisAddress, said: object) -> dict[str, str]:
+    if isinstance(said, RedisErrorReply):
         raise ServerUnusable(f"{place.shown} refuses to report its state ({said.text}): allow this user INFO")
     info = _fields(said)
     if info.get("loading") == "1":
@@ -311,7 +316,7 @@ def _info(place: RedisPlace, said: object) -> dict[str, str]:
 GET_SYNC_SETTINGS: Final = ("CONFIG", "GET", "appendfsync", "no-appendfsync-on-rewrite")
 
 
-def cannot_promise(place: RedisPlace, problem: str) -> str:
+def not_durable_message(place: RedisAddress, problem: str) -> str:
     """Return the message that refuses a server because of `problem`."""
     return f"{place.shown} cannot guarantee durability: {problem}"
 
@@ -332,7 +337,7 @@ def sync_problem(response: object) -> str:
     return ""
 
 
-def _check_replicas(link: Link, credentials: Credentials, timeout_ms: int) -> None:
+def _check_replicas(link: RedisConnection, credentials: Credentials, timeout_ms: int) -> None:
     """Raise `ServerUnusable` if WAITAOF could count a replica that has not synced.
 
     A replica that is unreachable from here is skipped: the store's durability rests on the primary's disk.
@@ -342,10 +347,13 @@ def _check_replicas(link: Link, credentials: Credentials, timeout_ms: int) -> No
             continue
         fields = dict(field.split("=", 1) for field in value.split(","))
         place = link.place._replace(host=fields["ip"], port=int(fields["port"]))
-        with contextlib.closing(Link(place, credentials, timeout_ms)) as replica, contextlib.suppress(LinkLost):
+        with (
+            contextlib.closing(RedisConnection(place, credentials, timeout_ms)) as replica,
+            contextlib.suppress(RedisConnectionLost),
+        ):
             info, settings = replica.ask_all([("INFO",), GET_SYNC_SETTINGS])
             if _fields(info).get("aof_enabled") == "1" and (problem := sync_problem(settings)):
-                raise ServerUnusable(cannot_promise(link.place, f"on its replica {place.host}:{place.port}, {problem}"))
+                raise ServerUnusable(not_durable_message(link.place, f"on its replica {place.host}:{place.port}, {problem}"))
 
 
 def _problems(info: dict[str, str], replicas: int, waits: bool, settings: object) -> list[str]:

@@ -1,7 +1,7 @@
 """Decides which committed runs are sent to which subscriptions.
 
 For each subscription it tracks the last seq sent per session, and the reader's *credit*: how much more the reader accepts. New
-runs are sent *live*. Older runs are read from a store in pages (`ReadPage`, `PageRead`). Rules:
+runs are sent *live*. Older runs are read from a store in pages (`ReadPage`, `PageReadEvent`). Rules:
 
 1. A subscription receives each session's committed runs in seq order, without gaps, and each seq once (G7).
 2. It never receives more messages than its credit, and exceeds its byte credit by at most one message. Its sessions share the
@@ -33,7 +33,7 @@ def cost_bytes(run: Run) -> int:
     return sum(map(len, run.bodies)) + MESSAGE_COST_BYTES * len(run.bodies)
 
 
-class Subscribed(NamedTuple):
+class SubscribedEvent(NamedTuple):
     """Add sessions, each (session, after, last readable seq), and credit to a subscription. An unknown subscription is created,
     even if `sessions` is empty."""
 
@@ -44,7 +44,7 @@ class Subscribed(NamedTuple):
     size_bytes: int
 
 
-class Credited(NamedTuple):
+class CreditEvent(NamedTuple):
     """The reader has granted additional credit."""
 
     source: Source
@@ -53,13 +53,13 @@ class Credited(NamedTuple):
     size_bytes: int
 
 
-class Committed(NamedTuple):
+class RunsCommittedEvent(NamedTuple):
     """These consecutive runs of one session have become readable."""
 
     runs: list[Run]
 
 
-class PageRead(NamedTuple):
+class PageReadEvent(NamedTuple):
     """The result of `ReadPage`, in seq order. `head` is the session's current last readable seq."""
 
     session: str
@@ -68,7 +68,7 @@ class PageRead(NamedTuple):
     head: int
 
 
-class PageGone(NamedTuple):
+class PageTrimmedEvent(NamedTuple):
     """The page requested by `ReadPage` was trimmed. The session now starts at `first_available`."""
 
     session: str
@@ -76,13 +76,13 @@ class PageGone(NamedTuple):
     first_available: int
 
 
-class Blocked(NamedTuple):
+class SourceBlockedEvent(NamedTuple):
     """The source's socket is full."""
 
     source: Source
 
 
-class Freed(NamedTuple):
+class SourceUnblockedEvent(NamedTuple):
     """The source's socket is writable again."""
 
     source: Source
@@ -96,7 +96,7 @@ class Deliver(NamedTuple):
     runs: list[Run]
 
 
-class End(NamedTuple):
+class EndSubscriptionEffect(NamedTuple):
     """Notify the reader that the subscription has ended because the session's next messages were trimmed."""
 
     source: Source
@@ -114,11 +114,19 @@ class ReadPage(NamedTuple):
     size_bytes: int
 
 
-Event = Subscribed | Credited | Committed | PageRead | PageGone | Blocked | Freed
-Effect = Deliver | End | ReadPage
+Event = (
+    SubscribedEvent
+    | CreditEvent
+    | RunsCommittedEvent
+    | PageReadEvent
+    | PageTrimmedEvent
+    | SourceBlockedEvent
+    | SourceUnblockedEvent
+)
+Effect = Deliver | EndSubscriptionEffect | ReadPage
 
 
-class _Place:
+class _SubscriptionPosition:
     """A subscription's position in one session."""
 
     __slots__ = ("at", "over", "reserved_bytes", "reserved_messages", "session", "subscription", "waits")
@@ -138,11 +146,11 @@ class _Subscription:
         self.source, self.number = source, number
         self.messages = self.size_bytes = 0  # the remaining credit
         self.pages = 0  # the number of page reads in flight
-        self.places: dict[str, _Place] = {}
-        self.behind: dict[str, _Place] = {}  # sessions that need a page, in FIFO order
+        self.places: dict[str, _SubscriptionPosition] = {}
+        self.behind: dict[str, _SubscriptionPosition] = {}  # sessions that need a page, in FIFO order
 
 
-class Subscriptions:
+class PartitionSubscriptions:
     """All subscriptions of one partition."""
 
     def __init__(self, page_messages_max: int, page_bytes_max: int, credit_bytes_max: int) -> None:
@@ -150,8 +158,10 @@ class Subscriptions:
         self._credit_bytes_max = credit_bytes_max  # per subscription; it also limits the size of a `Deliver`
         self._all: dict[Source, dict[int, _Subscription]] = {}
         self._counts: dict[Source, int] = {}  # the number of sessions that each source follows
-        self._by_session: dict[str, dict[tuple[Source, int], _Place]] = {}
-        self._pages: dict[tuple[str, int], list[_Place]] = {}  # {(session, after): the positions waiting for that page}
+        self._by_session: dict[str, dict[tuple[Source, int], _SubscriptionPosition]] = {}
+        self._pages: dict[
+            tuple[str, int], list[_SubscriptionPosition]
+        ] = {}  # {(session, after): the positions waiting for that page}
         self._blocked: set[Source] = set()
         self.empty = True  # True if there are no subscriptions.
 
@@ -194,24 +204,24 @@ class Subscriptions:
     def handle(self, event: Event) -> list[Effect]:
         """Process one event and return the resulting effects."""
         match event:
-            case Committed(runs):
+            case RunsCommittedEvent(runs):
                 return self._on_committed(runs)
-            case PageRead():
+            case PageReadEvent():
                 return self._on_page(event)
-            case PageGone(session, after, first_available):
+            case PageTrimmedEvent(session, after, first_available):
                 return self._on_gone(session, after, first_available)
-            case Credited(source, number, messages, size_bytes):
+            case CreditEvent(source, number, messages, size_bytes):
                 subscription = self._all.get(source, {}).get(number)
                 if subscription is None:
                     return []
                 self._give(subscription, messages, size_bytes)
                 return self._read_on([subscription])
-            case Subscribed():
+            case SubscribedEvent():
                 return self._on_subscribed(event)
-            case Blocked(source):
+            case SourceBlockedEvent(source):
                 self._blocked.add(source)
                 return []
-            case Freed(source):
+            case SourceUnblockedEvent(source):
                 self._blocked.discard(source)
                 return self._read_on(self._all.get(source, {}).values())
 
@@ -240,7 +250,7 @@ class Subscriptions:
         if subscription is not None and not subscription.places:
             self.forget(source, number)
 
-    def _on_subscribed(self, event: Subscribed) -> list[Effect]:
+    def _on_subscribed(self, event: SubscribedEvent) -> list[Effect]:
         source, number = event.source, event.subscription
         own = self._all.setdefault(source, {})
         subscription = own.get(number)
@@ -250,7 +260,7 @@ class Subscriptions:
         self._give(subscription, event.messages, event.size_bytes)
         for session, after, head in event.sessions:
             require(session not in subscription.places, "a session is followed once by a subscription")
-            place = subscription.places[session] = _Place(subscription, session, after)
+            place = subscription.places[session] = _SubscriptionPosition(subscription, session, after)
             self._by_session.setdefault(session, {})[(source, number)] = place
             if after < head:
                 self._fall_behind(place)
@@ -287,7 +297,7 @@ class Subscriptions:
         subscription.messages += messages
         subscription.size_bytes = min(subscription.size_bytes + size_bytes, self._credit_bytes_max)
 
-    def _fall_behind(self, place: _Place) -> None:
+    def _fall_behind(self, place: _SubscriptionPosition) -> None:
         place.waits = True
         place.subscription.behind[place.session] = place
 
@@ -316,7 +326,7 @@ class Subscriptions:
                     waiting.append(place)
         return effects
 
-    def _on_page(self, event: PageRead) -> list[Effect]:
+    def _on_page(self, event: PageReadEvent) -> list[Effect]:
         at = event.after
         for run in event.runs:
             require(run.first_seq == at + 1, "a page of history leaves a hole")
@@ -345,7 +355,7 @@ class Subscriptions:
         for place in self._pages.pop((session, after), []):
             if not place.over:
                 subscription = place.subscription
-                ends.append(End(subscription.source, subscription.number, session, first_available))
+                ends.append(EndSubscriptionEffect(subscription.source, subscription.number, session, first_available))
                 self.forget(subscription.source, subscription.number)
         return ends
 

@@ -30,7 +30,7 @@ PAGE_OVERHEAD_BYTES: Final = 128
 Record = TypeVar("Record", bound=Sequence[Any])
 
 
-class Turn(IntEnum):
+class FeedOwnership(IntEnum):
     """Instructs a worker to leave a partition alone, to handle it, or to exit."""
 
     OFF = 0
@@ -38,7 +38,7 @@ class Turn(IntEnum):
     END = 2  # An operator has stopped the worker's group.
 
 
-class Seat(NamedTuple):
+class WorkerSlot(NamedTuple):
     """A worker's group, its name, and its slot (`place`) among the group's `places` slots."""
 
     group: str
@@ -47,12 +47,12 @@ class Seat(NamedTuple):
     places: int
 
 
-class Fed(NamedTuple):
+class FeedResponse(NamedTuple):
     """The response to FEED: the runs up to frame `upto` as packed lists. If `pages` is None, read them from a store."""
 
     source: Any
     request: int
-    turn: Turn
+    turn: FeedOwnership
     upto: int
     pages: list[bytes] | None
 
@@ -60,7 +60,7 @@ class Fed(NamedTuple):
 @dataclass(slots=True)
 class _Follower:
     source: Hashable
-    seat: Seat
+    seat: WorkerSlot
     came_at: int  # the last committed frame when the worker connected
     since_ms: int = 0  # the time of its last request or response
     request: int | None = None
@@ -85,7 +85,9 @@ class Feeds:
         self._bytes = 0
         self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
 
-    def ask(self, source: Hashable, request: int, seat: Seat, above: int | None, committed: int, now_ms: int) -> list[Fed]:
+    def ask(
+        self, source: Hashable, request: int, seat: WorkerSlot, above: int | None, committed: int, now_ms: int
+    ) -> list[FeedResponse]:
         """Handle a worker's request for the runs after frame `above`. With None, the worker only waits for ownership."""
         self._committed = committed
         followers = self.groups.setdefault(seat.group, {})
@@ -93,7 +95,7 @@ class Feeds:
         one.request, one.above, one.since_ms = request, above, now_ms
         return self._answers(followers, now_ms)
 
-    def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[Fed]:
+    def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[FeedResponse]:
         """Add newly committed runs from the frames up to `upto`. Call this only while `groups` is not empty."""
         self._committed = upto
         if not (news := in_feed(runs)):
@@ -106,7 +108,7 @@ class Feeds:
             self._bytes -= len(page) + PAGE_OVERHEAD_BYTES
         return self.tick(now_ms)
 
-    def lost(self, source: Hashable, now_ms: int) -> list[Fed]:
+    def lost(self, source: Hashable, now_ms: int) -> list[FeedResponse]:
         """Remove the workers of a closed connection."""
         for followers in self.groups.values():
             followers.pop(source, None)
@@ -116,13 +118,13 @@ class Feeds:
             self._bytes = 0
         return self.tick(now_ms)
 
-    def dismiss(self, group: str, only: Hashable | None, now_ms: int) -> list[Fed]:
+    def dismiss(self, group: str, only: Hashable | None, now_ms: int) -> list[FeedResponse]:
         """Instruct the group's current workers to exit, or just the worker `only` if it is given."""
         for one in self.groups.get(group, {}).values():
             one.ends |= only in (None, one.source)
         return self.tick(now_ms)
 
-    def tick(self, now_ms: int) -> list[Fed]:
+    def tick(self, now_ms: int) -> list[FeedResponse]:
         """Return the responses that are due at `now_ms`."""
         return [fed for followers in self.groups.values() for fed in self._answers(followers, now_ms)]
 
@@ -134,9 +136,9 @@ class Feeds:
             for group, followers in self.groups.items()
         }
 
-    def _answers(self, followers: dict[Hashable, _Follower], now_ms: int) -> list[Fed]:
+    def _answers(self, followers: dict[Hashable, _Follower], now_ms: int) -> list[FeedResponse]:
         first = self._first([*followers.values()], now_ms)
-        answers: list[Fed] = []
+        answers: list[FeedResponse] = []
         for one in followers.values():
             one.has_lost |= one.is_on and one is not first
             if one.request is None:
@@ -145,8 +147,8 @@ class Feeds:
             upto, pages = self._above(one) if is_on else (0, [])
             has_news = is_on and (one.above is None or pages != [])
             if has_news or is_on != one.is_on or one.ends or now_ms - one.since_ms >= self._limits.feed_wait_ms:
-                turn = Turn.ON if is_on else Turn.END if one.ends else Turn.OFF
-                answers.append(Fed(one.source, one.request, turn, upto, pages))
+                turn = FeedOwnership.ON if is_on else FeedOwnership.END if one.ends else FeedOwnership.OFF
+                answers.append(FeedResponse(one.source, one.request, turn, upto, pages))
                 one.request, one.since_ms, one.is_on, one.has_lost = None, now_ms, is_on, False
         return answers
 

@@ -2,8 +2,8 @@
 
 1. A compacted frame contains the original frame's header byte for byte, so the CRC chain that stores compare does not change.
    It has its own CRCs for the remaining content.
-2. Live records are kept byte for byte and in order. A trimmed run keeps its numbers (`Gone`), so ordering, deduplication and
-   responses to retries are still derived from the log. Only its bodies become unreadable.
+2. Live records are kept byte for byte and in order. A trimmed run keeps its numbers (`TrimmedRun`), so ordering, deduplication
+   and responses to retries are still derived from the log. Only its bodies become unreadable.
 3. Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
 4. Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
 5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from an index (`lost_frame`).
@@ -129,7 +129,7 @@ def compact_frame(
     return compacted if len(compacted) < len(frame) or erases else frame
 
 
-def placed(frame: bytes, segment: int, offset: int) -> bytes:
+def encode_at_location(frame: bytes, segment: int, offset: int) -> bytes:
     """Re-encode a compacted frame for the given location in a journal."""
     at = records_at(frame)
     return _encode(

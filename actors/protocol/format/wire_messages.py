@@ -1,8 +1,8 @@
 """All messages exchanged between processes.
 
-A message is a msgpack array whose first item is a `Say` value. The comments below show the remaining items. A message that
-starts with `id` is a *request*: the sender chooses the id and gets exactly one `REPLY` with that id, whose value is shown after
-the arrow. All other messages are one-way. `Run`, `Skip`, `Alias` and `Gone` are records (``protocol.messages``).
+A message is a msgpack array whose first item is a `MessageType` value. The comments below show the remaining items. A message
+that starts with `id` is a *request*: the sender chooses the id and gets exactly one `REPLY` with that id, whose value is shown
+after the arrow. All other messages are one-way. `Run`, `Skip`, `Alias` and `TrimmedRun` are records (``protocol.messages``).
 
 Two adjacent versions of trilogue interoperate. A later version may add messages, or items at the end of a message, but sends
 them only on connections whose `version` is high enough. An unknown message or item is therefore an error and closes the
@@ -32,7 +32,7 @@ from trilogue.actors.protocol.errors import (
 )
 
 
-class Say(IntEnum):
+class MessageType(IntEnum):
     """The message type, which is the first item of every message. A number is never reused with a different meaning."""
 
     # ---------------------------------------------------------------- anyone to anyone
@@ -167,7 +167,7 @@ class Say(IntEnum):
     # ---------------------------------------------------------------- a client to a store
 
     # [id, partition, upto, [[session, after, last, inside] …]] -> [bytes, None or [session, first_available]]: packed runs as
-    # stored in frames, for each `Piece` in order. The response stops at the size limit or at the first trimmed piece
+    # stored in frames, for each `HistoryRange` in order. The response stops at the size limit or at the first trimmed piece
     RECORDS = 61
     # [id, partition, upto, above] -> [[[session, first_seq, last_seq] …], above]: the non-empty sessions whose names sort after
     # `above`, in order, and the `above` for the next request ("" on the last page)
@@ -222,19 +222,19 @@ class Say(IntEnum):
 
 # Hot-path message types as plain ints. An enum member lookup takes 106 ns in Python 3.11, which is a tenth of the time that a
 # store spends on a single message.
-SUBMIT: Final = int(Say.SUBMIT)
-ACKED: Final = int(Say.ACKED)
-APPEND: Final = int(Say.APPEND)
-STORED: Final = int(Say.STORED)
-HEARTBEAT: Final = int(Say.HEARTBEAT)
-REPLY: Final = int(Say.REPLY)
-GOODBYE: Final = int(Say.GOODBYE)
-WRITE: Final = int(Say.WRITE)
-RELAY: Final = int(Say.RELAY)
-FEED: Final = int(Say.FEED)
-DELIVER: Final = int(Say.DELIVER)
+SUBMIT: Final = int(MessageType.SUBMIT)
+ACKED: Final = int(MessageType.ACKED)
+APPEND: Final = int(MessageType.APPEND)
+STORED: Final = int(MessageType.STORED)
+HEARTBEAT: Final = int(MessageType.HEARTBEAT)
+REPLY: Final = int(MessageType.REPLY)
+GOODBYE: Final = int(MessageType.GOODBYE)
+WRITE: Final = int(MessageType.WRITE)
+RELAY: Final = int(MessageType.RELAY)
+FEED: Final = int(MessageType.FEED)
+DELIVER: Final = int(MessageType.DELIVER)
 
-SINCE: Final = {Say.RELAY: 5, Say.EDITS: 5, Say.GATEWAY: 6}
+SINCE: Final = {MessageType.RELAY: 5, MessageType.EDITS: 5, MessageType.GATEWAY: 6}
 """Requests that older peers do not support, with the wire version that introduced each."""
 
 LARGE_BODIES_SINCE: Final = 6
@@ -324,7 +324,7 @@ class StoreView(NamedTuple):
     last_index: int
 
 
-class FenceAnswer(NamedTuple):
+class FenceResponse(NamedTuple):
     """A store's frames of a partition, including every append that it has confirmed or will confirm to the old writer.
 
     `base` is the first index of its contiguous chain, or 1 if it has the whole log. `tail` lists the frames from
@@ -340,7 +340,7 @@ class FenceAnswer(NamedTuple):
     tail: list[TailEntry]
 
     @classmethod
-    def of(cls, fields: Any) -> FenceAnswer:
+    def of(cls, fields: Any) -> FenceResponse:
         """Parse a response to FENCE or JOIN from message fields. Raises `ProtocolError`."""
         match fields:
             case [int(committed_upto), bool(certain), int(base), [*tail]]:
@@ -348,7 +348,7 @@ class FenceAnswer(NamedTuple):
         raise ProtocolError("a response to a fence has an unknown shape")
 
 
-class Piece(NamedTuple):
+class HistoryRange(NamedTuple):
     """The part of a session's history that RECORDS requests: the runs whose first seq is in (`after`, `last`].
 
     If `inside` is true, the run that contains seq `after` + 1 is included too, wherever it starts. For consecutive pieces, set
@@ -361,7 +361,7 @@ class Piece(NamedTuple):
     inside: bool
 
     @classmethod
-    def of(cls, item: Any) -> Piece:
+    def of(cls, item: Any) -> HistoryRange:
         """Parse a piece from an array. Raises `ProtocolError` for an unknown shape."""
         if type(item) is list and [*map(type, item)] == [str, int, int, bool] and 0 <= item[1] <= item[2] and item[1] < 1 << 62:
             return cls(*item)

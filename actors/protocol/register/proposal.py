@@ -1,15 +1,15 @@
 """One proposer's operation on the register: runs CASPaxos rounds until the operation is decided.
 
 The caller executes the effects, delivers at most one response per acceptor and request, and calls `start` initially and after
-each `TryAgain`. Rules:
+each `RetryRoundEffect`. Rules:
 
 1. A round requests promises under a new ballot. Of the values that a majority reports, the one with the highest ballot wins.
    The round then requests a majority to accept that value again, or the new value that the operation derives from it. Only
    acceptance by a majority is an outcome.
 2. A round without a majority is retried until there is an outcome. A missing response never means "no".
 3. A compare-and-set that finds its own data with the intended version has succeeded. If it finds another version, the outcome
-   is `NotInForce`. `tried` shows whether it ever proposed its data, which may then have been current for a while. Two proposers
-   must therefore never propose the same data; the data names its writer.
+   is `VersionConflict`. `tried` shows whether it ever proposed its data, which may then have been current for a while. Two
+   proposers must therefore never propose the same data; the data names its writer.
 4. A value that a majority has accepted under the same ballot is current. A read first queries without a ballot, which writes
    nothing, and runs a full round only if that does not reveal a current value.
 5. A value marked as moved is the last under its voter set. The operation continues under the next one (`CHARTER_KEY`).
@@ -25,15 +25,15 @@ from enum import Enum
 from typing import NamedTuple
 
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.register.voter_set import CHARTER_KEY, Charter, Charters, decode_charter, is_first
+from trilogue.actors.protocol.register.voter_set import CHARTER_KEY, KnownVoterSets, VoterSet, decode_voter_set, is_first
 from trilogue.actors.protocol.register.votes import ABSENT, NO_BALLOT, Ballot, Ballots, Value, Vote
 
 
-class Read(NamedTuple):
+class RegisterRead(NamedTuple):
     """Read the key's value."""
 
 
-class CompareAndSet(NamedTuple):
+class RegisterCompareAndSet(NamedTuple):
     """Write `data` if the current version is `version` (0 if the key is absent)."""
 
     version: int
@@ -41,26 +41,26 @@ class CompareAndSet(NamedTuple):
 
 
 class Restore(NamedTuple):
-    """Write `data` as `version` if the key is empty after a rescue. Otherwise change nothing and yield `NotInForce`."""
+    """Write `data` as `version` if the key is empty after a rescue. Otherwise change nothing and yield `VersionConflict`."""
 
     version: int
     data: bytes
 
 
-class Found(NamedTuple):
+class ValueFound(NamedTuple):
     """A value that was current at some point during the operation. For an absent key, `data` is None and `version` is 0."""
 
     version: int
     data: bytes | None
 
 
-class Set(NamedTuple):
+class ValueWritten(NamedTuple):
     """The write succeeded with this version."""
 
     version: int
 
 
-class NotInForce(NamedTuple):
+class VersionConflict(NamedTuple):
     """Another version is current. Only if `tried` is true may the operation's own data have been current before it."""
 
     version: int
@@ -68,45 +68,45 @@ class NotInForce(NamedTuple):
     tried: bool
 
 
-class AskPrepare(NamedTuple):
-    """Request a promise from every acceptor in the voter set. Each result returns as `Voted` or `Failed` with the same
-    `ask`."""
+class SendPrepareEffect(NamedTuple):
+    """Request a promise from every acceptor in the voter set. Each result returns as `VoteEvent` or `AcceptorFailedEvent` with
+    the same `ask`."""
 
     ask: int
-    charter: Charter
+    charter: VoterSet
     key: str
     ballot: Ballot
 
 
-class AskAccept(NamedTuple):
-    """Request every acceptor in the voter set to accept `value`. Results return as for `AskPrepare`."""
+class SendAcceptEffect(NamedTuple):
+    """Request every acceptor in the voter set to accept `value`. Results return as for `SendPrepareEffect`."""
 
     ask: int
-    charter: Charter
+    charter: VoterSet
     key: str
     ballot: Ballot
     value: Value
 
 
-class TryAgain(NamedTuple):
+class RetryRoundEffect(NamedTuple):
     """The round failed; call `start` after a delay. `conflict` is true if another proposer, not a timeout, was the cause."""
 
     conflict: bool
 
 
-class Lacking(NamedTuple):
-    """The voter set with this number is unknown. Fetch it, pass it to `Charters.learn`, and call `start`."""
+class FetchVoterSetEffect(NamedTuple):
+    """The voter set with this number is unknown. Fetch it, pass it to `KnownVoterSets.learn`, and call `start`."""
 
     number: int
 
 
-class Settled(NamedTuple):
+class ProposalDoneEffect(NamedTuple):
     """The operation has finished with `outcome`."""
 
     outcome: Outcome
 
 
-class Voted(NamedTuple):
+class VoteEvent(NamedTuple):
     """The acceptor on the store `name` has responded."""
 
     ask: int
@@ -114,20 +114,20 @@ class Voted(NamedTuple):
     vote: Vote
 
 
-class Failed(NamedTuple):
+class AcceptorFailedEvent(NamedTuple):
     """The acceptor on the store `name` is unreachable or timed out. It may still have executed the request."""
 
     ask: int
     name: str
 
 
-Operation = Read | CompareAndSet | Restore
-Outcome = Found | Set | NotInForce
-Effect = AskPrepare | AskAccept | TryAgain | Lacking | Settled
-Event = Voted | Failed
+Operation = RegisterRead | RegisterCompareAndSet | Restore
+Outcome = ValueFound | ValueWritten | VersionConflict
+Effect = SendPrepareEffect | SendAcceptEffect | RetryRoundEffect | FetchVoterSetEffect | ProposalDoneEffect
+Event = VoteEvent | AcceptorFailedEvent
 
 
-class _Phase(Enum):
+class _ProposalPhase(Enum):
     IDLE = "between rounds"
     LOOK = "looking"
     PREPARE = "asking for promises"
@@ -138,13 +138,13 @@ class _Phase(Enum):
 class Proposal:
     """One register operation. `pinned` restricts it to the voter set with that number, and is used only for `CHARTER_KEY`."""
 
-    def __init__(self, key: str, operation: Operation, charters: Charters, ballots: Ballots, pinned: int = 0) -> None:
+    def __init__(self, key: str, operation: Operation, charters: KnownVoterSets, ballots: Ballots, pinned: int = 0) -> None:
         require((key == CHARTER_KEY) == (pinned > 0), "an operation is pinned exactly if it is on the next voter set")
         require(charters.newest is not None, "a register that was not founded")
         self._key, self._operation, self._charters, self._ballots = key, operation, charters, ballots
         self._pinned = pinned
         self._ask = 0
-        self._phase = _Phase.IDLE
+        self._phase = _ProposalPhase.IDLE
         self._tried = False
         self._carried: tuple[int, Value] | None = None  # (voter set number, the value carried over to it)
         self._lookup: Proposal | None = None
@@ -156,7 +156,7 @@ class Proposal:
 
     def start(self) -> list[Effect]:
         """Start a round. Responses to earlier requests are ignored from now on."""
-        require(self._phase is not _Phase.OVER, "an operation that is over does not begin again")
+        require(self._phase is not _ProposalPhase.OVER, "an operation that is over does not begin again")
         if self._lookup is not None:
             return self._from_lookup(self._lookup.start())
         newest = self._charters.newest
@@ -166,25 +166,29 @@ class Proposal:
             self._enter(self._goal)
         charter = self._charters.get(self._here)
         if charter is None:
-            self._phase = _Phase.IDLE
-            return [Lacking(self._here)]
+            self._phase = _ProposalPhase.IDLE
+            return [FetchVoterSetEffect(self._here)]
         self._charter = charter
-        self._phase = _Phase.LOOK if self._looks else _Phase.PREPARE
+        self._phase = _ProposalPhase.LOOK if self._looks else _ProposalPhase.PREPARE
         self._ballot = NO_BALLOT if self._looks else self._ballots.draw()
-        return [AskPrepare(self._new_ask(), charter, self._key, self._ballot)]
+        return [SendPrepareEffect(self._new_ask(), charter, self._key, self._ballot)]
 
     def handle(self, event: Event) -> list[Effect]:
         """Process one acceptor's response and return the resulting effects."""
         if self._lookup is not None:
             return self._from_lookup(self._lookup.handle(event))
-        if event.ask != self._ask or self._phase in (_Phase.IDLE, _Phase.OVER) or event.name not in self._charter.acceptors:
+        if (
+            event.ask != self._ask
+            or self._phase in (_ProposalPhase.IDLE, _ProposalPhase.OVER)
+            or event.name not in self._charter.acceptors
+        ):
             return []
-        if isinstance(event, Voted):
+        if isinstance(event, VoteEvent):
             self._ballots.seen(event.vote.promised)
-            if event.vote.ok or self._phase is _Phase.LOOK:
+            if event.vote.ok or self._phase is _ProposalPhase.LOOK:
                 self._votes[event.name] = event.vote
                 if len(self._votes) == self._charter.majority:
-                    return self._conclude() if self._phase is _Phase.ACCEPT else self._decide()
+                    return self._conclude() if self._phase is _ProposalPhase.ACCEPT else self._decide()
                 return []
             self._conflict = True
         if event.name not in self._votes:
@@ -197,7 +201,7 @@ class Proposal:
 
     def _enter(self, number: int) -> None:
         self._here = number
-        self._looks = isinstance(self._operation, Read) or number < self._goal
+        self._looks = isinstance(self._operation, RegisterRead) or number < self._goal
 
     def _new_ask(self) -> int:
         self._ask += 1
@@ -205,8 +209,8 @@ class Proposal:
         return self._ask
 
     def _again(self) -> list[Effect]:
-        self._phase = _Phase.IDLE
-        return [TryAgain(self._conflict)]
+        self._phase = _ProposalPhase.IDLE
+        return [RetryRoundEffect(self._conflict)]
 
     def _decide(self) -> list[Effect]:
         """Continue from the value with the highest ballot, once a majority has reported what it accepted (rule 1)."""
@@ -232,37 +236,37 @@ class Proposal:
     def _operate(self, value: Value) -> tuple[Value, Outcome]:
         """Apply the operation to the current value. Return the new value, and the outcome if that value is accepted."""
         data = value.data if value.version else None
-        if isinstance(self._operation, Read):
-            return value, Found(value.version, data)
+        if isinstance(self._operation, RegisterRead):
+            return value, ValueFound(value.version, data)
         restores = isinstance(self._operation, Restore)
         wanted = Value(self._operation.version + (not restores), self._operation.data, False)
         if value == wanted:
-            return value, Set(value.version)
+            return value, ValueWritten(value.version)
         if value.version == self._operation.version and not restores:
-            return wanted, Set(wanted.version)
+            return wanted, ValueWritten(wanted.version)
         return value, self._not_in_force(value.version, data)
 
-    def _not_in_force(self, version: int, data: bytes | None) -> NotInForce:
-        return NotInForce(version, data, self._tried)
+    def _not_in_force(self, version: int, data: bytes | None) -> VersionConflict:
+        return VersionConflict(version, data, self._tried)
 
     def _propose(self, old: Value, new: Value, then: Outcome | None, in_force: bool) -> list[Effect]:
         """Get `new` accepted, then finish with the outcome `then`, or continue under the next voter set if `then` is None."""
         self._value, self._then = new, then
         if new == old and in_force:
             return self._conclude()
-        if self._phase is _Phase.LOOK:
+        if self._phase is _ProposalPhase.LOOK:
             self._looks = False
             return self.start()
-        self._tried = self._tried or isinstance(then, Set)
-        self._phase = _Phase.ACCEPT
-        return [AskAccept(self._new_ask(), self._charter, self._key, self._ballot, new)]
+        self._tried = self._tried or isinstance(then, ValueWritten)
+        self._phase = _ProposalPhase.ACCEPT
+        return [SendAcceptEffect(self._new_ask(), self._charter, self._key, self._ballot, new)]
 
     def _conclude(self) -> list[Effect]:
         """Finish, or continue under the next voter set, now that `_value` is decided."""
         if self._then is None:
             return self._follow()
-        self._phase = _Phase.OVER
-        return [Settled(self._then)]
+        self._phase = _ProposalPhase.OVER
+        return [ProposalDoneEffect(self._then)]
 
     # ------------------------------------------------------------------ changes of voter set
 
@@ -272,8 +276,8 @@ class Proposal:
         self._carried = (number, self._value._replace(moved=False))
         self._goal = max(self._goal, number)
         if self._charters.get(number) is None:
-            self._phase = _Phase.IDLE
-            self._lookup = Proposal(CHARTER_KEY, Read(), self._charters, self._ballots, pinned=self._here)
+            self._phase = _ProposalPhase.IDLE
+            self._lookup = Proposal(CHARTER_KEY, RegisterRead(), self._charters, self._ballots, pinned=self._here)
             self._lookup._ask = self._ask  # This keeps request ids unique within the operation.
             return self._from_lookup(self._lookup.start())
         self._enter(number)
@@ -282,15 +286,15 @@ class Proposal:
     def _from_lookup(self, effects: list[Effect]) -> list[Effect]:
         assert self._lookup is not None
         match effects:
-            case [Settled(Found(_, bytes(data)))]:
-                charter = decode_charter(data)
+            case [ProposalDoneEffect(ValueFound(_, bytes(data)))]:
+                charter = decode_voter_set(data)
                 require(charter.number == self._here + 1, "voter set {} follows {}", charter.number, self._here)
                 self._charters.learn(charter)
                 self._ask = self._lookup._ask
                 self._lookup = None
                 self._enter(charter.number)
                 return self.start()
-            case [Settled()]:
+            case [ProposalDoneEffect()]:
                 require(False, "a key moved away from voter set {}, which has no successor", self._here)
         return effects
 

@@ -1,4 +1,4 @@
-"""The voter set (`Charter`): the stores that maintain the register. Rules:
+"""The voter set (`VoterSet`): the stores that maintain the register. Rules:
 
 1. A voter set lists acceptors by ids that are created with their files. A wiped directory has a new id and does not vote.
 2. A decision needs a majority of *one* voter set; votes from two voter sets are never combined.
@@ -29,7 +29,7 @@ ERA = 1 << 20
 """The count of voter set numbers per era, which is more than will ever be used."""
 
 
-class Charter(NamedTuple):
+class VoterSet(NamedTuple):
     """A voter set: its number (starting at 1) and a map from store name to acceptor id."""
 
     number: int
@@ -41,22 +41,22 @@ class Charter(NamedTuple):
         return len(self.acceptors) // 2 + 1
 
 
-class Charters:
+class KnownVoterSets:
     """The voter sets that a process knows, by number."""
 
     def __init__(self) -> None:
-        self._known: dict[int, Charter] = {}
+        self._known: dict[int, VoterSet] = {}
 
     @property
-    def newest(self) -> Charter | None:
+    def newest(self) -> VoterSet | None:
         """The known voter set with the highest number, or None if none is known."""
         return self._known[max(self._known)] if self._known else None
 
-    def get(self, number: int) -> Charter | None:
+    def get(self, number: int) -> VoterSet | None:
         """Return the voter set with this number, or None if it is unknown."""
         return self._known.get(number)
 
-    def learn(self, charter: Charter) -> bool:
+    def learn(self, charter: VoterSet) -> bool:
         """Remember a decided voter set. Return False, and keep the known one, if its number is taken by another (rule 4)."""
         return self._known.setdefault(charter.number, charter) == charter
 
@@ -66,7 +66,7 @@ def founders_of(stores: Sequence[str]) -> tuple[str, ...]:
     return tuple(stores[:FOUNDERS])
 
 
-def takes_part(charter: Charter | None, acceptor: str) -> bool:
+def is_voter(charter: VoterSet | None, acceptor: str) -> bool:
     """Return whether this acceptor id belongs to the voter set (rule 1)."""
     return charter is not None and acceptor in charter.acceptors.values()
 
@@ -76,38 +76,38 @@ def is_first(number: int) -> bool:
     return number == 1 or number % ERA == 0
 
 
-def is_given_up(number: int, newest: Charter | None) -> bool:
+def is_retired_era(number: int, newest: VoterSet | None) -> bool:
     """Return whether the voter set with this number belongs to an earlier era than `newest` (rule 5)."""
     return newest is not None and number // ERA < newest.number // ERA
 
 
-def rescued(number: int, acceptors: Mapping[str, str]) -> Charter:
+def rescued(number: int, acceptors: Mapping[str, str]) -> VoterSet:
     """Return the first voter set of the era after that of `number`, with the given acceptors (rule 5)."""
-    return following(Charter((number // ERA + 1) * ERA - 1, {}), acceptors)
+    return following(VoterSet((number // ERA + 1) * ERA - 1, {}), acceptors)
 
 
-def following(charter: Charter, acceptors: Mapping[str, str]) -> Charter:
+def following(charter: VoterSet, acceptors: Mapping[str, str]) -> VoterSet:
     """Return the successor of a voter set, with the given acceptors."""
     require(0 < len(acceptors) <= ACCEPTORS_MAX, "a voter set has 1 to {} acceptors", ACCEPTORS_MAX)
     require(len(set(acceptors.values())) == len(acceptors), "two stores of a voter set share one acceptor id")
-    return Charter(charter.number + 1, dict(acceptors))
+    return VoterSet(charter.number + 1, dict(acceptors))
 
 
-def encode_charter(charter: Charter) -> bytes:
+def encode_voter_set(charter: VoterSet) -> bytes:
     """Encode a voter set as msgpack."""
     data: bytes = msgpack.packb([charter.number, dict(sorted(charter.acceptors.items()))], use_bin_type=True)
     return data
 
 
-def decode_charter(data: bytes) -> Charter:
-    """Decode the output of `encode_charter`. Raises `ProtocolError`."""
+def decode_voter_set(data: bytes) -> VoterSet:
+    """Decode the output of `encode_voter_set`. Raises `ProtocolError`."""
     try:
         fields = msgpack.unpackb(data, use_list=True, raw=False)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a voter set is not msgpack: {type(error).__name__}") from None
     match fields:
         case [number, acceptors]:
-            return charter_from(number, acceptors)
+            return voter_set_from(number, acceptors)
     raise ProtocolError("a voter set of unknown shape")
 
 
@@ -118,10 +118,10 @@ def check_number(number: Any) -> int:
     raise ProtocolError("a voter set number of unknown shape")
 
 
-def charter_from(number: Any, acceptors: Any) -> Charter:
+def voter_set_from(number: Any, acceptors: Any) -> VoterSet:
     """Parse a voter set from message fields. Raises `ProtocolError`."""
     if type(number) is int and 0 < number < NUMBER_MAX and type(acceptors) is dict and 0 < len(acceptors) <= ACCEPTORS_MAX:
         texts = [*acceptors, *acceptors.values()]
         if all(isinstance(text, str) and text for text in texts) and len(set(acceptors.values())) == len(acceptors):
-            return Charter(number, dict(acceptors))
+            return VoterSet(number, dict(acceptors))
     raise ProtocolError("a voter set of unknown shape")

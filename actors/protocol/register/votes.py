@@ -35,7 +35,7 @@ class Value(NamedTuple):
     moved: bool
 
 
-class Cell(NamedTuple):
+class AcceptorCell(NamedTuple):
     """The state that one acceptor stores for one key under one voter set."""
 
     promised: Ballot
@@ -54,24 +54,24 @@ class Vote(NamedTuple):
 
 NO_BALLOT = Ballot(0, "")
 ABSENT = Value(0, b"", False)
-EMPTY = Cell(NO_BALLOT, NO_BALLOT, None)
+EMPTY = AcceptorCell(NO_BALLOT, NO_BALLOT, None)
 
 
-def prepare(cell: Cell, ballot: Ballot) -> tuple[Cell | None, Vote]:
+def prepare(cell: AcceptorCell, ballot: Ballot) -> tuple[AcceptorCell | None, Vote]:
     """Promise to accept nothing below `ballot`, or refuse (rule 2)."""
     if ballot <= cell.promised:
         return None, Vote(False, *cell)
     return cell._replace(promised=ballot), Vote(True, ballot, cell.accepted, cell.value)
 
 
-def accept(cell: Cell, ballot: Ballot, value: Value) -> tuple[Cell | None, Vote]:
+def accept(cell: AcceptorCell, ballot: Ballot, value: Value) -> tuple[AcceptorCell | None, Vote]:
     """Accept `value`, or refuse (rule 3). A repeated request succeeds without a write."""
     if ballot < cell.promised or ballot == NO_BALLOT:
         return None, Vote(False, *cell)
     if ballot == cell.accepted:
         require(value == cell.value, "ballot {} of the register has two values", ballot)
         return None, Vote(True, *cell)
-    return Cell(ballot, ballot, value), Vote(True, ballot, ballot, value)
+    return AcceptorCell(ballot, ballot, value), Vote(True, ballot, ballot, value)
 
 
 class Ballots:

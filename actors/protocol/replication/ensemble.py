@@ -22,10 +22,10 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from typing import NamedTuple
 
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
 
 
-class Wish(NamedTuple):
+class ReplicationOptions(NamedTuple):
     """The desired replication: target and minimum number of copies, preferred order of stores, and stores to drain (by
     name)."""
 
@@ -35,13 +35,13 @@ class Wish(NamedTuple):
     leaving: frozenset[str] = frozenset()
 
 
-class Change:
+class EnsembleChange:
     """An ensemble change in progress: new stores join and catch up, then a compare-and-set records them as replicas."""
 
     __slots__ = ("began_ms", "first", "fresh", "members", "number", "prev_crc", "record")
 
     def __init__(
-        self, number: int, members: tuple[Member, ...], fresh: frozenset[str], first: int, prev_crc: int, began_ms: int
+        self, number: int, members: tuple[Replica, ...], fresh: frozenset[str], first: int, prev_crc: int, began_ms: int
     ) -> None:
         self.number = number  # the join's number within the epoch; a store refuses it after it has seen a higher number
         self.members = members
@@ -51,7 +51,7 @@ class Change:
         self.record: PartitionRecord | None = None  # the new record, set when the compare-and-set is sent
 
 
-class Pace:
+class SlowReplicaDetector:
     """Detects stores that are too slow to be replicas. The marks expire, because otherwise no spare would remain eventually."""
 
     def __init__(self, patience_ms: int, forgiven_after_ms: int, silent: Iterable[tuple[str, int]]) -> None:
@@ -82,15 +82,15 @@ class Pace:
             self._lagging = (frozenset(), now_ms)
 
 
-def replacement(
-    wish: Wish,
-    members: Sequence[Member],
-    up: Mapping[str, Member],
+def choose_replicas(
+    wish: ReplicationOptions,
+    members: Sequence[Replica],
+    up: Mapping[str, Replica],
     failed: Collection[str],
     slow: Collection[str],
     machines: Mapping[str, str],
     settled: Collection[str],
-) -> tuple[Member, ...] | None:
+) -> tuple[Replica, ...] | None:
     """Return the new set of replicas, or None if nothing should change.
 
     `up` maps keys to connected stores. `failed` lists stores that are lost, full or damaged. A `slow` replica is replaced only
@@ -98,7 +98,7 @@ def replacement(
     known. `settled` stores have been connected long enough to receive a copy merely to spread copies across machines. Replicas
     that have all lost their data can still be chosen, because the writer itself holds what they had confirmed.
     """
-    if sum(member.key not in up and not is_replaced(member, up) for member in members) > may_miss(len(members)):
+    if sum(member.key not in up and not is_replaced(member, up) for member in members) > unreachable_replicas_max(len(members)):
         return None
     inside = {member.key for member in members}
     known = {member.store for member in members}
@@ -110,10 +110,10 @@ def replacement(
         out = set(unwanted[: max(0, good)])
     if not out and len(members) >= wish.copies:
         free = {machines.get(one.key, one.key) for one in spares if one.key in settled and one.key not in slow}
-        out = _too_close(members, machines, free)
+        out = _colocated_replica(members, machines, free)
     wanted = [member for member in members if member.key not in out]
 
-    def use(member: Member) -> tuple[bool, int, int]:
+    def use(member: Replica) -> tuple[bool, int, int]:
         is_good = member.key in up and member.key not in slow and member.name not in wish.leaving
         at = machines.get(member.key, member.key)
         return is_good, -sum(machines.get(one.key, one.key) == at for one in wanted), -_preference(wish, member)
@@ -125,7 +125,7 @@ def replacement(
 
     silent = {machines.get(key, key) for key in out if key in slow}  # These machines may have lost power.
 
-    def rank(spare: Member) -> tuple[bool, bool, int, bool, int]:
+    def rank(spare: Replica) -> tuple[bool, bool, int, bool, int]:
         machine = machines.get(spare.key, spare.key)
         neighbours = sum(machines.get(one.key, one.key) == machine for one in wanted)
         # A former replica that truncated a damaged tail still has most of the log, so it ranks before other spares.
@@ -140,23 +140,23 @@ def replacement(
     return tuple(wanted)
 
 
-def _too_close(members: Sequence[Member], machines: Mapping[str, str], free: Set[str]) -> set[str]:
+def _colocated_replica(members: Sequence[Replica], machines: Mapping[str, str], free: Set[str]) -> set[str]:
     """Return the key of one replica that shares its machine with another, provided that `free` has a machine without any."""
     at = {member.key: machines.get(member.key, member.key) for member in members}
     count = Counter(at.values())
     return set([key for key in at if count[at[key]] > 1][-1:]) if free - count.keys() else set()
 
 
-def _preference(wish: Wish, member: Member) -> int:
+def _preference(wish: ReplicationOptions, member: Replica) -> int:
     return wish.order.index(member.name) if member.name in wish.order else len(wish.order)
 
 
-def is_replaced(member: Member, up: Mapping[str, Member]) -> bool:
+def is_replaced(member: Replica, up: Mapping[str, Replica]) -> bool:
     """Return whether another store or incarnation now has this replica's name, in which case the replica never returns."""
     return any(other.name == member.name and key != member.key for key, other in up.items())
 
 
-def with_range(ranges: tuple[Range, ...], first: int, members: tuple[Member, ...]) -> tuple[Range, ...]:
+def with_range(ranges: tuple[Range, ...], first: int, members: tuple[Replica, ...]) -> tuple[Range, ...]:
     """Return the ranges after an ensemble change in which `members` hold the log from frame `first` onward (rule 4)."""
     last = ranges[-1]
     if last.first >= first:
@@ -169,7 +169,7 @@ def merged(ranges: tuple[Range, ...]) -> tuple[Range, ...]:
     return (*ranges[:-2], Range(ranges[-2].first, ranges[-1].members))
 
 
-def may_miss(members: int) -> int:
+def unreachable_replicas_max(members: int) -> int:
     """Return how many replicas may be unreachable at once before the writer suspects its own connections (rule 2)."""
     return max(1, members // 2)
 
@@ -177,5 +177,9 @@ def may_miss(members: int) -> int:
 def laggards(stored: Mapping[str, int]) -> frozenset[str]:
     """Return the replicas that all others are waiting for, if any: usually a single one, or those on the same machine."""
     order = sorted(stored, key=stored.__getitem__)
-    behind = (k for k in range(1, min(may_miss(len(order)) + 1, len(order))) if stored[order[k - 1]] < stored[order[k]])
+    behind = (
+        k
+        for k in range(1, min(unreachable_replicas_max(len(order)) + 1, len(order)))
+        if stored[order[k - 1]] < stored[order[k]]
+    )
     return frozenset(order[: next(behind, 0)])

@@ -25,34 +25,42 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer
+from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import pack_records
-from trilogue.actors.protocol.replication.ensemble import Change, Pace, Wish, is_replaced, merged, replacement, with_range
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, vouched
+from trilogue.actors.protocol.replication.ensemble import (
+    EnsembleChange,
+    ReplicationOptions,
+    SlowReplicaDetector,
+    choose_replicas,
+    is_replaced,
+    merged,
+    with_range,
+)
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Replica, recorded_intervals
 from trilogue.actors.protocol.replication.writer_events import (
-    AskFence,
-    AskJoin,
     Backfill,
-    Committed,
-    CompareAndSet,
+    BackfillDoneEvent,
     Effect,
-    Ended,
-    Fenced,
-    Filled,
+    FencedEvent,
     Frame,
-    Idle,
-    Joined,
-    NotStored,
-    Proposed,
+    FramesCommittedEffect,
+    FramesRefusedEvent,
+    FramesStoredEvent,
+    IdleEvent,
+    JoinedEvent,
+    OptionsChangedEvent,
+    PayloadProposedEvent,
+    RecordWriteResultEvent,
+    SendFenceEffect,
     SendFrames,
-    Settled,
-    Stored,
-    StoreLost,
-    StoreUp,
-    Tick,
-    Wished,
+    SendJoinEffect,
+    StoreLostEvent,
+    StoreUpEvent,
+    WriteRecordEffect,
+    WriterStoppedEffect,
+    WriterTickEvent,
 )
 
 _new = tuple.__new__
@@ -73,7 +81,7 @@ class LogWriter:
         committed: int,
         committed_crc: int,
         tail: Sequence[Frame],
-        wish: Wish,
+        wish: ReplicationOptions,
         limits: Limits,
         silent: Iterable[tuple[str, int]] = (),
     ) -> None:
@@ -96,16 +104,16 @@ class LogWriter:
         self._frames: deque[Frame] = deque(tail)
         self._votes = {member.key: UNKNOWN for member in self.members}  # the last confirmed frame of each store in the quorum
         self._joining: dict[str, int] = {}  # the last confirmed frame of joined stores that commits do not wait for yet
-        self._up: dict[str, Member] = {}  # connected stores
+        self._up: dict[str, Replica] = {}  # connected stores
         self._machines: dict[str, str] = {}  # the machine of each connected store
         self._up_since_ms: dict[str, int] = {}
         self._bases: dict[str, int] = {}  # the first frame of each fenced store's chain
-        self._change: Change | None = None
+        self._change: EnsembleChange | None = None
         self._merge: PartitionRecord | None = None
         self._filling = ""  # the replica that is being backfilled
         self._fills = self._joins = 0
         self._bad: dict[str, str] = {}  # {store that currently cannot be a replica: reason}
-        self._pace = Pace(limits.member_lag_ms, limits.member_grace_ms, silent)
+        self._pace = SlowReplicaDetector(limits.member_lag_ms, limits.member_grace_ms, silent)
         self._met: set[str] = set()  # stores that this writer has fenced, joined or lost
         self._now_ms = 0
         self._progress: tuple[int, int] = (committed, 0)  # (last committed frame, since when the next commit is awaited)
@@ -115,7 +123,7 @@ class LogWriter:
             self.open_at = self.last_index
 
     @property
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[Replica, ...]:
         """The current replicas."""
         return self.record.ranges[-1].members
 
@@ -136,7 +144,8 @@ class LogWriter:
 
     @property
     def is_at_rest(self) -> bool:
-        """True if all frames are committed and all replicas are connected and complete, so that `Tick` may be less frequent."""
+        """True if all frames are committed and all replicas are connected and complete, so that `WriterTickEvent` may be less
+        frequent."""
         is_settled = self._change is None and self._merge is None and not self._filling
         return self.last_index == self.committed and is_settled and not self.missing
 
@@ -166,35 +175,35 @@ class LogWriter:
     def handle(self, event: object) -> list[Effect]:
         """Process one event and return the resulting effects."""
         match event:
-            case Stored():
+            case FramesStoredEvent():
                 upto = self.stored(*event)
-                return ([Committed(upto)] if upto else []) + self.go_on()
-            case Proposed(payload, records):
+                return ([FramesCommittedEffect(upto)] if upto else []) + self.go_on()
+            case PayloadProposedEvent(payload, records):
                 return [SendFrames(self.connected, [self.propose(payload, records)])]
-            case StoreUp(member, machine):
+            case StoreUpEvent(member, machine):
                 return self._on_up(member, machine)
-            case StoreLost(store):
+            case StoreLostEvent(store):
                 return self._on_lost(store)
-            case Wished(wish):
+            case OptionsChangedEvent(wish):
                 self._wish = wish
                 return self._consider()
-            case Fenced(store, answer):
+            case FencedEvent(store, answer):
                 return self._on_fenced(store, answer)
-            case Joined():
+            case JoinedEvent():
                 return self._on_joined(event)
-            case Settled():
+            case RecordWriteResultEvent():
                 return self._on_settled(event)
-            case Filled(number, store, base):
+            case BackfillDoneEvent(number, store, base):
                 if store != self._filling or number != self._fills:
                     return []  # This backfill is obsolete: the store has disconnected since, and may hold less now.
                 self._bases[store] = base
                 self._filling = ""
                 return self._consider()
-            case NotStored():
+            case FramesRefusedEvent():
                 return self._on_not_stored(event)
-            case Idle():
+            case IdleEvent():
                 return self._on_idle()
-            case Tick(now_ms):
+            case WriterTickEvent(now_ms):
                 return self._on_tick(now_ms)
             case _:
                 return []  # The event is meant for an earlier stage.
@@ -262,7 +271,7 @@ class LogWriter:
 
     def _commit_if_all(self) -> list[Effect]:
         upto = min(self._votes.values())
-        return [Committed(self._commit(upto))] if upto > self.committed and upto >= self.open_at else []
+        return [FramesCommittedEffect(self._commit(upto))] if upto > self.committed and upto >= self.open_at else []
 
     def _on_idle(self) -> list[Effect]:
         if self.last_index != self.committed or self.committed == self._told_upto:
@@ -277,13 +286,13 @@ class LogWriter:
         """Record that these stores were connected and then lost, so they get no grace period for starting up."""
         self._met.update(stores)
 
-    def _on_up(self, member: Member, machine: str) -> list[Effect]:
+    def _on_up(self, member: Replica, machine: str) -> list[Effect]:
         key = member.key
         self._up[key], self._machines[key], self._up_since_ms[key] = member, machine or key, self._now_ms
         self._bad.pop(key, None)
         self._pace.forgive(key)
         if key in self._votes:
-            return [AskFence(key, self.epoch)]
+            return [SendFenceEffect(key, self.epoch)]
         return self._consider()
 
     def _on_lost(self, store: str) -> list[Effect]:
@@ -300,7 +309,7 @@ class LogWriter:
         if self._filling == store:
             self._filling = ""
 
-    def _on_fenced(self, store: str, answer: FenceAnswer) -> list[Effect]:
+    def _on_fenced(self, store: str, answer: FenceResponse) -> list[Effect]:
         """Handle a replica's response to the fence by sending it the frames that it lacks."""
         if store not in self._votes or store not in self._up:
             return []
@@ -330,11 +339,11 @@ class LogWriter:
         rest = [frame.data for frame in self._frames if frame.frame_index > match]
         return [SendFrames((store,), rest)] if rest else []
 
-    def _on_not_stored(self, event: NotStored) -> list[Effect]:
+    def _on_not_stored(self, event: FramesRefusedEvent) -> list[Effect]:
         if event.epoch != self.epoch:
             return []
         if event.code != Code.FULL:
-            return [Ended(f"{event.store} refuses epoch {self.epoch}: {event.text}")]
+            return [WriterStoppedEffect(f"{event.store} refuses epoch {self.epoch}: {event.text}")]
         self._bad[event.store] = event.text
         change = self._change
         if change is not None and change.record is None and event.store in change.fresh:
@@ -349,7 +358,7 @@ class LogWriter:
             return []
         failed = {member.key for member in self.members if self._is_gone(member)} | self._bad.keys()
         settled = [key for key, ms in self._up_since_ms.items() if self._now_ms - ms >= self._limits.spread_after_ms]
-        wanted = replacement(self._wish, self.members, self._up, failed, self._pace.slow, self._machines, settled)
+        wanted = choose_replicas(self._wish, self.members, self._up, failed, self._pace.slow, self._machines, settled)
         if wanted is None:
             return self._fill_or_merge()
         fresh = frozenset(member.key for member in wanted) - self._votes.keys()
@@ -358,22 +367,22 @@ class LogWriter:
         self._joins += 1
         first = self.committed + 1
         self.changing = True
-        change = self._change = Change(self._joins, wanted, fresh, first, self._committed_crc, self._now_ms)
+        change = self._change = EnsembleChange(self._joins, wanted, fresh, first, self._committed_crc, self._now_ms)
         ranges = self.record.ranges
         asks: list[Effect] = [
-            AskJoin(m.key, change.number, first, change.prev_crc, vouched(ranges, m.store, m.incarnation))
+            SendJoinEffect(m.key, change.number, first, change.prev_crc, recorded_intervals(ranges, m.store, m.incarnation))
             for m in wanted
             if m.key in fresh
         ]
         return asks or self.go_on()
 
-    def _is_gone(self, member: Member) -> bool:
+    def _is_gone(self, member: Replica) -> bool:
         """Return whether a replica is lost. A replica that has never connected gets a grace period, as it may be starting."""
         if member.key in self._up:
             return False
         return member.key in self._met or is_replaced(member, self._up) or self._now_ms >= self._limits.member_grace_ms
 
-    def _on_joined(self, event: Joined) -> list[Effect]:
+    def _on_joined(self, event: JoinedEvent) -> list[Effect]:
         change, store = self._change, event.store
         if change is None or change.number != event.number or store not in change.fresh or store not in self._up:
             return []
@@ -403,7 +412,7 @@ class LogWriter:
         require(change.first <= first, "a store joined at {} for a range from {}", change.first, first)
         record = self.record._replace(ranges=with_range(self.record.ranges, first, change.members))
         change.record = record
-        return [CompareAndSet(self.version, record)]
+        return [WriteRecordEffect(self.version, record)]
 
     def _drop_change(self) -> None:
         change, self._change = self._change, None
@@ -414,9 +423,9 @@ class LogWriter:
             self._votes.pop(key, None)
             self._disconnect(key)
 
-    def _on_settled(self, event: Settled) -> list[Effect]:
+    def _on_settled(self, event: RecordWriteResultEvent) -> list[Effect]:
         if event.text:
-            return [Ended(event.text)]
+            return [WriterStoppedEffect(event.text)]
         change, self._change = self._change, None
         self.changing = False
         merge, self._merge = self._merge, None
@@ -454,7 +463,7 @@ class LogWriter:
         if any(self._bases.get(member.key, ranges[-1].first) > older.first for member in self.members):
             return []
         self._merge = self.record._replace(ranges=merged(ranges))
-        return [CompareAndSet(self.version, self._merge)]
+        return [WriteRecordEffect(self.version, self._merge)]
 
     # ------------------------------------------------------------------ time
 

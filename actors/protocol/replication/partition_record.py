@@ -19,7 +19,7 @@ Identity = tuple[str, int]
 """A store's UUID and incarnation."""
 
 
-class Member(NamedTuple):
+class Replica(NamedTuple):
     """One replica of a range. (`store`, `incarnation`) identify it, and `name` locates it."""
 
     name: str
@@ -41,7 +41,7 @@ class Range(NamedTuple):
     """A range of frames, from `first` up to the start of the next range, that is stored on all of `members`."""
 
     first: int
-    members: tuple[Member, ...]
+    members: tuple[Replica, ...]
 
 
 class PartitionRecord(NamedTuple):
@@ -58,12 +58,12 @@ def record_key(partition: int) -> str:
     return f"partition/{partition}"
 
 
-def is_member(member: Member, identity: Identity) -> bool:
+def is_member(member: Replica, identity: Identity) -> bool:
     """Return whether the replica has this identity. A different incarnation of the same store does not match."""
     return member.identity == identity
 
 
-def vouched(ranges: tuple[Range, ...], store: str, incarnation: int) -> list[tuple[int, int]]:
+def recorded_intervals(ranges: tuple[Range, ...], store: str, incarnation: int) -> list[tuple[int, int]]:
     """Return the frames that this store certainly holds, as sorted inclusive intervals: the closed ranges that list it."""
     found: list[tuple[int, int]] = []
     for range_, following in pairwise(ranges):
@@ -111,8 +111,8 @@ def _range(fields: Any) -> Range:
     raise ProtocolError("a range of a partition's record has an unknown shape")
 
 
-def _member(fields: Any) -> Member:
+def _member(fields: Any) -> Replica:
     match fields:
         case [str(name), str(store), int(incarnation)] if name and store and type(incarnation) is int and incarnation >= 0:
-            return Member(name, store, incarnation)
+            return Replica(name, store, incarnation)
     raise ProtocolError("a replica in a partition's record has an unknown shape")

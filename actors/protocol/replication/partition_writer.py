@@ -1,8 +1,8 @@
 """The life cycle of one partition writer, from the order to take the partition until the writer stops.
 
 A `PartitionWriter` is a single attempt with two stages. It first takes the partition over (`Takeover`) or creates it
-(`Founding`), and then writes the log (`LogWriter`). After `Ended` it does nothing. A partition without a record in the register
-is new, and is created as follows:
+(`PartitionCreation`), and then writes the log (`LogWriter`). After `WriterStoppedEffect` it does nothing. A partition without a
+record in the register is new, and is created as follows:
 
 1. The writer queries the partition's initial stores for what they have seen of it, and waits for all responses.
 2. If any store has frames, a record existed: another writer was faster, or the register lost it. The attempt fails.
@@ -18,51 +18,59 @@ from trilogue.actors.protocol.format.wire_messages import StoreView
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication import takeover, writer_events
-from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
-from trilogue.actors.protocol.replication.takeover import NoRecord, Takeover, TookOver
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
+from trilogue.actors.protocol.replication.takeover import NoRecordEffect, Takeover, TookOverEffect
 from trilogue.actors.protocol.replication.writer_events import (
-    AskFence,
-    CompareAndSet,
-    Ended,
-    Fenced,
-    Settled,
-    StoreLost,
-    StoreUp,
-    Tick,
-    Wished,
+    FencedEvent,
+    OptionsChangedEvent,
+    RecordWriteResultEvent,
+    SendFenceEffect,
+    StoreLostEvent,
+    StoreUpEvent,
+    WriteRecordEffect,
+    WriterStoppedEffect,
+    WriterTickEvent,
 )
 
 
 class Inspect(NamedTuple):
-    """Query the store for what it has seen of the partition. The response is `Inspected`."""
+    """Query the store for what it has seen of the partition. The response is `InspectedEvent`."""
 
     store: str
 
 
-class Inspected(NamedTuple):
+class InspectedEvent(NamedTuple):
     """The store has reported what it has seen of the partition."""
 
     store: str
     view: StoreView
 
 
-class Recovered(NamedTuple):
+class RecoveredEffect(NamedTuple):
     """The partition can open: all that earlier epochs may have committed is committed, and a replica holds the whole log."""
 
     upto: int
 
 
-Event = takeover.Event | Inspected | writer_events.Event
-Effect = takeover.Effect | Inspect | writer_events.Effect | Recovered
+Event = takeover.Event | InspectedEvent | writer_events.Event
+Effect = takeover.Effect | Inspect | writer_events.Effect | RecoveredEffect
 
 
 class PartitionWriter:
     """One writer's attempt to own a partition. Call `begin`, then `handle` for every event. The second stage sets `log`."""
 
     def __init__(
-        self, *, log_id: int, partition: int, writer: str, address: str, stores: tuple[str, ...], wish: Wish, limits: Limits
+        self,
+        *,
+        log_id: int,
+        partition: int,
+        writer: str,
+        address: str,
+        stores: tuple[str, ...],
+        wish: ReplicationOptions,
+        limits: Limits,
     ) -> None:
         """`stores` names the initial replicas in case the partition is new."""
         self.writer = writer
@@ -70,13 +78,13 @@ class PartitionWriter:
         self.recovered = False
         self.ended = ""
         self._taking = Takeover(log_id=log_id, partition=partition, writer=writer, address=address, wish=wish, limits=limits)
-        self._founding = Founding(
+        self._founding = PartitionCreation(
             log_id=log_id, partition=partition, writer=writer, address=address, stores=stores, wish=wish, limits=limits
         )
-        self._stage: Takeover | Founding | LogWriter = self._taking
-        self._up: dict[str, StoreUp] = {}
+        self._stage: Takeover | PartitionCreation | LogWriter = self._taking
+        self._up: dict[str, StoreUpEvent] = {}
         self._lost: set[str] = set()  # stores lost before the log exists; the log replaces them without a grace period
-        self._wished: tuple[Wished, ...] = ()
+        self._wished: tuple[OptionsChangedEvent, ...] = ()
         self._now_ms = 0
 
     @property
@@ -98,7 +106,7 @@ class PartitionWriter:
             return "copying what its stores lack", []
         return "", []
 
-    def begin(self, up: Iterable[StoreUp], lost: Iterable[str] = ()) -> list[Effect]:
+    def begin(self, up: Iterable[StoreUpEvent], lost: Iterable[str] = ()) -> list[Effect]:
         """Return the initial effects. `up` lists the connected stores, and `lost` the keys of stores that have disconnected."""
         self._lost.update(lost)
         effects: list[Effect] = list(self._taking.begin())
@@ -111,30 +119,30 @@ class PartitionWriter:
         if self.ended:
             return []
         match event:
-            case StoreUp(member):
+            case StoreUpEvent(member):
                 self._up[member.key] = event
-            case StoreLost(store):
+            case StoreLostEvent(store):
                 self._up.pop(store, None)
                 if self.log is None:
                     self._lost.add(store)
-            case Wished():
+            case OptionsChangedEvent():
                 self._wished = (event,)
-            case Tick(now_ms):
+            case WriterTickEvent(now_ms):
                 self._now_ms = now_ms
         effects: list[Effect] = []
         stage = self._stage
         for effect in stage.handle(event):  # A stage ignores responses meant for the previous stage.
             match effect:
-                case NoRecord():
+                case NoRecordEffect():
                     effects += self._go_over_to(self._founding)
-                case TookOver(writer, answers):
+                case TookOverEffect(writer, answers):
                     self.log = writer
                     effects += self._go_over_to(writer)
                     for store, answer in answers.items():
-                        effects += self.handle(Fenced(store, answer))
+                        effects += self.handle(FencedEvent(store, answer))
                     writer.note_lost(self._lost)
-                    effects += self.handle(Tick(self._now_ms))
-                case Ended(text):
+                    effects += self.handle(WriterTickEvent(self._now_ms))
+                case WriterStoppedEffect(text):
                     self.ended = text
                     return [effect]
                 case _:
@@ -142,34 +150,44 @@ class PartitionWriter:
         return effects + self.check_recovered()
 
     def check_recovered(self) -> list[Effect]:
-        """Return `Recovered` exactly once, as soon as the partition can open."""
+        """Return `RecoveredEffect` exactly once, as soon as the partition can open."""
         writer = self.log
         if self.recovered or writer is None or writer.committed < writer.open_at or not writer.whole or self.ended:
             return []
         self.recovered = True
-        return [Recovered(writer.committed)]
+        return [RecoveredEffect(writer.committed)]
 
-    def _go_over_to(self, stage: Founding | LogWriter) -> list[Effect]:
+    def _go_over_to(self, stage: PartitionCreation | LogWriter) -> list[Effect]:
         self._stage = stage
         effects: list[Effect] = []
         for event in (*self._wished, *self._up.values()):
             found = stage.handle(event)
-            answered = isinstance(stage, LogWriter) and isinstance(event, StoreUp) and self._taking.has_fenced(event.member.key)
-            effects += [effect for effect in found if not (answered and isinstance(effect, AskFence))]
-        require(not any(isinstance(effect, Ended) for effect in effects), "a stage ended before it began")
+            answered = (
+                isinstance(stage, LogWriter) and isinstance(event, StoreUpEvent) and self._taking.has_fenced(event.member.key)
+            )
+            effects += [effect for effect in found if not (answered and isinstance(effect, SendFenceEffect))]
+        require(not any(isinstance(effect, WriterStoppedEffect) for effect in effects), "a stage ended before it began")
         return effects
 
 
-class Founding:
+class PartitionCreation:
     """Creates a new partition on the stores named in `stores`."""
 
     def __init__(
-        self, *, log_id: int, partition: int, writer: str, address: str, stores: tuple[str, ...], wish: Wish, limits: Limits
+        self,
+        *,
+        log_id: int,
+        partition: int,
+        writer: str,
+        address: str,
+        stores: tuple[str, ...],
+        wish: ReplicationOptions,
+        limits: Limits,
     ) -> None:
         self.epoch = 0
         self._log_id, self._partition, self._writer, self._address = log_id, partition, writer, address
         self._stores, self._wish, self._limits = stores, wish, limits
-        self._up: dict[str, Member] = {}  # by store name
+        self._up: dict[str, Replica] = {}  # by store name
         self._views: dict[str, StoreView] = {}  # by store key
         self._record: PartitionRecord | None = None  # set when the record is sent to the register
 
@@ -188,30 +206,30 @@ class Founding:
     def handle(self, event: object) -> list[Effect]:
         """Process one event and return the resulting effects."""
         match event:
-            case StoreUp(member) if member.name in self._stores and self._record is None:
+            case StoreUpEvent(member) if member.name in self._stores and self._record is None:
                 self._up[member.name] = member
                 return [Inspect(member.key)]
-            case StoreLost(store):
+            case StoreLostEvent(store):
                 self._views.pop(store, None)
-            case Inspected(store, view) if self._record is None:
+            case InspectedEvent(store, view) if self._record is None:
                 self._views[store] = view
                 return [] if self.waiting_for else self._set_record()
-            case Settled(version, text) if self._record is not None:
-                return [Ended(text)] if text else [TookOver(self._log(version, self._record), {})]
+            case RecordWriteResultEvent(version, text) if self._record is not None:
+                return [WriterStoppedEffect(text)] if text else [TookOverEffect(self._log(version, self._record), {})]
         return []
 
     def _set_record(self) -> list[Effect]:
         members = tuple(self._up[name] for name in self._stores)
         if holders := [member.name for member in members if self._views[member.key].last_index]:
             return [
-                Ended(
+                WriterStoppedEffect(
                     f"{', '.join(holders)} had frames of this partition, but the metadata quorum had no record of it: either "
                     "another writer has just created it, or the quorum's files were lost: restore `register.db` in the stores"
                 )
             ]
         self.epoch = max(self._views[member.key].epoch for member in members) + 1
         self._record = PartitionRecord(self.epoch, self._writer, self._address, (Range(1, members),))
-        return [CompareAndSet(0, self._record)]
+        return [WriteRecordEffect(0, self._record)]
 
     def _log(self, version: int, record: PartitionRecord) -> LogWriter:
         return LogWriter(

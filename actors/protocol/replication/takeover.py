@@ -23,34 +23,34 @@ from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import decode_frame
-from trilogue.actors.protocol.format.wire_messages import FenceAnswer
+from trilogue.actors.protocol.format.wire_messages import FenceResponse
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
 from trilogue.actors.protocol.replication.writer_events import (
-    AskFence,
     Backfill,
-    CompareAndSet,
-    Ended,
-    Fenced,
-    Filled,
+    BackfillDoneEvent,
+    FencedEvent,
     Frame,
-    Settled,
-    StoreLost,
-    StoreUp,
-    Tick,
+    RecordWriteResultEvent,
+    SendFenceEffect,
+    StoreLostEvent,
+    StoreUpEvent,
+    WriteRecordEffect,
+    WriterStoppedEffect,
+    WriterTickEvent,
 )
 
 
-class RecordRead(NamedTuple):
+class RecordReadEvent(NamedTuple):
     """The partition's record was read from the register. `record` is None if it does not exist yet."""
 
     version: int
     record: PartitionRecord | None
 
 
-class Heard(NamedTuple):
+class HeartbeatReportEvent(NamedTuple):
     """A store's report that its last heartbeat from the writer of `epoch` was `silent_ms` ago (-1 if the writer is
     disconnected). `patience_ms` is that writer's heartbeat timeout."""
 
@@ -60,25 +60,25 @@ class Heard(NamedTuple):
     patience_ms: int = 0
 
 
-class FenceRefused(NamedTuple):
+class FenceRefusedEvent(NamedTuple):
     """A store has refused the fence because it has seen a higher epoch."""
 
     store: str
     text: str
 
 
-class Fetched(NamedTuple):
+class FramesFetchedEvent(NamedTuple):
     """The frames requested by `Fetch`, or a prefix of them. The list is empty if they cannot be read."""
 
     frames: list[bytes]
 
 
 class ReadRecord(NamedTuple):
-    """Read the partition's record. The response is `RecordRead`, with no timeout."""
+    """Read the partition's record. The response is `RecordReadEvent`, with no timeout."""
 
 
-class AskHeard(NamedTuple):
-    """Query the store for the time since the current writer's last heartbeat. The response is `Heard`."""
+class QueryHeartbeatEffect(NamedTuple):
+    """Query the store for the time since the current writer's last heartbeat. The response is `HeartbeatReportEvent`."""
 
     store: str
 
@@ -91,22 +91,43 @@ class Fetch(NamedTuple):
     last: int
 
 
-class TookOver(NamedTuple):
+class TookOverEffect(NamedTuple):
     """The takeover is complete and `log` is now the writer. The caller must pass it the stores' fence responses, `answers`."""
 
     log: LogWriter
-    answers: dict[str, FenceAnswer]
+    answers: dict[str, FenceResponse]
 
 
-class NoRecord(NamedTuple):
+class NoRecordEffect(NamedTuple):
     """The partition has no record yet, so it must be created (``partition_writer``)."""
 
 
-Event = StoreUp | StoreLost | RecordRead | Heard | Settled | Fenced | FenceRefused | Filled | Fetched | Tick
-Effect = ReadRecord | AskHeard | CompareAndSet | AskFence | Backfill | Fetch | TookOver | NoRecord | Ended
+Event = (
+    StoreUpEvent
+    | StoreLostEvent
+    | RecordReadEvent
+    | HeartbeatReportEvent
+    | RecordWriteResultEvent
+    | FencedEvent
+    | FenceRefusedEvent
+    | BackfillDoneEvent
+    | FramesFetchedEvent
+    | WriterTickEvent
+)
+Effect = (
+    ReadRecord
+    | QueryHeartbeatEffect
+    | WriteRecordEffect
+    | SendFenceEffect
+    | Backfill
+    | Fetch
+    | TookOverEffect
+    | NoRecordEffect
+    | WriterStoppedEffect
+)
 
 
-class _Phase(Enum):
+class _TakeoverPhase(Enum):
     READ = "reading its record"
     LISTEN = "asking the stores whether its writer is gone"
     CLAIM = "claiming it in the register"
@@ -118,17 +139,19 @@ class _Phase(Enum):
 class Takeover:
     """One writer's attempt to take over a partition. Call `begin` first."""
 
-    def __init__(self, *, log_id: int, partition: int, writer: str, address: str, wish: Wish, limits: Limits) -> None:
+    def __init__(
+        self, *, log_id: int, partition: int, writer: str, address: str, wish: ReplicationOptions, limits: Limits
+    ) -> None:
         self.epoch = 0
         self._log_id, self._partition, self._writer, self._address = log_id, partition, writer, address
         self._wish, self._limits = wish, limits
-        self._phase = _Phase.READ
-        self._up: dict[str, Member] = {}
+        self._phase = _TakeoverPhase.READ
+        self._up: dict[str, Replica] = {}
         self._machines: dict[str, str] = {}  # the machine of each connected store
         self._version = 0
         self._record: PartitionRecord | None = None
-        self._heard: dict[str, Heard] = {}
-        self._answers: dict[str, FenceAnswer] = {}
+        self._heard: dict[str, HeartbeatReportEvent] = {}
+        self._answers: dict[str, FenceResponse] = {}
         self._filled: set[str] = set()  # stores that were backfilled with tail frames from other stores (rule 4)
         self._now_ms = self._since_ms = 0
         self._source = ""  # the store whose tail was chosen
@@ -146,12 +169,12 @@ class Takeover:
     @property
     def waiting_for(self) -> list[str]:
         """The names of the disconnected replicas that the takeover is waiting for."""
-        if self._phase not in (_Phase.LISTEN, _Phase.FENCE):
+        if self._phase not in (_TakeoverPhase.LISTEN, _TakeoverPhase.FENCE):
             return []
         return [member.name for member in self._members if member.key not in self._up]
 
     @property
-    def _members(self) -> tuple[Member, ...]:
+    def _members(self) -> tuple[Replica, ...]:
         return self._last.members
 
     @property
@@ -170,90 +193,90 @@ class Takeover:
     def handle(self, event: object) -> list[Effect]:
         """Process one event and return the resulting effects."""
         match event:
-            case StoreUp(member, machine):
+            case StoreUpEvent(member, machine):
                 self._up[member.key], self._machines[member.key] = member, machine
                 return self._on_up(member)
-            case StoreLost(store):
+            case StoreLostEvent(store):
                 self._up.pop(store, None)
                 self._heard.pop(store, None)
-                if self._phase is _Phase.FETCH and store == self._source:
+                if self._phase is _TakeoverPhase.FETCH and store == self._source:
                     return self._end("the store whose tail was chosen is lost")
                 return self._decide_if_enough()
-            case RecordRead(version, record):
+            case RecordReadEvent(version, record):
                 return self._on_record(version, record)
-            case Heard(store):
+            case HeartbeatReportEvent(store):
                 self._heard[store] = event
                 return self._claim_if_silent()
-            case Settled(version, text):
+            case RecordWriteResultEvent(version, text):
                 return self._on_settled(version, text)
-            case Fenced(store, answer):
-                if self._phase is _Phase.FENCE:
+            case FencedEvent(store, answer):
+                if self._phase is _TakeoverPhase.FENCE:
                     self._answers[store] = answer
                 return self._decide_if_enough()
-            case Filled(_, store) if self._phase is _Phase.FENCE and store in self._up:
-                return [AskFence(store, self.epoch)]  # Fence the store again to learn what it holds after the backfill.
-            case FenceRefused(store, text):
+            case BackfillDoneEvent(_, store) if self._phase is _TakeoverPhase.FENCE and store in self._up:
+                return [SendFenceEffect(store, self.epoch)]  # Fence the store again to learn what it holds after the backfill.
+            case FenceRefusedEvent(store, text):
                 return self._end(f"{store} refuses the fence: {text}")
-            case Fetched(frames):
+            case FramesFetchedEvent(frames):
                 return self._on_fetched(frames)
-            case Tick(now_ms):
+            case WriterTickEvent(now_ms):
                 return self._on_tick(now_ms)
             case _:
                 return []  # The event is meant for a different phase.
 
-    def _enter(self, phase: _Phase) -> None:
+    def _enter(self, phase: _TakeoverPhase) -> None:
         self._phase, self._since_ms = phase, self._now_ms
 
     def _end(self, text: str) -> list[Effect]:
-        self._phase = _Phase.DONE
-        return [Ended(text)]
+        self._phase = _TakeoverPhase.DONE
+        return [WriterStoppedEffect(text)]
 
-    def _on_up(self, member: Member) -> list[Effect]:
-        if self._phase is _Phase.LISTEN and self._is_last_member(member):
-            return [AskHeard(member.key)]
-        if self._phase is _Phase.FENCE and self._is_last_member(member):
-            return [AskFence(member.key, self.epoch)]
+    def _on_up(self, member: Replica) -> list[Effect]:
+        if self._phase is _TakeoverPhase.LISTEN and self._is_last_member(member):
+            return [QueryHeartbeatEffect(member.key)]
+        if self._phase is _TakeoverPhase.FENCE and self._is_last_member(member):
+            return [SendFenceEffect(member.key, self.epoch)]
         return []
 
-    def _is_last_member(self, member: Member) -> bool:
+    def _is_last_member(self, member: Replica) -> bool:
         """Return whether the store is a replica of the last range, under any incarnation."""
         return any(member.store == one.store for one in self._members)
 
-    def _reachable(self) -> list[Member]:
+    def _reachable(self) -> list[Replica]:
         return [member for member in self._up.values() if self._is_last_member(member)]
 
     # ------------------------------------------------------------------ checking that the writer is dead
 
     def _on_record(self, version: int, record: PartitionRecord | None) -> list[Effect]:
-        if self._phase is not _Phase.READ:
+        if self._phase is not _TakeoverPhase.READ:
             return []
         if record is None:
-            self._phase = _Phase.DONE
-            return [NoRecord()]
+            self._phase = _TakeoverPhase.DONE
+            return [NoRecordEffect()]
         self._version, self._record = version, record
-        self._enter(_Phase.LISTEN)
-        return [AskHeard(member.key) for member in self._reachable()]
+        self._enter(_TakeoverPhase.LISTEN)
+        return [QueryHeartbeatEffect(member.key) for member in self._reachable()]
 
     def _on_tick(self, now_ms: int) -> list[Effect]:
         self._now_ms = now_ms
-        if self._phase is _Phase.LISTEN:
+        if self._phase is _TakeoverPhase.LISTEN:
             if now_ms - self._since_ms > 2 * self._limits.writer_silent_ms and any(map(self._hears, self._heard.values())):
                 return self._end("its writer is alive")
             return [*self._claim_if_silent(), *self._ask_again()]
         return self._decide_if_enough()
 
     def _ask_again(self) -> list[Effect]:
-        if self._phase is not _Phase.LISTEN:
+        if self._phase is not _TakeoverPhase.LISTEN:
             return []
-        return [AskHeard(member.key) for member in self._reachable()]
+        return [QueryHeartbeatEffect(member.key) for member in self._reachable()]
 
-    def _hears(self, heard: Heard) -> bool:
+    def _hears(self, heard: HeartbeatReportEvent) -> bool:
         return 0 <= heard.silent_ms < max(self._limits.writer_silent_ms, heard.patience_ms) and heard.epoch > 0
 
     def _claim_if_silent(self) -> list[Effect]:
         """Claim the partition if no replica has a recent heartbeat from the current writer (rule 2). Two of three conditions
         must hold: a majority of replicas has responded; all reachable ones have; the wait for the others has expired."""
-        if self._phase is not _Phase.LISTEN or self._record is None:
+        if self._phase is not _TakeoverPhase.LISTEN or self._record is None:
             return []
         reachable = [member.key for member in self._reachable()]
         heard = [self._heard[key] for key in reachable if key in self._heard]
@@ -268,25 +291,25 @@ class Takeover:
             return []
         self._silent = dict.fromkeys(silent, since_ms)
         self.epoch = max(self._record.epoch, *(heard.epoch for heard in self._heard.values())) + 1
-        self._enter(_Phase.CLAIM)
+        self._enter(_TakeoverPhase.CLAIM)
         claim = PartitionRecord(self.epoch, self._writer, self._address, self._record.ranges)
         self._record = claim
-        return [CompareAndSet(self._version, claim)]
+        return [WriteRecordEffect(self._version, claim)]
 
     def _on_settled(self, version: int, text: str) -> list[Effect]:
-        if self._phase is not _Phase.CLAIM:
+        if self._phase is not _TakeoverPhase.CLAIM:
             return []
         if text:
             return self._end(text)
         self._version = version
-        self._enter(_Phase.FENCE)
-        return [AskFence(member.key, self.epoch) for member in self._reachable()]
+        self._enter(_TakeoverPhase.FENCE)
+        return [SendFenceEffect(member.key, self.epoch) for member in self._reachable()]
 
     # ------------------------------------------------------------------ choosing the tail, once
 
     def _decide_if_enough(self) -> list[Effect]:
         """Choose the tail once all reachable replicas have responded, or after `fence_wait_ms` without the slow ones."""
-        if self._phase is not _Phase.FENCE or not self._answers:
+        if self._phase is not _TakeoverPhase.FENCE or not self._answers:
             return []
         keys = {member.key for member in self._members}
         sure = {store: answer for store, answer in self._answers.items() if store in keys}
@@ -314,7 +337,7 @@ class Takeover:
             fills.append(Backfill(len(self._filled), store, committed + 1, lacking[store] - 1, others))
         return fills
 
-    def _decide(self, sure: dict[str, FenceAnswer]) -> list[Effect]:
+    def _decide(self, sure: dict[str, FenceResponse]) -> list[Effect]:
         self._committed = max(self._last.first - 1, *(answer.committed_upto for answer in sure.values()))
         # A hole that no store could backfill is a torn write on all of them, so the log ends below it.
         reaching = {store: answer for store, answer in sure.items() if answer.base <= self._committed + 1} or sure
@@ -329,14 +352,14 @@ class Takeover:
         crcs = {entry.frame_index: entry.crc for entry in best.tail}
         self._committed_crc = crcs.get(self._committed, 0)
         self._chosen = crcs
-        self._enter(_Phase.FETCH)
+        self._enter(_TakeoverPhase.FETCH)
         return self._fetch_or_finish()
 
     def _fetch_or_finish(self) -> list[Effect]:
         after = self._frames[-1].frame_index if self._frames else self._committed
         if after < self._last_index:
             return [Fetch(self._source, after + 1, self._last_index)]
-        self._phase = _Phase.DONE
+        self._phase = _TakeoverPhase.DONE
         assert self._record is not None
         log = LogWriter(
             log_id=self._log_id,
@@ -350,10 +373,10 @@ class Takeover:
             limits=self._limits,
             silent=self._silent.items(),
         )
-        return [TookOver(log, self._answers)]
+        return [TookOverEffect(log, self._answers)]
 
     def _on_fetched(self, frames: list[bytes]) -> list[Effect]:
-        if self._phase is not _Phase.FETCH:
+        if self._phase is not _TakeoverPhase.FETCH:
             return []
         if not frames:
             self._unable.add(self._source)
@@ -373,7 +396,7 @@ class Takeover:
         return self._fetch_or_finish()
 
 
-def _end_of(answer: FenceAnswer) -> tuple[int, int, int]:
+def _end_of(answer: FenceResponse) -> tuple[int, int, int]:
     """Return (epoch, index, CRC) of the last frame, which is the key for comparing tails."""
     if not answer.tail:
         return (0, 0, 0)

@@ -7,21 +7,21 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer
-from trilogue.actors.protocol.replication.ensemble import Wish
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord
+from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Replica
 
 # ---------------------------------------------------------------------- events
 
 
-class Proposed(NamedTuple):
+class PayloadProposedEvent(NamedTuple):
     """A payload of `records` records is ready to become a frame. This is allowed only while `LogWriter.has_room`."""
 
     payload: bytes
     records: int
 
 
-class Stored(NamedTuple):
+class FramesStoredEvent(NamedTuple):
     """A store has persisted all frames up to `upto`, sent by the writer of `epoch`. `crc` is the CRC of frame `upto`."""
 
     store: str
@@ -30,7 +30,7 @@ class Stored(NamedTuple):
     crc: int
 
 
-class NotStored(NamedTuple):
+class FramesRefusedEvent(NamedTuple):
     """A store has refused frames."""
 
     store: str
@@ -39,41 +39,41 @@ class NotStored(NamedTuple):
     text: str
 
 
-class StoreUp(NamedTuple):
+class StoreUpEvent(NamedTuple):
     """A replica or spare store has connected. Stores on the same `machine` ("" if unknown) can fail together."""
 
-    member: Member
+    member: Replica
     machine: str = ""
 
 
-class StoreLost(NamedTuple):
+class StoreLostEvent(NamedTuple):
     """The connection to a store was lost."""
 
     store: str
 
 
-class Wished(NamedTuple):
+class OptionsChangedEvent(NamedTuple):
     """The desired replication settings have changed."""
 
-    wish: Wish
+    wish: ReplicationOptions
 
 
-class Fenced(NamedTuple):
+class FencedEvent(NamedTuple):
     """A replica has accepted this writer's fence. `answer` describes the frames that it holds."""
 
     store: str
-    answer: FenceAnswer
+    answer: FenceResponse
 
 
-class Joined(NamedTuple):
+class JoinedEvent(NamedTuple):
     """A store has completed the join with this `number`. `answer` describes the frames that it holds."""
 
     store: str
     number: int
-    answer: FenceAnswer
+    answer: FenceResponse
 
 
-class Settled(NamedTuple):
+class RecordWriteResultEvent(NamedTuple):
     """The compare-and-set has finished: it succeeded with `version` if `text` is empty, and otherwise `text` gives the
     reason."""
 
@@ -81,7 +81,7 @@ class Settled(NamedTuple):
     text: str = ""
 
 
-class Filled(NamedTuple):
+class BackfillDoneEvent(NamedTuple):
     """The copy requested by `Backfill` has finished: the store holds all frames from `base` onward."""
 
     number: int
@@ -89,11 +89,11 @@ class Filled(NamedTuple):
     base: int
 
 
-class Idle(NamedTuple):
+class IdleEvent(NamedTuple):
     """No records have been waiting to be written for a while."""
 
 
-class Tick(NamedTuple):
+class WriterTickEvent(NamedTuple):
     """A timer event, sent every `tick_ms`. While the log is idle, it is sent every `writer_rest_ping_ms` and before any other
     event. `now_ms` is the time since this process started connecting to its stores."""
 
@@ -110,21 +110,21 @@ class SendFrames(NamedTuple):
     frames: list[bytes]
 
 
-class Committed(NamedTuple):
+class FramesCommittedEffect(NamedTuple):
     """All frames up to `upto` are persisted on every replica."""
 
     upto: int
 
 
-class AskFence(NamedTuple):
-    """Request the replica to obey this writer's epoch. The response is `Fenced`."""
+class SendFenceEffect(NamedTuple):
+    """Request the replica to obey this writer's epoch. The response is `FencedEvent`."""
 
     store: str
     epoch: int
 
 
-class AskJoin(NamedTuple):
-    """Request the store to join at frame `first`; the response is `Joined`. The record credits it with `intervals`."""
+class SendJoinEffect(NamedTuple):
+    """Request the store to join at frame `first`; the response is `JoinedEvent`. The record credits it with `intervals`."""
 
     store: str
     number: int
@@ -133,15 +133,17 @@ class AskJoin(NamedTuple):
     intervals: list[tuple[int, int]]
 
 
-class CompareAndSet(NamedTuple):
-    """Write `record` to the register if its current version is `version`. The response is `Settled`, with no timeout."""
+class WriteRecordEffect(NamedTuple):
+    """Write `record` to the register if its current version is `version`. The response is `RecordWriteResultEvent`, with no
+    timeout."""
 
     version: int
     record: PartitionRecord
 
 
 class Backfill(NamedTuple):
-    """Copy frames `first` … `last` to the store, newest first, from the first source with them. The response is `Filled`."""
+    """Copy frames `first` … `last` to the store, newest first, from the first source with them. The response is
+    `BackfillDoneEvent`."""
 
     number: int
     store: str
@@ -150,14 +152,29 @@ class Backfill(NamedTuple):
     sources: tuple[str, ...]
 
 
-class Ended(NamedTuple):
+class WriterStoppedEffect(NamedTuple):
     """The writer has stopped for the reason in `text`. If it has a log, its process must exit."""
 
     text: str
 
 
-Event = Proposed | Stored | NotStored | StoreUp | StoreLost | Wished | Fenced | Joined | Settled | Filled | Idle | Tick
-Effect = SendFrames | Committed | AskFence | AskJoin | CompareAndSet | Backfill | Ended
+Event = (
+    PayloadProposedEvent
+    | FramesStoredEvent
+    | FramesRefusedEvent
+    | StoreUpEvent
+    | StoreLostEvent
+    | OptionsChangedEvent
+    | FencedEvent
+    | JoinedEvent
+    | RecordWriteResultEvent
+    | BackfillDoneEvent
+    | IdleEvent
+    | WriterTickEvent
+)
+Effect = (
+    SendFrames | FramesCommittedEffect | SendFenceEffect | SendJoinEffect | WriteRecordEffect | Backfill | WriterStoppedEffect
+)
 
 
 class Frame(NamedTuple):

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
-from trilogue.actors.protocol.sequencing.sequencer_events import Acked, Refusal, Refused
+from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, RefusedEffect, RunRefusal
 
 SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 """Replaces the outbox id in the sender_id of all writers that share one name."""
@@ -43,9 +43,9 @@ class PendingWrite:
         if not 0 < len(self._places) == len(runs):
             raise ProtocolError("a WRITE has no run, or two of one sender in one session")
 
-    def take(self, answer: Acked | Refused) -> bool:
+    def take(self, answer: AckedEffect | RefusedEffect) -> bool:
         """Record a response, and return whether all runs now have an outcome."""
-        self._acked(answer.acks) if isinstance(answer, Acked) else self._refused(answer.refusals)
+        self._acked(answer.acks) if isinstance(answer, AckedEffect) else self._refused(answer.refusals)
         return not self._left
 
     def _acked(self, acks: Iterable[tuple[str, str, int, int, int, int]]) -> None:
@@ -58,7 +58,7 @@ class PendingWrite:
             elif not before[0]:
                 outcomes[at] = 0, min(first_seq, before[1]), duplicate or before[2]
 
-    def _refused(self, refusals: Iterable[Refusal]) -> None:
+    def _refused(self, refusals: Iterable[RunRefusal]) -> None:
         for one in refusals:
             self._left -= one.messages
             before = self.outcomes[at := self._places[one.session, one.sender_id]]

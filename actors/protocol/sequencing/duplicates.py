@@ -12,25 +12,25 @@ from __future__ import annotations
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.messages import Alias, Gone, Numbered, Run
-from trilogue.actors.protocol.sequencing.sequencer_events import Acked, Effect, Refusal, Refused, Retry
+from trilogue.actors.protocol.messages import Alias, Numbered, Run, TrimmedRun
+from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, Effect, RefusedEffect, Retry, RunRefusal
 
 
-def answers_of(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
+def resolve_retry(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
     """Return the responses to `retry`. `records` is None if no store could be read."""
     session, sender_id = retry.session, retry.sender_id
     if records is None:
         text = "no store could be read to check a retry: the request will be retried"
         count = len(retry.bodies)
-        refusal = Refusal(session, sender_id, retry.first_n, count, Code.UNAVAILABLE, text, retry.first_n)
-        return [Refused(retry.source, [refusal])]
+        refusal = RunRefusal(session, sender_id, retry.first_n, count, Code.UNAVAILABLE, text, retry.first_n)
+        return [RefusedEffect(retry.source, [refusal])]
     originals: dict[int, tuple[int, bytes | None]] = {}
     aliases: set[int] = set()
     for record in records:
         if isinstance(record, Run):
             for k, original in enumerate(record.bodies):
                 originals[record.first_n + k] = (record.first_seq + k, original)
-        elif isinstance(record, Gone):
+        elif isinstance(record, TrimmedRun):
             originals.update((record.first_n + k, (record.first_seq + k, None)) for k in range(record.messages))
         elif isinstance(record, Alias):
             originals[record.n] = (record.seq, record.digest)
@@ -38,7 +38,7 @@ def answers_of(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
         else:
             originals[record.n] = (0, None)
     acks: list[tuple[str, str, int, int, int, int]] = []
-    refusals: list[Refusal] = []
+    refusals: list[RunRefusal] = []
     for n, body in enumerate(retry.bodies, retry.first_n):
         require(n in originals, f"number {n} of {sender_id!r} in {session!r} was assigned but is not in the log")
         seq, stored = originals[n]
@@ -47,7 +47,7 @@ def answers_of(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
         if stored is not None and said is not None and said != stored:
             text = f"number {n} of this outbox was used for another message, because the outbox was copied or restored: "
             text += "this message was not stored; send it again, and it is sent under a new id"
-            refusals.append(Refusal(session, sender_id, n, 1, Code.CONFLICTING_RETRY, text, n))
+            refusals.append(RunRefusal(session, sender_id, n, 1, Code.CONFLICTING_RETRY, text, n))
             continue
         if acks and seq:
             _, _, first_n, count, first_seq, before = acks[-1]
@@ -55,5 +55,5 @@ def answers_of(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
                 acks[-1] = (session, sender_id, first_n, count + 1, first_seq, duplicate)
                 continue
         acks.append((session, sender_id, n, 1, seq, duplicate))
-    effects: list[Effect] = [Acked(retry.source, acks)] if acks else []
-    return effects + ([Refused(retry.source, refusals)] if refusals else [])
+    effects: list[Effect] = [AckedEffect(retry.source, acks)] if acks else []
+    return effects + ([RefusedEffect(retry.source, refusals)] if refusals else [])

@@ -53,7 +53,7 @@ class Hit(NamedTuple):
     head: int
 
 
-class Tail:
+class SessionTail:
     """One session's cached runs. Run k holds the seqs in (`bounds[k]`, `bounds[k + 1]`]."""
 
     __slots__ = ("bounds", "depth", "runs", "size_bytes")
@@ -77,7 +77,7 @@ class Tails:
     ) -> None:
         self._bytes_max, self._session_bytes_max, self._sessions_max = bytes_max, session_bytes_max, sessions_max
         self._messages_min = messages_min
-        self._tails: OrderedDict[str, Tail] = OrderedDict()  # least recently read first
+        self._tails: OrderedDict[str, SessionTail] = OrderedDict()  # least recently read first
         self._confirmed_us = 0  # the log time at which the last committed run was numbered
         self.size_bytes = 0
 
@@ -116,21 +116,21 @@ class Tails:
             runs[-1] = _cut(runs[-1], after, upto)
         return Hit(runs, upto - after, head)
 
-    def admit(self, session: str, head: int, depth: int) -> Tail | None:
+    def admit(self, session: str, head: int, depth: int) -> SessionTail | None:
         """Start caching the newest `depth` messages of a session whose last committed seq is currently `head`. Return the tail
         to pass to `fill`, or None if `depth` is too large."""
         if depth > TAIL_MESSAGES_MAX:
             return None
         tail = self._tails.get(session)
         if tail is None:
-            tail = self._tails[session] = Tail(head, self._messages_min)
+            tail = self._tails[session] = SessionTail(head, self._messages_min)
             self.size_bytes += TAIL_OVERHEAD_BYTES
         tail.depth = max(tail.depth, depth)
         self._tails.move_to_end(session)
         self._evict()
         return tail
 
-    def fill(self, session: str, tail: Tail, page: Sequence[Sequence[Any]]) -> None:
+    def fill(self, session: str, tail: SessionTail, page: Sequence[Sequence[Any]]) -> None:
         """Prepend a store's page to the tail. The page must have been requested after `admit` returned the tail."""
         if self._tails.get(session) is not tail:
             return
@@ -183,7 +183,7 @@ class Tails:
         self._tails.clear()
         self.size_bytes = 0
 
-    def _grow(self, tail: Tail, size_bytes: int) -> None:
+    def _grow(self, tail: SessionTail, size_bytes: int) -> None:
         """Account for bytes added to a tail, and remove its oldest runs according to rule 3."""
         runs, bounds = tail.runs, tail.bounds
         needed_after = bounds[-1] - tail.depth

@@ -1,4 +1,4 @@
-"""Mutations (`Relay`): single changes to a session, each with a number chosen by the caller and exactly one response. Pure.
+"""Mutations (`Mutation`): single changes to a session, each with a number chosen by the caller and exactly one response. Pure.
 
 Gateways forward requests as mutations, which keeps them stateless. Rules, in the order in which they are applied:
 
@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, HIDDEN, follows, has_epochs
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
-from trilogue.actors.protocol.messages import EDIT, REVISED, RUN, SKIP, TRIM, Alias, Gone, Numbered, Properties, Run
+from trilogue.actors.protocol.messages import EDIT, REVISED, RUN, SKIP, TRIM, Alias, Numbered, Properties, Run, TrimmedRun
 
 LOOK, APPEND, CREATE, DELETE, REPLACE = range(5)
 """The actions of a mutation. LOOK changes nothing and has no sender. REPLACE without a body erases the message."""
@@ -28,7 +28,7 @@ ANY: Final = -1
 EPOCH_MAX: Final = 2**31 - 2
 
 
-class Relay(NamedTuple):
+class Mutation(NamedTuple):
     """One mutation of a session. An APPEND or CREATE with `closes` set closes the session, after appending `body` if
     present."""
 
@@ -51,7 +51,7 @@ class Relay(NamedTuple):
         return self.of_anyone and self.body is None
 
 
-class Outcome(IntEnum):
+class MutationOutcome(IntEnum):
     """The outcome of a mutation. Only DONE means that something changed."""
 
     DONE = 0
@@ -70,7 +70,7 @@ class Outcome(IntEnum):
     TOO_LARGE = 13  # Temporary: the writer or one of its stores is older than wire version 6.
 
 
-class Relayed(NamedTuple):
+class MutationResult(NamedTuple):
     """The response to a mutation, with the session's resulting state. `seq` is that of its message, or 0 if it has none."""
 
     outcome: int
@@ -99,12 +99,12 @@ _SHAPES: Final = [[str, int, str, int, int, body, str, bool, int, int, int, bool
 _N_MAX: Final = (EPOCH_MAX + 1) * EPOCH_NUMBERS
 
 
-def relay_of(item: Any, limits: Limits) -> Relay:
+def mutation_of(item: Any, limits: Limits) -> Mutation:
     """Parse a mutation from an array, without validating its names. Raises `ProtocolError`."""
     if type(item) is list and [*map(type, item)] in _SHAPES:
-        relay = Relay._make(item)
+        relay = Mutation._make(item)
         if relay.action == LOOK:
-            return Relay(relay.session)
+            return Mutation(relay.session)
         if (
             LOOK < relay.action <= REPLACE and has_epochs(relay.sender_id) and 0 < relay.n <= _N_MAX
             and 0 <= relay.sent_at_us < TIME_END_US and len(relay.body or b"") <= limits.body_bytes_max
@@ -114,9 +114,11 @@ def relay_of(item: Any, limits: Limits) -> Relay:
     raise ProtocolError("a mutation has an unknown shape")
 
 
-def decide(relay: Relay, head: int, last_n: int, properties: Properties, now_us: int) -> tuple[Relayed, list[tuple[Any, ...]]]:
+def decide(
+    relay: Mutation, head: int, last_n: int, properties: Properties, now_us: int
+) -> tuple[MutationResult, list[tuple[Any, ...]]]:
     """Apply a mutation to a session's state. Return the response and the records to log."""
-    before = Relayed(0, 0, head, last_n, properties)
+    before = MutationResult(0, 0, head, last_n, properties)
     session, action, sender_id, n, sent_at_us, body = relay[:6]
     if action == LOOK:
         return before, []
@@ -139,30 +141,30 @@ def decide(relay: Relay, head: int, last_n: int, properties: Properties, now_us:
             properties = properties._replace(content_type=content_type, closed=relay.closes, revision=revision)
     if properties.revision == revision:
         records.append((REVISED, session, properties, now_us))
-    return Relayed(0, seq, head, n, properties), records
+    return MutationResult(0, seq, head, n, properties), records
 
 
-def _refusal(relay: Relay, now: Relayed) -> Outcome | None:
+def _refusal(relay: Mutation, now: MutationResult) -> MutationOutcome | None:
     action, properties = relay.action, now.properties
     if relay.life not in (ANY, properties.life):
-        return Outcome.OTHER_LIFE
+        return MutationOutcome.OTHER_LIFE
     if relay.n <= now.last_n:
-        return Outcome.STALE if split_number(relay.n)[0] < split_number(now.last_n)[0] else Outcome.DUPLICATE
+        return MutationOutcome.STALE if split_number(relay.n)[0] < split_number(now.last_n)[0] else MutationOutcome.DUPLICATE
     if action == CREATE:
         if properties.content_type or properties.closed:
-            return Outcome.EXISTS
+            return MutationOutcome.EXISTS
     elif action == REPLACE:
         if not (0 if relay.erases_anything else properties.after) < relay.seq <= now.head or relay.session.startswith(HIDDEN):
-            return Outcome.MISSING
+            return MutationOutcome.MISSING
     elif not now.exists and (action != APPEND or relay.content_type or relay.closes):
-        return Outcome.MISSING
+        return MutationOutcome.MISSING
     if properties.closed and (action == APPEND or (action == REPLACE and relay.body is not None)):
-        return Outcome.CLOSED
+        return MutationOutcome.CLOSED
     if relay.content_type and properties.content_type and not types_match(relay.content_type, properties.content_type):
-        return Outcome.OTHER_TYPE
+        return MutationOutcome.OTHER_TYPE
     if not follows(relay.sender_id, now.last_n, relay.n):
-        return Outcome.GAP
-    return Outcome.OVERTAKEN if relay.if_head not in (ANY, now.head) else None
+        return MutationOutcome.GAP
+    return MutationOutcome.OVERTAKEN if relay.if_head not in (ANY, now.head) else None
 
 
 def types_match(one: str, other: str) -> bool:
@@ -170,19 +172,19 @@ def types_match(one: str, other: str) -> bool:
     return one == other or one == other.partition(";")[0] or other == one.partition(";")[0]
 
 
-def compared(relay: Relay, duplicate: Relayed, original: Numbered) -> Relayed:
+def resolve_duplicate(relay: Mutation, duplicate: MutationResult, original: Numbered) -> MutationResult:
     """Return the response to a duplicate by comparing it with the logged original. A removed body counts as equal.
 
     If the send time matches too, this is a retry of the same request whose response was lost, so the outcome is DONE.
     """
     has_message = relay.body is not None and relay.action in (APPEND, CREATE)
-    if isinstance(original, Alias) or has_message != isinstance(original, Run | Gone):
-        return duplicate._replace(outcome=Outcome.OTHER_BODY)
-    if isinstance(original, Gone):
+    if isinstance(original, Alias) or has_message != isinstance(original, Run | TrimmedRun):
+        return duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
+    if isinstance(original, TrimmedRun):
         return duplicate._replace(seq=original.first_seq + relay.n - original.first_n)
     if not isinstance(original, Run):
         return duplicate
     if original.bodies != [relay.body]:
-        return duplicate._replace(outcome=Outcome.OTHER_BODY)
-    outcome = Outcome.DONE if original.sent_at_us == [relay.sent_at_us] else Outcome.DUPLICATE
+        return duplicate._replace(outcome=MutationOutcome.OTHER_BODY)
+    outcome = MutationOutcome.DONE if original.sent_at_us == [relay.sent_at_us] else MutationOutcome.DUPLICATE
     return duplicate._replace(outcome=outcome, seq=original.first_seq)

@@ -12,27 +12,27 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import check_sender_id, check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, SMALL_BODY_BYTES_MAX
-from trilogue.actors.protocol.sequencing.sequencer_events import Refusal
+from trilogue.actors.protocol.sequencing.sequencer_events import RunRefusal
 
 SENDERS_CHECKED_MAX = 1_024
 _check_sender_id = lru_cache(SENDERS_CHECKED_MAX)(check_sender_id)  # One sender often opens many sessions.
 
 
-def stranger(
+def invalid_names_refusal(
     session: str, sender_id: str, first_n: int, count: int, owns: Callable[[str], bool], partitions: int
-) -> Refusal | None:
+) -> RunRefusal | None:
     """Validate the names of a session and sender on first use. Return a refusal, or None if they are valid."""
     try:
         check_session(session)
     except UsageError as error:
-        return Refusal(session, sender_id, first_n, count, Code.INVALID_SESSION, str(error), first_n)
+        return RunRefusal(session, sender_id, first_n, count, Code.INVALID_SESSION, str(error), first_n)
     try:
         _check_sender_id(sender_id)
     except UsageError as error:
-        return Refusal(session, sender_id, first_n, count, Code.INVALID_SENDER, str(error), first_n)
+        return RunRefusal(session, sender_id, first_n, count, Code.INVALID_SENDER, str(error), first_n)
     if not owns(session):
         text = f"session {session!r} belongs to partition {partition_of(session, partitions)}"
-        return Refusal(session, sender_id, first_n, count, Code.NOT_HERE, text, first_n)
+        return RunRefusal(session, sender_id, first_n, count, Code.NOT_HERE, text, first_n)
     return None
 
 
@@ -45,25 +45,27 @@ def too_large_text(size_bytes: int, body_bytes_max: int) -> str:
 
 def too_large(
     session: str, sender_id: str, first_n: int, bodies: list[bytes], body_bytes_max: int
-) -> tuple[int, list[Refusal]]:
+) -> tuple[int, list[RunRefusal]]:
     """Return the number of messages before the first oversized one, and refusals for that message and all later ones."""
     at = next(k for k, body in enumerate(bodies) if len(body) > body_bytes_max)
     text = too_large_text(len(bodies[at]), body_bytes_max)
-    refusals = [Refusal(session, sender_id, first_n + at, 1, Code.MESSAGE_TOO_LARGE, text, first_n + at)]
+    refusals = [RunRefusal(session, sender_id, first_n + at, 1, Code.MESSAGE_TOO_LARGE, text, first_n + at)]
     if rest := len(bodies) - at - 1:
         text = f"number {first_n + at} was refused and must be given up first"
-        refusals.append(Refusal(session, sender_id, first_n + at + 1, rest, Code.OUT_OF_ORDER, text, first_n + at))
+        refusals.append(RunRefusal(session, sender_id, first_n + at + 1, rest, Code.OUT_OF_ORDER, text, first_n + at))
     return at, refusals
 
 
-def unavailable(session: str, sender_id: str, n: int, count: int) -> Refusal:
+def unavailable(session: str, sender_id: str, n: int, count: int) -> RunRefusal:
     """Refuse a run temporarily, because no store has reported the state of its session."""
     text = "no store reported the session's state: the request will be retried"
-    return Refusal(session, sender_id, n, count, Code.UNAVAILABLE, text, n)
+    return RunRefusal(session, sender_id, n, count, Code.UNAVAILABLE, text, n)
 
 
-def not_next(session: str, sender_id: str, n: int, count: int, expected: int) -> Refusal:
+def gap_or_closed_refusal(session: str, sender_id: str, n: int, count: int, expected: int) -> RunRefusal:
     """Refuse a run that would leave a gap or, if it has the expected number, because the session is closed."""
     if n != expected:
-        return Refusal(session, sender_id, n, count, Code.OUT_OF_ORDER, f"number {n} came where {expected} is next", expected)
-    return Refusal(session, sender_id, n, count, Code.CLOSED, f"session {session!r} is closed: send to another one", n)
+        return RunRefusal(
+            session, sender_id, n, count, Code.OUT_OF_ORDER, f"number {n} came where {expected} is next", expected
+        )
+    return RunRefusal(session, sender_id, n, count, Code.CLOSED, f"session {session!r} is closed: send to another one", n)

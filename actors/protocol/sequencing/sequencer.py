@@ -3,8 +3,8 @@
 Pure. It tracks each session's last seq and each sender's last number, `last_n`; ``session_cache`` decides which of these stay
 in memory. Rules, in the order in which they are applied:
 
-0. If the state of a session or sender is not in memory, it is requested from a store (`LookUp`). The submission and all later
-   ones for that session wait for the result. If no store responds, they are refused temporarily, with nothing numbered.
+0. If the state of a session or sender is not in memory, it is requested from a store (`LookupEffect`). The submission and all
+   later ones for that session wait for the result. If no store responds, they are refused temporarily, with nothing numbered.
 1. A run that starts at or below `last_n` is a retry; this check precedes all refusals. Once everything numbered before the
    retry is committed, it is compared with the stored messages: the same body gets the original's seq, and a different body
    `CONFLICTING_RETRY`. The part of the run above `last_n` is new. If the same source resubmits a run before it is committed,
@@ -17,7 +17,7 @@ in memory. Rules, in the order in which they are applied:
    applies.
 5. An ack is sent when the frame that contains the run is committed, never earlier (G1).
 6. Readers see a session up to its last committed seq (G7).
-7. Trims, low watermarks and clock jumps are records without a sender number. `Done` reports their commit.
+7. Trims, low watermarks and clock jumps are records without a sender number. `RecordCommittedEffect` reports their commit.
 8. A closed session accepts no new runs. Mutations are decided by ``mutations``, after rule 0.
 9. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
 
@@ -37,31 +37,31 @@ from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.ids import has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import KIB, SMALL_BODY_BYTES_MAX, Limits
-from trilogue.actors.protocol.messages import ALIAS, FLOOR, KEYED, LEAPS, REVISED, RUN, SKIP, TRIM, Leaps, Run, Unnumbered
-from trilogue.actors.protocol.sequencing.duplicates import answers_of
+from trilogue.actors.protocol.messages import ALIAS, FLOOR, KEYED, LEAPS, REVISED, RUN, SKIP, TRIM, ClockJumps, Run, Unnumbered
+from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
-from trilogue.actors.protocol.sequencing.mutations import Outcome, Relay, Relayed, decide
-from trilogue.actors.protocol.sequencing.refusals import not_next, stranger, too_large, unavailable
+from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
+from trilogue.actors.protocol.sequencing.refusals import gap_or_closed_refusal, invalid_names_refusal, too_large, unavailable
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    Acked,
-    Changed,
-    Decided,
-    Done,
+    AckedEffect,
     Effect,
     Event,
-    FrameCommitted,
-    GivenUp,
-    LookedUp,
-    Noted,
-    Readable,
-    Recall,
-    Recalled,
-    Refusal,
-    Refused,
+    FrameCommittedEvent,
+    HeadsRequestedEvent,
+    LogRecordEvent,
+    LookupResultEvent,
+    MutationDecidedEffect,
+    NumbersAbandonedEvent,
+    ReadableEffect,
+    RecalledEvent,
+    RecallEffect,
+    RecordCommittedEffect,
+    RefusedEffect,
     Retry,
+    RevisionChangedEffect,
+    RunRefusal,
     Source,
-    Submitted,
-    Wanted,
+    SubmittedEvent,
 )
 from trilogue.actors.protocol.sequencing.session_cache import InMemory, SessionState, SessionStates
 from trilogue.actors.protocol.timing.log_clock import Times, ago
@@ -112,7 +112,7 @@ class Sequencer:
         self._last_stored_at_us = last_stored_at_us  # never decreases within a log
         self._leaps = leaps
         self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
-        self._decided: list[tuple[int, Decided]] = []  # (committed record count at which to send it, response)
+        self._decided: list[tuple[int, MutationDecidedEffect]] = []  # (committed record count at which to send it, response)
 
     @property
     def waiting(self) -> int:
@@ -146,19 +146,19 @@ class Sequencer:
     def handle(self, event: Event) -> list[Effect]:
         """Process one event and return the resulting effects."""
         match event:
-            case Submitted(source, runs, now_us):
+            case SubmittedEvent(source, runs, now_us):
                 return self.submit_any(source, runs, now_us)
-            case FrameCommitted(upto):
+            case FrameCommittedEvent(upto):
                 return self.committed(upto)
-            case Recalled(retry, records):
-                return answers_of(retry, records)
-            case GivenUp(source, numbers, now_us):
+            case RecalledEvent(retry, records):
+                return resolve_retry(retry, records)
+            case NumbersAbandonedEvent(source, numbers, now_us):
                 return self._give_up(source, numbers, now_us)
-            case Wanted(waiter, sessions):
+            case HeadsRequestedEvent(waiter, sessions):
                 return [*self._states.want(waiter, sessions), *self._states.ask()]
-            case LookedUp():
+            case LookupResultEvent():
                 return self._on_looked_up(event)
-            case Noted(waiter, record):
+            case LogRecordEvent(waiter, record):
                 self._note(waiter, record)
                 return []
 
@@ -185,7 +185,7 @@ class Sequencer:
 
     def submit(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
         """Assign seqs to runs without keys. This is the hot path, so it loops over runs, not over messages."""
-        refusals: list[Refusal] = []
+        refusals: list[RunRefusal] = []
         effects: list[Effect] = []
         hot, awaited = self._states.hot, self._states.awaited
         waiting, waiting_from, sizes = self._waiting, self._waiting_from, self._waiting_sizes
@@ -213,7 +213,7 @@ class Sequencer:
                 first_n, count = last_n + 1, count - known
                 sent_at_us, bodies = sent_at_us[known:], bodies[known:]
             if first_n > last_n + 1 or state.properties.closed:
-                refusals.append(not_next(session, sender_id, first_n, count, last_n + 1))
+                refusals.append(gap_or_closed_refusal(session, sender_id, first_n, count, last_n + 1))
                 continue
             size = sum(map(len, bodies))
             if size > small_bytes_max and max(map(len, bodies)) > (body_bytes_max := self.body_bytes_max):
@@ -226,7 +226,7 @@ class Sequencer:
             size += MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
             if size > self._run_bytes_max:
                 text = f"a run of {size} bytes: {self._run_bytes_max} at most; submit it in parts"
-                refusals.append(Refusal(session, sender_id, first_n, count, Code.MALFORMED, text, first_n))
+                refusals.append(RunRefusal(session, sender_id, first_n, count, Code.MALFORMED, text, first_n))
                 continue
             waiting.append((RUN, session, sender_id, first_n, state.last_seq + 1, stored_at_us, sent_at_us, bodies))
             waiting_from.append(source)
@@ -241,7 +241,7 @@ class Sequencer:
         if self._states.to_ask:
             effects += self._states.ask()
         if refusals:
-            effects.append(Refused(source, refusals))
+            effects.append(RefusedEffect(source, refusals))
         return effects
 
     def submit_any(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
@@ -258,13 +258,13 @@ class Sequencer:
     def _submit_keyed(self, source: Source, run: list[Any], now_us: int) -> list[Effect]:
         session, sender_id, first_n, sent_at_us, bodies, keys = run
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
-        states, refusals = self._states, list[Refusal]()
+        states, refusals = self._states, list[RunRefusal]()
         state = states.hot.get(session)
         unknown = state is None or sender_id not in state.last_n or session in states.awaited
         if state is None or unknown or states.lacks(state, keys):
             state = self._unknown(source, run, len(bodies), refusals, keys)
             if state is None:
-                return [*states.ask(), *([Refused(source, refusals)] if refusals else [])]
+                return [*states.ask(), *([RefusedEffect(source, refusals)] if refusals else [])]
         effects: list[Effect] = []
         over_us = ago(self._leaps, now_us, self._key_honoured_us)
         last_n = state.last_n[sender_id]
@@ -285,16 +285,16 @@ class Sequencer:
             original = known_keys[keys[at]]
             if digest_of(bodies[at]) != original.digest:
                 text = f"key {keys[at]!r} was used in session {session!r} for another message: use a new key"
-                refusals.append(Refusal(session, sender_id, expected, 1, Code.CONFLICTING_KEY, text, expected))
+                refusals.append(RunRefusal(session, sender_id, expected, 1, Code.CONFLICTING_KEY, text, expected))
                 at += 1
                 break
             self._number(source, state, (ALIAS, session, sender_id, expected, original.seq, now_us, original.digest))
             at, expected = at + 1, expected + 1
         if at < len(bodies):
-            refusals.append(not_next(session, sender_id, first_n + at, len(bodies) - at, expected))
-        return [*effects, Refused(source, refusals)] if refusals else effects
+            refusals.append(gap_or_closed_refusal(session, sender_id, first_n + at, len(bodies) - at, expected))
+        return [*effects, RefusedEffect(source, refusals)] if refusals else effects
 
-    def relay(self, source: Source, relay: Relay, now_us: int) -> list[Effect]:
+    def relay(self, source: Source, relay: Mutation, now_us: int) -> list[Effect]:
         """Apply or refuse a mutation whose names have already been validated."""
         states, session, sender_id = self._states, relay.session, relay.sender_id
         state, size = states.hot.get(session), len(relay.body or b"") + 3 * RECORD_OVERHEAD_BYTES
@@ -304,7 +304,7 @@ class Sequencer:
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         answer, records = decide(relay, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
         if records and len(relay.body or b"") > self.body_bytes_max:
-            answer, records = Relayed(Outcome.TOO_LARGE, 0, state.last_seq, properties=state.properties), []
+            answer, records = MutationResult(MutationOutcome.TOO_LARGE, 0, state.last_seq, properties=state.properties), []
         if records:
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)
@@ -316,8 +316,8 @@ class Sequencer:
             state.last_record = self._cut_records + len(self._waiting)
         states.hot.move_to_end(session)
         if state.last_record <= self._committed_records:
-            return [Decided(source, relay, answer)]
-        self._decided.append((state.last_record, Decided(source, relay, answer)))
+            return [MutationDecidedEffect(source, relay, answer)]
+        self._decided.append((state.last_record, MutationDecidedEffect(source, relay, answer)))
         return []
 
     def _put_keys(self, state: SessionState, keys: list[str | None]) -> int:
@@ -349,7 +349,7 @@ class Sequencer:
 
     def _note(self, waiter: Any, record: Unnumbered) -> None:
         self._last_stored_at_us = max(record.stored_at_us, self._last_stored_at_us)
-        if isinstance(record, Leaps):
+        if isinstance(record, ClockJumps):
             self._leaps = record.leaps
         self._waiting.append(record._replace(stored_at_us=self._last_stored_at_us))
         self._waiting_from.append(waiter)
@@ -357,14 +357,14 @@ class Sequencer:
         self.waiting_bytes += RECORD_OVERHEAD_BYTES
 
     def _unknown(
-        self, source: Source, item: list[Any], count: int, refusals: list[Refusal], keys: Sequence[str | None] = ()
+        self, source: Source, item: list[Any], count: int, refusals: list[RunRefusal], keys: Sequence[str | None] = ()
     ) -> SessionState | None:
         """Handle a run or abandoned number whose session, sender or keys are not cached or are being looked up.
 
         Return the state if it is usable now, because the sender is new. Otherwise refuse invalid names, or park the item.
         """
         session, sender_id = item[0], item[1]
-        if (refusal := stranger(session, sender_id, item[2], count, self.owns, self._partitions)) is not None:
+        if (refusal := invalid_names_refusal(session, sender_id, item[2], count, self.owns, self._partitions)) is not None:
             refusals.append(refusal)
             return None
         states = self._states
@@ -382,7 +382,7 @@ class Sequencer:
 
     def _give_up(self, source: Source, numbers: list[list[Any]], now_us: int) -> list[Effect]:
         effects: list[Effect] = []
-        refusals: list[Refusal] = []
+        refusals: list[RunRefusal] = []
         self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         states = self._states
         for session, sender_id, n in numbers:
@@ -396,35 +396,39 @@ class Sequencer:
                 effects += self._retry(Retry(source, session, sender_id, n, [None]))
                 continue
             if n > last_n + 1:
-                refusals.append(not_next(session, sender_id, n, 1, last_n + 1))
+                refusals.append(gap_or_closed_refusal(session, sender_id, n, 1, last_n + 1))
                 continue
             self._number(source, state, (SKIP, session, sender_id, n, self._last_stored_at_us))
         if refusals:
-            effects.append(Refused(source, refusals))
+            effects.append(RefusedEffect(source, refusals))
         return [*effects, *states.ask()]
 
     # ------------------------------------------------------------------ uncached sessions
 
-    def _on_looked_up(self, event: LookedUp) -> list[Effect]:
+    def _on_looked_up(self, event: LookupResultEvent) -> list[Effect]:
         """Process the submissions that waited for these sessions, in their original order."""
         states = self._states
         effects: list[Effect] = []
         if event.told is None:
             parked, failed = states.not_told(event.asked)
             effects += failed
-            for source, kind, items in _in_rows(parked):
-                if kind is Relay:
-                    effects += [Decided(source, relay, Relayed(Outcome.UNAVAILABLE)) for relay in items]
+            for source, kind, items in _group_parked(parked):
+                if kind is Mutation:
+                    effects += [
+                        MutationDecidedEffect(source, relay, MutationResult(MutationOutcome.UNAVAILABLE)) for relay in items
+                    ]
                     continue
-                refused = [unavailable(item[0], item[1], item[2], len(item[4]) if kind is Submitted else 1) for item in items]
-                effects.append(Refused(source, refused))
+                refused = [
+                    unavailable(item[0], item[1], item[2], len(item[4]) if kind is SubmittedEvent else 1) for item in items
+                ]
+                effects.append(RefusedEffect(source, refused))
             return [*effects, *states.ask()]
         parked, ready = states.told(event.asked, event.told)
-        for source, kind, items in _in_rows(parked):
-            if kind is Relay:
+        for source, kind, items in _group_parked(parked):
+            if kind is Mutation:
                 effects += [effect for relay in items for effect in self.relay(source, relay, event.now_us)]
             else:
-                effects += (self.submit_any if kind is Submitted else self._give_up)(source, items, event.now_us)
+                effects += (self.submit_any if kind is SubmittedEvent else self._give_up)(source, items, event.now_us)
         effects += states.loaded(ready)
         self._let_go()
         return [*effects, *states.ask()]
@@ -496,7 +500,7 @@ class Sequencer:
                 elif source is _RELAY:
                     if record[0] == REVISED:  # Every edit and deletion has a REVISED record in its frame.
                         self._tails.drop(record[1])
-                        effects.append(Changed(record[1]))
+                        effects.append(RevisionChangedEffect(record[1]))
                     continue
                 elif record[0] == KEYED:
                     run = Run(RUN, *record[1:8])
@@ -508,24 +512,24 @@ class Sequencer:
                     ack = (record[1], record[2], record[3], 1, record[4], REPEATED_KEY)
                 elif record[0] in (TRIM, FLOOR, LEAPS):
                     self._noted(record)
-                    effects.append(Done(source))
+                    effects.append(RecordCommittedEffect(source))
                     continue
                 else:
                     ack = (record[1], record[2], record[3], 1, 0, False)
                 answers = acks.get(source)
                 if answers is None:
                     answers = acks[source] = []
-                    effects.append(_new(Acked, (source, answers)))
+                    effects.append(_new(AckedEffect, (source, answers)))
                 answers.append(ack)
         if self._decided:
             effects += [one for due, one in self._decided if due <= self._committed_records]
             self._decided = [one for one in self._decided if one[0] > self._committed_records]
         if readable:
             self._tails.extend(readable)
-            effects.append(_new(Readable, (readable,)))
+            effects.append(_new(ReadableEffect, (readable,)))
         if self._retries:
             due = [key for key, (records_due, _) in self._retries.items() if records_due <= self._committed_records]
-            effects += [Recall(self._retries.pop(key)[1]) for key in due]
+            effects += [RecallEffect(self._retries.pop(key)[1]) for key in due]
         if self._states.too_many or self._states.crowded or self._states.full_of_keys:
             self._let_go()
         return effects
@@ -561,10 +565,10 @@ class Sequencer:
         """Resolve the retry once everything numbered so far is committed. Identical retries share one response."""
         if has_epochs(retry.sender_id):  # Numbers with epochs have gaps, so the log may not contain this one.
             text = "this outbox id is reserved for gateways: use a random one"
-            refusal = Refusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
-            return [Refused(retry.source, [refusal])]
+            refusal = RunRefusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
+            return [RefusedEffect(retry.source, [refusal])]
         if not self._waiting and not self._in_frames:
-            return [Recall(retry)]
+            return [RecallEffect(retry)]
         self._put_retry(retry, self._cut_records + len(self._waiting))
         return []
 
@@ -575,11 +579,11 @@ class Sequencer:
         self._retries[key] = max(due, due_before), max(before, retry, key=lambda one: len(one.bodies))
 
 
-def _in_rows(parked: list[tuple[Source, Any]]) -> Iterator[tuple[Source, type, list[Any]]]:
+def _group_parked(parked: list[tuple[Source, Any]]) -> Iterator[tuple[Source, type, list[Any]]]:
     """Group consecutive parked items by source and by kind (run, abandoned number or mutation), preserving their order."""
 
     def kind_of(item: Any) -> type:
-        return Relay if isinstance(item, Relay) else Submitted if len(item) >= RUN_ITEMS else GivenUp
+        return Mutation if isinstance(item, Mutation) else SubmittedEvent if len(item) >= RUN_ITEMS else NumbersAbandonedEvent
 
     for (source, kind), row in groupby(parked, key=lambda one: (one[0], kind_of(one[1]))):
         yield source, kind, [item for _, item in row]

@@ -10,13 +10,13 @@ from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
-from trilogue.actors.protocol.sequencing.mutations import Relay, Relayed
+from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationResult
 
 Source = Hashable
 """The origin of a submission and the destination of its response. In production it is a connection."""
 
 
-class Submitted(NamedTuple):
+class SubmittedEvent(NamedTuple):
     """Runs were submitted, each [session, sender_id, first_n, [sent_at_us …], [body …]] with a sixth item [key or None …] if
     any of its messages has a key. `check_runs` has validated their shape."""
 
@@ -25,7 +25,7 @@ class Submitted(NamedTuple):
     now_us: int
 
 
-class GivenUp(NamedTuple):
+class NumbersAbandonedEvent(NamedTuple):
     """Senders have abandoned the messages with these numbers, each [session, sender_id, n]."""
 
     source: Source
@@ -33,27 +33,27 @@ class GivenUp(NamedTuple):
     now_us: int
 
 
-class FrameCommitted(NamedTuple):
+class FrameCommittedEvent(NamedTuple):
     """The frame that `cut_frame` produced for index `upto`, and all earlier frames, are persisted on every replica."""
 
     upto: int
 
 
-class Recalled(NamedTuple):
-    """The result of `Recall`: the logged records for a retry's numbers, ordered by n, or None if no store responded."""
+class RecalledEvent(NamedTuple):
+    """The result of `RecallEffect`: the logged records for a retry's numbers, ordered by n, or None if no store responded."""
 
     retry: Retry
     records: list[Numbered] | None
 
 
-class Wanted(NamedTuple):
-    """`waiter` needs the last readable seq of each of these sessions. The response is `Loaded`."""
+class HeadsRequestedEvent(NamedTuple):
+    """`waiter` needs the last readable seq of each of these sessions. The response is `HeadsLoadedEffect`."""
 
     waiter: Any
     sessions: list[str]
 
 
-class Told(NamedTuple):
+class StoredSessionState(NamedTuple):
     """A session's state as reported by a store: its last seq and its senders' last numbers. `whole` is true if `last_n` covers
     all senders, not only the requested ones. `keys` and `keys_whole` are the equivalents for idempotency keys."""
 
@@ -65,7 +65,7 @@ class Told(NamedTuple):
     properties: Properties = NO_PROPERTIES
 
 
-class Question(NamedTuple):
+class SessionStateQuery(NamedTuple):
     """A query to a store for a session's state, including these senders and keys."""
 
     session: str
@@ -73,15 +73,15 @@ class Question(NamedTuple):
     keys: list[str]
 
 
-class LookedUp(NamedTuple):
-    """A store's results for the first queries of a `LookUp`, one per session. `told` is None if no store responded."""
+class LookupResultEvent(NamedTuple):
+    """A store's results for the first queries of a `LookupEffect`, one per session. `told` is None if no store responded."""
 
-    asked: list[Question]
-    told: list[Told] | None
+    asked: list[SessionStateQuery]
+    told: list[StoredSessionState] | None
     now_us: int
 
 
-class Refusal(NamedTuple):
+class RunRefusal(NamedTuple):
     """The refusal of a run, of which nothing was stored."""
 
     session: str
@@ -93,7 +93,7 @@ class Refusal(NamedTuple):
     expected_n: int
 
 
-class Acked(NamedTuple):
+class AckedEffect(NamedTuple):
     """Acknowledge stored runs, each [session, sender_id, first_n, count, first_seq, duplicate]. A skip has first_seq 0.
 
     `duplicate` is false for a new number, true for a number that was stored before, or `REPEATED_KEY`.
@@ -103,33 +103,34 @@ class Acked(NamedTuple):
     acks: list[tuple[str, str, int, int, int, int]]
 
 
-class Refused(NamedTuple):
+class RefusedEffect(NamedTuple):
     """Notify `source` that these runs were refused and nothing of them was stored."""
 
     source: Source
-    refusals: list[Refusal]
+    refusals: list[RunRefusal]
 
 
-class Recall(NamedTuple):
-    """Read the logged records for a retry's numbers; the response is `Recalled`. All earlier numbers are committed."""
+class RecallEffect(NamedTuple):
+    """Read the logged records for a retry's numbers; the response is `RecalledEvent`. All earlier numbers are committed."""
 
     retry: Retry
 
 
-class Readable(NamedTuple):
+class ReadableEffect(NamedTuple):
     """These runs are now visible to readers. They are in seq order within each session."""
 
     runs: list[Run]
 
 
-class LookUp(NamedTuple):
-    """Query a store that has the log up to `upto` for session states. Submissions to these sessions wait for `LookedUp`."""
+class LookupEffect(NamedTuple):
+    """Query a store that has the log up to `upto` for session states. Submissions to these sessions wait for
+    `LookupResultEvent`."""
 
     upto: int
-    asked: list[Question]
+    asked: list[SessionStateQuery]
 
 
-class Loaded(NamedTuple):
+class HeadsLoadedEffect(NamedTuple):
     """The last readable seq of each session that `waiter` requested. `heads` is None if no store responded."""
 
     waiter: Any
@@ -151,35 +152,53 @@ class Retry(NamedTuple):
         return self.first_n + len(self.bodies) - 1
 
 
-class Noted(NamedTuple):
-    """`waiter` wants to log a record that consumes no sender number. The response is `Done`."""
+class LogRecordEvent(NamedTuple):
+    """`waiter` wants to log a record that consumes no sender number. The response is `RecordCommittedEffect`."""
 
     waiter: Any
     record: Unnumbered
 
 
-class Done(NamedTuple):
+class RecordCommittedEffect(NamedTuple):
     """The record that `waiter` wanted to log is committed."""
 
     waiter: Any
 
 
-class Decided(NamedTuple):
+class MutationDecidedEffect(NamedTuple):
     """The response to a mutation. A duplicate must still be checked with `compared`."""
 
     source: Any
-    relay: Relay
-    answer: Relayed
+    relay: Mutation
+    answer: MutationResult
 
 
-class Changed(NamedTuple):
+class RevisionChangedEffect(NamedTuple):
     """A new revision of the session is committed."""
 
     session: str
 
 
-Event = Noted | Submitted | GivenUp | FrameCommitted | Recalled | Wanted | LookedUp
-Effect = Done | Acked | Refused | Recall | Readable | LookUp | Loaded | Decided | Changed
+Event = (
+    LogRecordEvent
+    | SubmittedEvent
+    | NumbersAbandonedEvent
+    | FrameCommittedEvent
+    | RecalledEvent
+    | HeadsRequestedEvent
+    | LookupResultEvent
+)
+Effect = (
+    RecordCommittedEffect
+    | AckedEffect
+    | RefusedEffect
+    | RecallEffect
+    | ReadableEffect
+    | LookupEffect
+    | HeadsLoadedEffect
+    | MutationDecidedEffect
+    | RevisionChangedEffect
+)
 
 _BYTES, _INTS = {bytes}, {int}
 

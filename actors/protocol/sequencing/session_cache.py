@@ -24,7 +24,13 @@ from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, KnownKe
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import NO_PROPERTIES
-from trilogue.actors.protocol.sequencing.sequencer_events import Loaded, LookUp, Question, Source, Told
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    HeadsLoadedEffect,
+    LookupEffect,
+    SessionStateQuery,
+    Source,
+    StoredSessionState,
+)
 
 PINNED_AT_ONCE = 64
 """The number of pinned (not evictable) states after which an eviction pass stops."""
@@ -113,7 +119,7 @@ class SessionStates:
         awaited.size_bytes += size_bytes
         self.parked_bytes += size_bytes
 
-    def want(self, waiter: Any, sessions: list[str]) -> list[Loaded]:
+    def want(self, waiter: Any, sessions: list[str]) -> list[HeadsLoadedEffect]:
         """Request each session's last readable seq for `waiter`. The result is immediate if all are hot; else see `loaded`."""
         missing = [session for session in dict.fromkeys(sessions) if session not in self.hot]
         one = _Waiter(waiter, sessions)
@@ -134,12 +140,12 @@ class SessionStates:
             self.to_ask.append(session)
         return awaited
 
-    def ask(self) -> list[LookUp]:
+    def ask(self) -> list[LookupEffect]:
         """Return the next lookup to send to a store, with as many queries as the limit allows."""
         room = self._limits.states_names_max - self._asked_names
         if room < min(len(self.to_ask), self._asked_names):  # With a backlog, a few large requests beat many small ones.
             return []
-        asked: list[Question] = []
+        asked: list[SessionStateQuery] = []
         while self.to_ask and room > 1:
             session = self.to_ask.popleft()
             awaited = self.awaited[session]
@@ -147,15 +153,17 @@ class SessionStates:
             if keys:
                 keys = keys[: max(room - 1 - len(senders), room // 2)]
                 senders = senders[: room - 1 - len(keys)]
-            asked.append(Question(session, senders, keys))
+            asked.append(SessionStateQuery(session, senders, keys))
             self._asked[session] = names = 1 + len(senders) + len(keys)
             room -= names
         self._asked_names = self._limits.states_names_max - room
-        return [LookUp(self.covers_upto, asked)] if asked else []
+        return [LookupEffect(self.covers_upto, asked)] if asked else []
 
     # ------------------------------------------------------------------ lookup results
 
-    def told(self, asked: list[Question], told: list[Told]) -> tuple[list[tuple[Source, Any]], list[_Waiter]]:
+    def told(
+        self, asked: list[SessionStateQuery], told: list[StoredSessionState]
+    ) -> tuple[list[tuple[Source, Any]], list[_Waiter]]:
         """Apply a store's lookup results. Return the parked submissions in order, and the waiters that are now ready."""
         parked: list[tuple[Source, Any]] = []
         ready: list[_Waiter] = []
@@ -193,20 +201,20 @@ class SessionStates:
                         ready.append(one)
         return parked, ready
 
-    def not_told(self, asked: list[Question]) -> tuple[list[tuple[Source, Any]], list[Loaded]]:
+    def not_told(self, asked: list[SessionStateQuery]) -> tuple[list[tuple[Source, Any]], list[HeadsLoadedEffect]]:
         """Handle a failed lookup. Return the parked submissions, and failure results for the waiters."""
         parked: list[tuple[Source, Any]] = []
-        failed: list[Loaded] = []
+        failed: list[HeadsLoadedEffect] = []
         for session, _, _ in asked:
             awaited = self._answered(session)
             parked += awaited.parked
             for one in awaited.waiters:
                 if not one.over:
                     self._release(one)
-                    failed.append(Loaded(one.waiter, None))
+                    failed.append(HeadsLoadedEffect(one.waiter, None))
         return parked, failed
 
-    def loaded(self, ready: Iterable[_Waiter]) -> list[Loaded]:
+    def loaded(self, ready: Iterable[_Waiter]) -> list[HeadsLoadedEffect]:
         """Return the results for waiters whose sessions are all hot."""
         return [self._loaded(one) for one in ready]
 
@@ -216,13 +224,13 @@ class SessionStates:
         self.parked_bytes -= awaited.size_bytes
         return awaited
 
-    def _loaded(self, one: _Waiter) -> Loaded:
+    def _loaded(self, one: _Waiter) -> HeadsLoadedEffect:
         heads: list[int] = []
         for session in one.sessions:
             heads.append(self.hot[session].committed_seq)
             self.hot.move_to_end(session)
         self._release(one)
-        return Loaded(one.waiter, heads)
+        return HeadsLoadedEffect(one.waiter, heads)
 
     def _release(self, one: _Waiter) -> None:
         one.over = True

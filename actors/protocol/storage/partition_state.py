@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterable, MutableSequence
 from typing import Generic, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.format.frames import Header
-from trilogue.actors.protocol.format.wire_messages import FenceAnswer, TailEntry
+from trilogue.actors.protocol.format.wire_messages import FenceResponse, TailEntry
 from trilogue.actors.protocol.invariants import require, violated
 
 Item = TypeVar("Item")
@@ -54,7 +54,7 @@ class Fence(NamedTuple):
 UNFENCED = Fence(0, "", "")
 
 
-class Row(Generic[Item]):
+class TwoEndedArray(Generic[Item]):
     """A list or array that grows at both ends in constant time per item. Positions count from the front."""
 
     __slots__ = ("_back", "_front", "append")
@@ -92,11 +92,11 @@ class Row(Generic[Item]):
         """The last item. The row must not be empty."""
         return self._back[-1] if self._back else self._front[0]
 
-    def put_behind(self, row: Row[Item]) -> None:
+    def put_behind(self, row: TwoEndedArray[Item]) -> None:
         """Append all items of `row`."""
         self._back.extend(row.plain())
 
-    def put_before(self, row: Row[Item]) -> None:
+    def put_before(self, row: TwoEndedArray[Item]) -> None:
         """Prepend all items of `row`, in time proportional only to the length of `row`."""
         self._front.extend(row.plain()[::-1])
 
@@ -107,12 +107,12 @@ class Row(Generic[Item]):
         if at < front:
             del self._front[: front - at]
 
-    def part(self, start: int, end: int) -> Row[Item]:
+    def part(self, start: int, end: int) -> TwoEndedArray[Item]:
         """Return a copy of the items from `start` up to but excluding `end`."""
         front = len(self._front)
         part = self._front[max(0, front - end) : max(0, front - start)][::-1]
         part.extend(self._back[max(0, start - front) : max(0, end - front)])
-        return Row(part)
+        return TwoEndedArray(part)
 
     def plain(self) -> MutableSequence[Item]:
         """Return all items in order, as a new sequence."""
@@ -121,15 +121,17 @@ class Row(Generic[Item]):
         return plain
 
 
-class Piece:
+class FrameChain:
     """A chain of consecutive frames. `prev_crc` is the CRC of the frame before the first."""
 
     __slots__ = ("crcs", "epochs", "first", "prev_crc")
 
-    def __init__(self, first: int, prev_crc: int, crcs: Row[int] | None = None, epochs: Row[int] | None = None) -> None:
+    def __init__(
+        self, first: int, prev_crc: int, crcs: TwoEndedArray[int] | None = None, epochs: TwoEndedArray[int] | None = None
+    ) -> None:
         self.first, self.prev_crc = first, prev_crc
-        self.crcs: Row[int] = crcs if crcs is not None else Row(array("I"))
-        self.epochs: Row[int] = epochs if epochs is not None else Row(array("Q"))
+        self.crcs: TwoEndedArray[int] = crcs if crcs is not None else TwoEndedArray(array("I"))
+        self.epochs: TwoEndedArray[int] = epochs if epochs is not None else TwoEndedArray(array("Q"))
 
     @property
     def last(self) -> int:
@@ -146,18 +148,18 @@ class Piece:
         self.crcs.append(header.header_crc)
         self.epochs.append(header.epoch)
 
-    def part(self, first: int, last: int) -> Piece:
+    def part(self, first: int, last: int) -> FrameChain:
         """Return the non-empty range of frames `first` … `last` as a new piece."""
         start, end = first - self.first, last - self.first + 1
         prev_crc = self.crcs[start - 1] if start else self.prev_crc
-        return Piece(first, prev_crc, self.crcs.part(start, end), self.epochs.part(start, end))
+        return FrameChain(first, prev_crc, self.crcs.part(start, end), self.epochs.part(start, end))
 
-    def put_behind(self, piece: Piece) -> None:
+    def put_behind(self, piece: FrameChain) -> None:
         """Append the piece that directly follows this one."""
         self.crcs.put_behind(piece.crcs)
         self.epochs.put_behind(piece.epochs)
 
-    def put_before(self, piece: Piece) -> None:
+    def put_before(self, piece: FrameChain) -> None:
         """Prepend the piece that directly precedes this one, in time proportional only to the length of `piece`."""
         self.crcs.put_before(piece.crcs)
         self.epochs.put_before(piece.epochs)
@@ -175,11 +177,11 @@ class PartitionState:
     def __init__(self, *, certain: bool) -> None:
         self.fence = UNFENCED
         self.joins = 0  # the number of the latest join under the current fence
-        self.chain = Piece(1, 0)
+        self.chain = FrameChain(1, 0)
         self.last_index = 0  # the chain's last frame, or `base - 1` if the chain is empty
         self.last_crc = 0  # the `prev_crc` that the next frame must carry
         self.last_epoch = 0  # the epoch of the chain's last frame, or 0 if the chain is empty
-        self.older: list[Piece] = []  # pieces below the base, in order, separated by holes
+        self.older: list[FrameChain] = []  # pieces below the base, in order, separated by holes
         self.bad: set[int] = set()  # indexes of the chain's corrupted frames
         self.committed_upto = 0
         self.own_from = NOTHING_YET  # the first index written under the current fence
@@ -225,7 +227,7 @@ class PartitionState:
         piece = self.chain if index >= self.chain.first else self.older[self._piece_from(index)]
         return piece.crcs[index - 1 - piece.first] if index > piece.first else piece.prev_crc
 
-    def answer(self) -> FenceAnswer:
+    def answer(self) -> FenceResponse:
         """Describe the store's frames for the writer that has just fenced it."""
         chain = self.chain
         base, last = chain.first, self.last_index
@@ -233,7 +235,7 @@ class PartitionState:
         tail = [TailEntry(i, chain.epochs[i - base], chain.crcs[i - base]) for i in range(first, last + 1)]
         if base > 1 and first == base:
             tail.insert(0, TailEntry(base - 1, 0, chain.prev_crc))  # This frame is missing; only its CRC is known.
-        return FenceAnswer(self.committed_upto, self.certain, base, tail)
+        return FenceResponse(self.committed_upto, self.certain, base, tail)
 
     # ------------------------------------------------------------------ fences
 
@@ -320,8 +322,8 @@ class PartitionState:
         chain = self.chain
         if first <= chain.last:
             self._supersede(_FIRST._replace(index=first, prev_crc=prev_crc, epoch=epochs[0], header_crc=crcs[0]))
-        chain.crcs.put_behind(Row(crcs))
-        chain.epochs.put_behind(Row(epochs))
+        chain.crcs.put_behind(TwoEndedArray(crcs))
+        chain.epochs.put_behind(TwoEndedArray(epochs))
         self.last_index, self.last_crc, self.last_epoch = chain.last, crcs[-1], epochs[-1]
         self.own_from = min(self.own_from, first)
         self.committed_upto = max(self.committed_upto, committed_upto)
@@ -345,7 +347,7 @@ class PartitionState:
         chain = self.chain
         if chain.first <= first <= self.last_index + 1 and self.crc_before(first) == prev_crc:
             return None
-        return self._begin_at(first, prev_crc, _united([(1, self.committed_upto), *intervals], first - 1))
+        return self._begin_at(first, prev_crc, _merge_intervals([(1, self.committed_upto), *intervals], first - 1))
 
     def pass_over(self, first: int, prev_crc: int) -> list[Interval]:
         """Skip lost frames and continue at `first`. Keep all frames below `first` and return their intervals."""
@@ -360,7 +362,7 @@ class PartitionState:
             for start, end in allowed
             if max(piece.first, start) <= min(piece.last, end)
         ]
-        self.chain = Piece(first, prev_crc)
+        self.chain = FrameChain(first, prev_crc)
         self.last_index, self.last_crc, self.last_epoch = first - 1, prev_crc, 0
         self.own_from = NOTHING_YET
         kept = [(piece.first, piece.last) for piece in self.older]
@@ -402,7 +404,7 @@ class PartitionState:
     def fill_run(self, first: int, prev_crc: int, committed_upto: int, epochs: array[int], crcs: array[int]) -> None:
         """Like `fill`, for consecutive frames that lie above all older frames and end directly below the base of a non-empty
         chain. `committed_upto` is the highest value that they carry."""
-        piece = Piece(first, prev_crc, Row(crcs), Row(epochs))
+        piece = FrameChain(first, prev_crc, TwoEndedArray(crcs), TwoEndedArray(epochs))
         is_above = not self.older or self.older[-1].last < first
         require(is_above and (piece.last, piece.last_crc) == self.lacks, "frames from {} on do not lead to the base", first)
         self.chain.put_before(piece)
@@ -428,7 +430,7 @@ class PartitionState:
             older[at].append(header)
         else:
             at += 1
-            older.insert(at, Piece(index, header.prev_crc))
+            older.insert(at, FrameChain(index, header.prev_crc))
             older[at].append(header)
         self._connect(at)
 
@@ -449,7 +451,7 @@ class PartitionState:
         return bisect_right(self.older, index, key=lambda piece: piece.first) - 1
 
 
-def _united(intervals: Iterable[Interval], last: int) -> list[Interval]:
+def _merge_intervals(intervals: Iterable[Interval], last: int) -> list[Interval]:
     """Merge `intervals` into sorted, disjoint intervals, clipped at `last`."""
     united: list[Interval] = []
     for start, end in sorted((start, min(end, last)) for start, end in intervals):

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import Header, decode_frame
-from trilogue.actors.protocol.format.wire_messages import STORED, Code, Say, StoreView
+from trilogue.actors.protocol.format.wire_messages import STORED, Code, MessageType, StoreView
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState
@@ -27,7 +27,7 @@ from trilogue.actors.protocol.storage.partition_state import Fence, Interval, Pa
 _new = tuple.__new__  # Builds a `NamedTuple` without its Python-level `__new__`: 0.15 µs instead of 0.3.
 
 
-class AppendAsked(NamedTuple):
+class AppendRequestEvent(NamedTuple):
     """A writer's request to append frames."""
 
     source: Any
@@ -37,7 +37,7 @@ class AppendAsked(NamedTuple):
     frames: list[bytes]
 
 
-class FenceAsked(NamedTuple):
+class FenceRequestEvent(NamedTuple):
     """A writer's request that the store obey it from now on."""
 
     source: Any
@@ -48,7 +48,7 @@ class FenceAsked(NamedTuple):
     address: str
 
 
-class JoinAsked(NamedTuple):
+class JoinRequestEvent(NamedTuple):
     """A writer's request that the store become a replica from frame `first` onward. The record credits it with `intervals`."""
 
     source: Any
@@ -63,7 +63,7 @@ class JoinAsked(NamedTuple):
     intervals: list[Interval]
 
 
-class FillAsked(NamedTuple):
+class BackfillRequestEvent(NamedTuple):
     """A writer's request to backfill frames that the store is missing (`PartitionState.lacks`)."""
 
     source: Any
@@ -112,7 +112,7 @@ class WriteFill(NamedTuple):
     base: int
 
 
-class Tell(NamedTuple):
+class RespondEffect(NamedTuple):
     """Send `message` to `source`: immediately or, with `after_sync`, once all earlier writes are on disk."""
 
     source: Any
@@ -120,9 +120,9 @@ class Tell(NamedTuple):
     after_sync: bool
 
 
-Event = AppendAsked | FenceAsked | JoinAsked | FillAsked
+Event = AppendRequestEvent | FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent
 Write = WriteFrame | WriteFence | WriteJoin | WriteFill
-Effect = Write | Tell
+Effect = Write | RespondEffect
 
 
 class StoreState:
@@ -136,11 +136,11 @@ class StoreState:
 
     def handle(self, event: Event) -> list[Effect]:
         """Process one request and return its effects. A malformed frame raises `ProtocolError` and changes nothing."""
-        if isinstance(event, AppendAsked):
+        if isinstance(event, AppendRequestEvent):
             return self._append(event)
-        if isinstance(event, FenceAsked):
+        if isinstance(event, FenceRequestEvent):
             return self._fence(event)
-        return self._join(event) if isinstance(event, JoinAsked) else self._fill(event)
+        return self._join(event) if isinstance(event, JoinRequestEvent) else self._fill(event)
 
     def partition(self, partition: int) -> PartitionState:
         """Return the partition's state, creating it on first use."""
@@ -156,7 +156,7 @@ class StoreState:
 
     # ------------------------------------------------------------------ requests
 
-    def _append(self, event: AppendAsked) -> list[Effect]:
+    def _append(self, event: AppendRequestEvent) -> list[Effect]:
         partition, epoch = event.partition, event.epoch
         state = self.partitions.get(partition) or self.partition(partition)
         fence = state.fence
@@ -180,14 +180,14 @@ class StoreState:
             state.take(header)
             effects.append(_new(WriteFrame, (partition, index, frame)))
         if checked:
-            effects.append(_new(Tell, (event.source, [STORED, partition, epoch, index, crc], True)))
+            effects.append(_new(RespondEffect, (event.source, [STORED, partition, epoch, index, crc], True)))
         return effects
 
-    def _checked(self, event: AppendAsked | FillAsked) -> list[tuple[Header, bytes]]:
+    def _checked(self, event: AppendRequestEvent | BackfillRequestEvent) -> list[tuple[Header, bytes]]:
         """Validate all frames and return (header, frame) pairs. Raises `ProtocolError` if a frame does not belong here."""
         log_id, frame_bytes_max = self._log_id, self._limits.frame_bytes_max
         checked = []
-        decode = decode_frame if isinstance(event, AppendAsked) else header_of  # Backfilled frames may be compacted.
+        decode = decode_frame if isinstance(event, AppendRequestEvent) else header_of  # Backfilled frames may be compacted.
         for frame in event.frames:
             header = decode(frame, frame_bytes_max)
             if header.log_id != log_id or header.partition != event.partition or header.flags:
@@ -198,14 +198,14 @@ class StoreState:
             checked.append((header, frame))
         return checked
 
-    def _fence(self, event: FenceAsked) -> list[Effect]:
+    def _fence(self, event: FenceRequestEvent) -> list[Effect]:
         state = self.partition(event.partition)
         if state.refuses(event.epoch, event.writer):
             return [self._deposed(event, state)]
         state.obey(Fence(event.epoch, event.writer, event.address))
         return [WriteFence(event.partition, state.fence), self._answer(event, list(state.answer()))]
 
-    def _join(self, event: JoinAsked) -> list[Effect]:
+    def _join(self, event: JoinRequestEvent) -> list[Effect]:
         state = self.partition(event.partition)
         if state.refuses(event.epoch, event.writer):
             return [self._deposed(event, state)]
@@ -224,7 +224,7 @@ class StoreState:
         write = WriteJoin(event.partition, fence, *asked, kept, state.base)
         return [write, self._answer(event, list(state.answer()))]
 
-    def _fill(self, event: FillAsked) -> list[Effect]:
+    def _fill(self, event: BackfillRequestEvent) -> list[Effect]:
         state = self.partition(event.partition)
         if not state.obeys(event.epoch, event.writer):
             return [self._deposed(event, state)]
@@ -239,21 +239,25 @@ class StoreState:
         state = self.partition(partition)
         return [state.base, *(state.lacks or (0, 0))]
 
-    def _deposed(self, event: FenceAsked | JoinAsked | FillAsked, state: PartitionState) -> Tell:
+    def _deposed(
+        self, event: FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent, state: PartitionState
+    ) -> RespondEffect:
         text = f"epoch {state.highest_epoch} was seen here: epoch {event.epoch} is too low"
         return self._refusal(event, Code.DEPOSED, text)
 
     @staticmethod
-    def _answer(event: FenceAsked | JoinAsked | FillAsked, value: Any) -> Tell:
-        return Tell(event.source, [Say.REPLY, event.request_id, 0, value], after_sync=True)
+    def _answer(event: FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent, value: Any) -> RespondEffect:
+        return RespondEffect(event.source, [MessageType.REPLY, event.request_id, 0, value], after_sync=True)
 
     @staticmethod
-    def _refusal(event: FenceAsked | JoinAsked | FillAsked, code: Code, text: str) -> Tell:
-        return Tell(event.source, [Say.REPLY, event.request_id, int(code), text], after_sync=False)
+    def _refusal(event: FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent, code: Code, text: str) -> RespondEffect:
+        return RespondEffect(event.source, [MessageType.REPLY, event.request_id, int(code), text], after_sync=False)
 
     @staticmethod
-    def _not_stored(event: AppendAsked, code: Code, text: str) -> Tell:
-        return Tell(event.source, [Say.NOT_STORED, event.partition, event.epoch, int(code), text], after_sync=False)
+    def _not_stored(event: AppendRequestEvent, code: Code, text: str) -> RespondEffect:
+        return RespondEffect(
+            event.source, [MessageType.NOT_STORED, event.partition, event.epoch, int(code), text], after_sync=False
+        )
 
     # ------------------------------------------------------------------ journal replay
 

@@ -4,8 +4,8 @@ An unanswered message is resubmitted after 1, 3, 5, 5 … s. A failed round of t
 competing proposers do not collide again. All other delays start at 10 and 20 ms, because a spare takes over a dead writer's
 partition in about 50 ms and a failover should go unnoticed. They grow to one attempt per second.
 
-**The bound on connection attempts.** All connections of a client share one `Pace`. In any t seconds without a response, a
-client makes at most
+**The bound on connection attempts.** All connections of a client share one `ReconnectPacer`. In any t seconds without a
+response, a client makes at most
 
     attempts_max(t) = 15 + 2 · (t - 0.73)        (for t ≥ 0.73 s, fewer before that; 20 on average for t = 5 s)
 
@@ -61,7 +61,7 @@ def attempts_max(unanswered_s: float) -> int:
         attempts += 1
 
 
-class Pace:
+class ReconnectPacer:
     """Rate-limits a client's connection attempts: the delay after the k-th unanswered attempt is `reconnect_after_s(k)`."""
 
     __slots__ = ("_began_at", "_jitter", "_unanswered")

@@ -43,7 +43,7 @@ class AwakeTime:
         return passed - counted
 
 
-class Silence:
+class FailureDetector:
     """Tracks the heartbeats of one peer, which normally sends one every `sign_every_ms`."""
 
     __slots__ = (

@@ -11,7 +11,7 @@ times are in µs. `boot_us` is CLOCK_BOOTTIME, which never jumps and keeps runni
    part during which the stores' clocks were running counts.
 5. A log that is ahead of the clock was written by a wrong clock. It is unknown when the error began, so the entire excess is
    treated as a clock jump.
-6. Clock jumps are recorded in the log (`Leaps`), so writers, stores and `verify` compute the same ages without a clock.
+6. Clock jumps are recorded in the log (`ClockJumps`), so writers, stores and `verify` compute the same ages without a clock.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import LEAPS, Leaps
+from trilogue.actors.protocol.messages import LEAPS, ClockJumps
 
 AHEAD_SLOWER: Final = 20
 """A lead of one hour is absorbed in 20 hours. Meanwhile a key is honoured for 25 h 16 min instead of 24 h, never for less."""
@@ -39,7 +39,7 @@ def ago(leaps: Times, now_us: int, age_us: int) -> int:
     return at
 
 
-def surely_ago(leaps: Times, last_us: int, wall_us: int, age_us: int) -> int:
+def expiry_cutoff_us(leaps: Times, last_us: int, wall_us: int, age_us: int) -> int:
     """Like `ago`, for a store that permanently deletes older data. `last_us` is the time of the store's last known record.
 
     If `last_us` is ahead of the wall clock and no writer has logged a clock jump yet, the wall clock is used instead.
@@ -47,7 +47,7 @@ def surely_ago(leaps: Times, last_us: int, wall_us: int, age_us: int) -> int:
     return ago(leaps, last_us if leaps else min(last_us, wall_us), age_us)
 
 
-class Reading(NamedTuple):
+class ClockReading(NamedTuple):
     """A store's steady clock, with the start and end of the last jump that it accepted (both 0 if there was none)."""
 
     clock_us: int
@@ -55,7 +55,7 @@ class Reading(NamedTuple):
     leapt_to_us: int = 0
 
 
-def agreed(readings: Sequence[Reading]) -> Reading:
+def median_reading(readings: Sequence[ClockReading]) -> ClockReading:
     """Return the median reading. Of two middle readings, return the earlier one, so that nothing expires prematurely."""
     return sorted(readings)[(len(readings) - 1) // 2]
 
@@ -75,7 +75,7 @@ class SteadyClock:
         """The size of a wall clock jump that has not been accepted yet, or 0 if there is none."""
         return self._jumped[0] - self._offset_us if self._jumped is not None else 0
 
-    def read(self, wall_us: int, boot_us: int) -> Reading:
+    def read(self, wall_us: int, boot_us: int) -> ClockReading:
         """Return the current reading. Call this often: a jump is accepted only if every reading since its start shows it."""
         offset_us = wall_us - boot_us
         if abs(offset_us - self._offset_us) <= self._tolerance_us:
@@ -88,13 +88,13 @@ class SteadyClock:
             if self.jump_us > 0:
                 self._leapt = boot_us + self._offset_us, boot_us + offset_us
             self._offset_us, self._jumped = offset_us, None
-        return Reading(boot_us + self._offset_us, *self._leapt)
+        return ClockReading(boot_us + self._offset_us, *self._leapt)
 
 
 class LogClock:
     """The log time of one partition writer, starting when the writer opens the log."""
 
-    def __init__(self, last_us: int, leaps: Times, reading: Reading, boot_us: int, limits: Limits) -> None:
+    def __init__(self, last_us: int, leaps: Times, reading: ClockReading, boot_us: int, limits: Limits) -> None:
         """Start from the time of the log's last record, the logged clock jumps, and the median of the stores' clocks."""
         clock_us, from_us, to_us = reading
         self._tolerance_us = limits.clock_tolerance_ms * 1000
@@ -123,7 +123,7 @@ class LogClock:
         """Return how far log time is ahead of the stores' clocks."""
         return self.now_us(boot_us) - boot_us - self._offset_us
 
-    def look(self, clock_us: int, boot_us: int) -> Leaps | None:
+    def look(self, clock_us: int, boot_us: int) -> ClockJumps | None:
         """Synchronize with the stores' time `clock_us`. If a record is returned, it must be logged before any other record."""
         if clock_us >= self._unset_before_us and abs(clock_us - boot_us - self._offset_us) > self._tolerance_us:
             now_us = self.now_us(boot_us)
@@ -133,7 +133,7 @@ class LogClock:
         if not self._news:
             return None
         self._news = False
-        return Leaps(LEAPS, tuple(self._leaps), self.now_us(boot_us))
+        return ClockJumps(LEAPS, tuple(self._leaps), self.now_us(boot_us))
 
     def _follow(self, log_us: int, clock_us: int, boot_us: int) -> None:
         """Set the log time to `log_us`, and follow the stores' clocks from there."""

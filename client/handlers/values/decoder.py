@@ -28,7 +28,7 @@ from trilogue.client.handlers.values.encoder import (
     record_for,
 )
 from trilogue.client.handlers.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
-from trilogue.client.handlers.values.records import Record
+from trilogue.client.handlers.values.records import RecordSchema
 from trilogue.client.handlers.values.scalars import SCALARS
 from trilogue.client.handlers.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw
 
@@ -163,7 +163,7 @@ class Decoder:
         hints = (members.get(key, hint) for key in keys) if members else repeat(hint)
         return dict(zip(keys, self._each(items, item_marks, hints, keys), strict=True))
 
-    def _record(self, data: Any, detail: dict[str, Any], marks: dict[str, Mark], record: Record) -> Any:
+    def _record(self, data: Any, detail: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> Any:
         if record.has_serializers and not detail:
             return self._deserialized(data, marks, record)
         if record.is_root:
@@ -196,7 +196,7 @@ class Decoder:
             self._memory.unknown[id(value)] = value, unknown
         return value
 
-    def _fields(self, data: dict[str, Any], marks: dict[str, Mark], record: Record) -> dict[str, Any]:
+    def _fields(self, data: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> dict[str, Any]:
         """Decode the stored fields of the class. Pydantic converts those whose declared type has changed."""
         fields = {}
         for name, hint in record.hints.items():
@@ -209,7 +209,7 @@ class Decoder:
                         raise error.within(f".{name}") from None
         return fields
 
-    def _field(self, name: str, data: dict[str, Any], mark: Mark, record: Record) -> Any:
+    def _field(self, name: str, data: dict[str, Any], mark: Mark, record: RecordSchema) -> Any:
         hint = record.hints[name]
         try:
             return self.decode(data[name], mark, hint)
@@ -225,7 +225,7 @@ class Decoder:
         self._keep_unknown(value, data[name])
         return value
 
-    def _deserialized(self, data: Any, marks: dict[str, Mark], record: Record) -> Any:
+    def _deserialized(self, data: Any, marks: dict[str, Mark], record: RecordSchema) -> Any:
         """Load the output of the class's own serializers, which only its validators can read."""
         if record.migrate is not None and type(data) is dict:
             data, marks = self._migrated(data, marks, record.migrate)
@@ -271,7 +271,7 @@ class Decoder:
             marks |= {} if mark is None else {name: mark}
         return data, marks
 
-    def _initialize(self, value: Any, record: Record, stored: list[str]) -> None:
+    def _initialize(self, value: Any, record: RecordSchema, stored: list[str]) -> None:
         """Run the class's initializers to compute unstored attributes, and revert their changes to stored fields."""
         encoder = Encoder(self._memory)
         before = {name: copy.deepcopy(encoder.encode(getattr(value, name), record.hints[name])) for name in stored}

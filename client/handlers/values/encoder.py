@@ -15,7 +15,7 @@ import pydantic
 
 from trilogue.client.handlers.values.classes import attributes_of, name_of
 from trilogue.client.handlers.values.hints import ANY, COLLECTIONS, UNDECLARED, Hint, Option, is_record, members_of
-from trilogue.client.handlers.values.records import Record, record_of
+from trilogue.client.handlers.values.records import RecordSchema, record_of
 from trilogue.client.handlers.values.scalars import SCALARS
 from trilogue.client.handlers.values.value_format import PRIMITIVES, BadValue, Mark, Memory, Mismatch, Raw, pack_exact
 
@@ -33,7 +33,7 @@ _MSGPACK_BASES: Final = (*PRIMITIVES, dict, list, tuple)
 Encoded = tuple[Any, Mark]
 
 
-def record_for(cls: type, option: Option) -> Record:
+def record_for(cls: type, option: Option) -> RecordSchema:
     """Return the description of a dataclass or model that is stored where `option` is declared."""
     return record_of(cls, option.source or cls if cls is option.cls else cls, option is not UNDECLARED)
 
@@ -246,7 +246,7 @@ class Encoder:
                         marks[name] = mark
         return data, marks
 
-    def _record(self, value: Any, record: Record) -> tuple[Any, Any, Any]:
+    def _record(self, value: Any, record: RecordSchema) -> tuple[Any, Any, Any]:
         detail: dict[str, Any] = {}
         marks: dict[str, Mark]
         serialized = _serialized(value, record.whole) if record.has_serializers else None
@@ -268,7 +268,7 @@ class Encoder:
                     marks |= {} if raw.mark is None else {name: raw.mark}
         return data, detail or None, marks or None
 
-    def _record_detail(self, value: Any, record: Record) -> dict[str, Any]:
+    def _record_detail(self, value: Any, record: RecordSchema) -> dict[str, Any]:
         detail: dict[str, Any] = {}
         if not record.is_declared:
             detail["undeclared"] = True

@@ -18,7 +18,7 @@ from trilogue.client.handlers.values.hints import ANY, CLASSES_CACHED_MAX, Hint,
 _set = object.__setattr__
 
 
-class Record:
+class RecordSchema:
     """Describes a dataclass or model. Its code and hints are used only if it `is_declared`, that is, reached through type
     hints: stored data alone must not choose code to run."""
 
@@ -137,6 +137,6 @@ def _code_of(function: Any) -> Any:
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def record_of(cls: type, source: Any, is_declared: bool) -> Record:
+def record_of(cls: type, source: Any, is_declared: bool) -> RecordSchema:
     """Return the description of a class. `source` is the class itself, or a generic alias of it."""
-    return Record(cls, source, is_declared)
+    return RecordSchema(cls, source, is_declared)

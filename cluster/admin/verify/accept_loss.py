@@ -18,7 +18,7 @@ from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame, payload_of_records
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import GONE, SKIP, Alias, Edit, Gone, Record, Run, Skip, Trim, unpack_records
+from trilogue.actors.protocol.messages import GONE, SKIP, Alias, Edit, Record, Run, Skip, TrimmedRun, TrimRecord, unpack_records
 from trilogue.actors.store.contents import StoreContents
 from trilogue.cluster.admin.verify.stopped_system import ScannedStore, chain_of, copies_of, open_medium
 from trilogue.cluster.files import ClusterRecord, store_names
@@ -101,12 +101,12 @@ class _Gaps:
 
     def before(self, record: Record) -> list[list[Any]]:
         """Consume the next record, and return placeholder records for the numbers that are missing before it."""
-        if isinstance(record, Run | Gone):
+        if isinstance(record, Run | TrimmedRun):
             count = len(record.bodies) if isinstance(record, Run) else record.messages
             missing = self._seqs(record.session, record.first_seq - 1)
             self._last_seq[record.session] = record.first_seq + count - 1
             return missing + self._numbers(record.session, record.sender_id, record.first_n, count)
-        missing = self._seqs(record.session, record.before - 1) if isinstance(record, Trim) else []
+        missing = self._seqs(record.session, record.before - 1) if isinstance(record, TrimRecord) else []
         if isinstance(record, Alias | Edit):
             missing += self._seqs(record.session, record.seq)
         if isinstance(record, Alias | Skip):

@@ -24,14 +24,14 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import UsageError, WrongCluster, counted
-from trilogue.client.reading.bulk import PartitionStores, Span
+from trilogue.client.reading.bulk import PartitionStores, SeqRange
 from trilogue.client.reading.tables import SCHEMA, Columns, Tables, tables_of
 from trilogue.cluster.admin.verify.log_checker import Findings
 from trilogue.cluster.export.exporting import read_ranges
 from trilogue.cluster.export.formats import read_manifest
 from trilogue.cluster.export.manifest import MANIFEST, Coverage, DataFile, Manifest, coverage, is_ours, is_read, rows_of
-from trilogue.cluster.export.target import Target
-from trilogue.cluster.locate import Known, client_of
+from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import one_line
 
 if TYPE_CHECKING:
@@ -51,10 +51,10 @@ class Bounds(NamedTuple):
     exported: int
 
 
-async def compare(known: Known, where: str, bars: Bars) -> dict[str, Any]:
+async def compare(known: LocatedSystem, where: str, bars: Bars) -> dict[str, Any]:
     """Compare the export at `where` and return the `--json` report. Raises `UsageError`, `Unavailable`, `WrongCluster`."""
     started = time.monotonic()
-    target = Target.open(where)
+    target = ExportTarget.open(where)
     manifest = await asyncio.to_thread(read_manifest, target)
     if manifest is None:
         raise UsageError(f"{where} has no {MANIFEST}: it is no export, or its first run has not begun")
@@ -76,7 +76,7 @@ async def compare(known: Known, where: str, bars: Bars) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _unnamed(target: Target, findings: Findings, notes: list[str]) -> None:
+def _unnamed(target: ExportTarget, findings: Findings, notes: list[str]) -> None:
     """Report files missing from the manifest. It is reread, because an export may have added files in the meantime."""
     there = target.files()
     manifest = read_manifest(target)
@@ -92,7 +92,7 @@ def _unnamed(target: Target, findings: Findings, notes: list[str]) -> None:
 
 
 class _Comparison:
-    def __init__(self, target: Target, manifest: Manifest, tables: Tables, bars: Bars) -> None:
+    def __init__(self, target: ExportTarget, manifest: Manifest, tables: Tables, bars: Bars) -> None:
         self._target, self._manifest, self._tables, self._bars = target, manifest, tables, bars
         self.findings, self.notes = Findings(), list[str]()
         self.trimmed = self.newer = 0
@@ -215,10 +215,10 @@ class _Comparison:
             self._bars.advance("messages", self.findings.messages, self._all)
 
     async def _stored(self, stores: PartitionStores, ranges: pa.Table, bounds: dict[str, Bounds]) -> Parts:
-        async def spans() -> AsyncIterator[Span]:
+        async def spans() -> AsyncIterator[SeqRange]:
             for session, first, last in rows_of(ranges):
                 lowest, highest, _ = bounds.get(session, (first, last, last))
-                yield Span(session, max(first, lowest) - 1, min(last, highest))
+                yield SeqRange(session, max(first, lowest) - 1, min(last, highest))
 
         async for runs in self._tables.runs(stores, spans(), passes_over_gone=True):
             columns = Columns()

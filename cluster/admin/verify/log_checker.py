@@ -8,8 +8,8 @@
 3. All stores have the same frame at the same index.
 4. Its records can be decoded. A session's seqs are 1, 2, 3 …, and so are each sender's numbers in it, including skips, so each
    `(sender_id, n)` occurs once. Each session is in the partition that its name maps to.
-5. For trimmed messages a store may keep only the numbers (`Gone`), which are checked too. A trim record must cover them. That
-   record may come after the checked frames, because a running system can trim during the check.
+5. For trimmed messages a store may keep only the numbers (`TrimmedRun`), which are checked too. A trim record must cover them.
+   That record may come after the checked frames, because a running system can trim during the check.
 6. Within its lifetime, an idempotency key belongs to one message of its session. An alias refers to such a message and has the
    same body.
 7. A session's revisions are 1, 2, 3 …, and no message follows its close. Mutation numbers may jump to a later epoch.
@@ -33,15 +33,15 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import (
     NO_PROPERTIES,
     Alias,
+    ClockJumps,
     Edit,
-    Floor,
-    Gone,
-    Leaps,
+    LowWatermark,
     Properties,
     Record,
     Revised,
     Run,
-    Trim,
+    TrimmedRun,
+    TrimRecord,
     keys_of,
     unpack_items,
     unpack_record,
@@ -93,7 +93,7 @@ class _Copy:
         self.broken = first > 1  # True if the previous frame was not read, so the next `prev_crc` cannot be checked.
 
 
-class PartitionJudge:
+class PartitionChecker:
     """Checks one partition. Pass each store's frames to `take` and `unreadable`. Then, while `misses_trims` is true, pass the
     later frames to `take_trims`. Finally call `finish`.
 
@@ -120,8 +120,8 @@ class PartitionJudge:
         self._last_seq: dict[str, int] = {}
         self._last_n: dict[tuple[str, str], int] = {}
         self._properties: dict[str, Properties] = {}
-        self._keys = KeyJudge(findings)
-        self._trims = TrimJudge(findings)
+        self._keys = KeyChecker(findings)
+        self._trims = TrimChecker(findings)
 
     def next_index(self, store: str) -> int:
         """Return the index of the next frame expected from `store`."""
@@ -149,9 +149,9 @@ class PartitionJudge:
             with contextlib.suppress(ProtocolError):
                 index = header_of(frame, self._frame_bytes_max).index
                 for record in map(unpack_record, unpack_items(payload_of_records(frame))):
-                    if isinstance(record, Floor):
+                    if isinstance(record, LowWatermark):
                         self._trims.floor(self._where(store, index), index, record)
-                    elif isinstance(record, Trim):
+                    elif isinstance(record, TrimRecord):
                         self._trims.trim(record)
 
     def finish(self, end: int) -> None:
@@ -237,17 +237,17 @@ class PartitionJudge:
             if isinstance(record, Run):
                 if keys := keys_of(item):
                     self._keys.take(where, record, keys)
-            elif isinstance(record, Gone):
+            elif isinstance(record, TrimmedRun):
                 self._keys.take_gone(record)
             elif isinstance(record, Alias) and not self._trims.is_gone(record.session, record.seq):
                 self._keys.take_alias(where, record)  # Skipped for a deleted message, which keeps no expired key.
         return True
 
     def _judge(self, where: str, index: int, record: Record) -> None:
-        if isinstance(record, Floor):
+        if isinstance(record, LowWatermark):
             self._trims.floor(where, index, record)
             return
-        if isinstance(record, Leaps):
+        if isinstance(record, ClockJumps):
             self._keys.take_leaps(record)
             return
         session = record.session
@@ -258,14 +258,14 @@ class PartitionJudge:
         if isinstance(record, Revised | Edit):
             self._judge_revision(where, record)
             return
-        if isinstance(record, Trim):
+        if isinstance(record, TrimRecord):
             last_seq = self._last_seq.get(session, 0)
             if record.before > last_seq + 1:
                 text = f"session {session!r} is trimmed below {record.before}, but its last seq is {last_seq}"
                 self._findings.add("trim", where, text)
             self._trims.trim(record)
             return
-        if isinstance(record, Run | Gone):
+        if isinstance(record, Run | TrimmedRun):
             count, first_n = len(record.bodies) if isinstance(record, Run) else record.messages, record.first_n
             last_seq = self._last_seq.get(session, 0)
             if record.first_seq != last_seq + 1:
@@ -274,7 +274,7 @@ class PartitionJudge:
             self._last_seq[session] = max(last_seq, record.first_seq + count - 1)
             if self._properties.get(session, NO_PROPERTIES).closed:
                 self._findings.add("closed", where, f"session {session!r}: seq {record.first_seq} after it was closed")
-            if isinstance(record, Gone):
+            if isinstance(record, TrimmedRun):
                 self._trims.gone(where, index, record)
             else:
                 self._findings.messages += count
@@ -305,7 +305,7 @@ class PartitionJudge:
         return f"{store} partition {self.partition} frame {index}"
 
 
-class TrimJudge:
+class TrimChecker:
     """Checks, in log order, that a trim record covers every deleted message.
 
     A trim deletes all of a session's messages below a seq, so only each session's last deleted run needs to be checked.
@@ -317,17 +317,17 @@ class TrimJudge:
         self._before: dict[str, int] = {}  # session -> seq below which its messages were trimmed
         self._gone: dict[str, tuple[str, int, int]] = {}  # session -> its last deleted run: (location, frame, last seq)
 
-    def floor(self, where: str, index: int, record: Floor) -> None:
+    def floor(self, where: str, index: int, record: LowWatermark) -> None:
         """Record a retention trim of all messages in the frames up to `record.upto`."""
         if record.upto >= index:
             self._findings.add("trim", where, f"it trims up to frame {record.upto}, which is not an earlier frame")
         self._floor = max(self._floor, record.upto)
 
-    def trim(self, record: Trim) -> None:
+    def trim(self, record: TrimRecord) -> None:
         """Record a trim of one session's messages below `record.before`."""
         self._before[record.session] = max(record.before, self._before.get(record.session, 0))
 
-    def gone(self, where: str, index: int, record: Gone) -> None:
+    def gone(self, where: str, index: int, record: TrimmedRun) -> None:
         """Record a run whose messages were deleted."""
         self._findings.gone += record.messages
         self._gone[record.session] = where, index, record.first_seq + record.messages - 1
@@ -350,7 +350,7 @@ class TrimJudge:
             self._findings.add("gone", where, f"session {session!r}: seq {last_seq} was deleted, but no trim covers it")
 
 
-class KeyJudge:
+class KeyChecker:
     """Checks one partition's idempotency keys in log order, and forgets each key when it expires."""
 
     def __init__(self, findings: Findings, honoured_ms: int = DEFAULT_LIMITS.key_honoured_ms) -> None:
@@ -374,14 +374,14 @@ class KeyJudge:
             self._seqs[name] = seq
             self._keyed[run.session, seq] = key, run.stored_at_us, digest_of(run.bodies[k])
 
-    def take_gone(self, record: Gone) -> None:
+    def take_gone(self, record: TrimmedRun) -> None:
         """Record the keys that remain from a run whose messages were deleted."""
         self._forget(record.stored_at_us)
         for k, key, digest in record.keyed:
             self._seqs[record.session, key] = record.first_seq + k
             self._keyed[record.session, record.first_seq + k] = key, record.stored_at_us, digest
 
-    def take_leaps(self, record: Leaps) -> None:
+    def take_leaps(self, record: ClockJumps) -> None:
         """Use the record's clock jumps to compute the ages of keys from now on."""
         self._leaps = record.leaps
         self._unsure_until_us = record.stored_at_us + self._honoured_us

@@ -21,12 +21,12 @@ from trilogue.cluster.admin.verify.stopped_system import verify_down
 from trilogue.cluster.commands.show import Bars
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import read_record
-from trilogue.cluster.locate import Known, data_unless_running, locate
+from trilogue.cluster.locate import LocatedSystem, data_unless_running, locate
 from trilogue.cluster.on_ray.launcher import start_isolated
 from trilogue.cluster.on_ray.migration import migrate_data
 from trilogue.cluster.on_ray.startup import start_lock
 from trilogue.cluster.status import gather
-from trilogue.cluster.terminal import run, to_paste
+from trilogue.cluster.terminal import run, shell_command_line
 
 START_TIMEOUT_S: Final = 180
 LOSSY_START_TIMEOUT_S: Final = 30
@@ -74,7 +74,7 @@ def repair(address: str | None, data: Path | None, bars: Bars, *, accept_loss: b
 def _backfill(data: Path, timeout_s: float, bars: Bars) -> dict[str, Any]:
     """Run the system until its stores are intact or the backfill stalls, and return the stores' status."""
     with start_isolated(settings_of(data=data, allow_tmpfs=True), timeout_s) as cluster:
-        known = Known.of(cluster.run_file)
+        known = LocatedSystem.of(cluster.run_file)
         _verify_until_whole(known, bars)
         return _stores(run(gather(known)))
 
@@ -91,7 +91,7 @@ def _refusal(data: Path, report: dict[str, Any], *, accept_loss: bool, was_migra
     if not report["damaged_files"] and not was_migrated:  # A migration omits damaged records, so they show up as missing.
         return "no readable store is damaged"
     if not report["mendable"] and not accept_loss:
-        command = to_paste("verify", "--data", data, "--repair", "--accept-loss")
+        command = shell_command_line("verify", "--data", data, "--repair", "--accept-loss")
         return f"some frames are on no store; look for older copies of the stores, or discard these frames with `{command}`"
     return ""
 
@@ -118,7 +118,7 @@ def _stores(status: dict[str, Any]) -> dict[str, Any]:
     return {name: actor for name, actor in status["actors"].items() if actor["role"] == "store"}
 
 
-def _verify_until_whole(known: Known, bars: Bars) -> dict[str, Any]:
+def _verify_until_whole(known: LocatedSystem, bars: Bars) -> dict[str, Any]:
     """Repeat `verify` until the system is intact or the backfill stalls. Reading a damaged frame triggers its backfill."""
     filled, deadline = -1, 0.0
     while True:

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionJudge
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.commands.show import Bars
-from trilogue.cluster.locate import Known, connection_to
+from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.status import gather
 
 
@@ -32,7 +32,7 @@ class StoreCopy(NamedTuple):
     last_index: int
 
 
-async def verify(known: Known, bars: Bars) -> dict[str, Any]:
+async def verify(known: LocatedSystem, bars: Bars) -> dict[str, Any]:
     """Return the report that `--json` prints. Its `ok` is true if every replica was read completely and has no problem.
 
     Raises `Unavailable` if the system is not running.
@@ -50,7 +50,7 @@ async def verify(known: Known, bars: Bars) -> dict[str, Any]:
                 if one is None:
                     raise Unavailable("it does not respond")
                 connections[store] = await stack.enter_async_context(connection_to(one["address"], known.trust))
-                held = await connections[store].request(Say.PARTITIONS)
+                held = await connections[store].request(MessageType.PARTITIONS)
             except (TrilogueError, Refused) as error:
                 connections.pop(store, None)
                 findings.add("unreachable", store, f"{error}: its copies were not read")
@@ -64,7 +64,7 @@ async def verify(known: Known, bars: Bars) -> dict[str, Any]:
             about = status["partitions"][partition]
             stores = [name for name in about["stores"] or holders.get(partition, ()) if name in connections]
             firsts = {name: _first_index(status["actors"][name], partition) for name in stores}
-            judge = PartitionJudge(
+            judge = PartitionChecker(
                 partition, len(status["partitions"]), firsts, log_id, DEFAULT_LIMITS.frame_bytes_max, findings
             )
             try:
@@ -89,7 +89,7 @@ async def verify(known: Known, bars: Bars) -> dict[str, Any]:
 
 
 async def _read_partition(
-    judge: PartitionJudge,
+    judge: PartitionChecker,
     partition: int,
     firsts: dict[str, int],
     connections: dict[str, Connection],
@@ -100,7 +100,7 @@ async def _read_partition(
 ) -> None:
     """Read the partition from all its stores, up to the last frame that all have. Each must have `committed` frames or more."""
     members = [
-        StoreCopy(store, connections[store], first, (await connections[store].request(Say.INSPECT, partition))[1])
+        StoreCopy(store, connections[store], first, (await connections[store].request(MessageType.INSPECT, partition))[1])
         for store, first in firsts.items()
     ]
     if not members:
@@ -129,18 +129,18 @@ async def _read_partition(
         done = min(judge.next_index(member.store) for member in members) - 1
         bars.advance(f"partition {partition}", done, end)
     for member in members:
-        await _read_on(judge, member, partition, end)
+        await _scan_for_trims(judge, member, partition, end)
     judge.finish(end)
 
 
-async def _read_on(judge: PartitionJudge, member: StoreCopy, partition: int, end: int) -> None:
+async def _scan_for_trims(judge: PartitionChecker, member: StoreCopy, partition: int, end: int) -> None:
     """Scan the frames after `end` until all missing trims are found: the system may have trimmed during the check."""
     first, last = end + 1, end
     if judge.misses_trims:
-        last = (await member.connection.request(Say.INSPECT, partition))[1]
+        last = (await member.connection.request(MessageType.INSPECT, partition))[1]
     while judge.misses_trims and first <= last:
         try:
-            frames = await member.connection.request(Say.FRAMES, partition, first, last)
+            frames = await member.connection.request(MessageType.FRAMES, partition, first, last)
         except Refused as refusal:
             if refusal.code != Code.CORRUPT:
                 raise
@@ -151,13 +151,13 @@ async def _read_on(judge: PartitionJudge, member: StoreCopy, partition: int, end
         first += len(frames)
 
 
-async def _read_page(judge: PartitionJudge, member: StoreCopy, partition: int, end: int) -> None:
+async def _read_page(judge: PartitionChecker, member: StoreCopy, partition: int, end: int) -> None:
     """Read one page from a store. If the page has a damaged frame, read frames singly so that the others are still checked."""
     first = judge.next_index(member.store)
     if first > end:
         return
     try:
-        frames = await member.connection.request(Say.FRAMES, partition, first, end)
+        frames = await member.connection.request(MessageType.FRAMES, partition, first, end)
     except Refused as refusal:
         if refusal.code != Code.CORRUPT:
             raise
@@ -169,10 +169,10 @@ async def _read_page(judge: PartitionJudge, member: StoreCopy, partition: int, e
     judge.take(member.store, frames)
 
 
-async def _frame_by_frame(judge: PartitionJudge, member: StoreCopy, partition: int, index: int) -> list[bytes]:
+async def _frame_by_frame(judge: PartitionChecker, member: StoreCopy, partition: int, index: int) -> list[bytes]:
     """Read only the frame at `index`. If it is damaged, report that to the checker and return an empty list."""
     try:
-        frames: list[bytes] = await member.connection.request(Say.FRAMES, partition, index, index)
+        frames: list[bytes] = await member.connection.request(MessageType.FRAMES, partition, index, index)
     except Refused as refusal:
         if refusal.code != Code.CORRUPT:
             raise
@@ -194,7 +194,7 @@ def _expected_stores(status: dict[str, Any]) -> list[str]:
     return sorted(names)
 
 
-def _log_id(known: Known) -> int | None:
+def _log_id(known: LocatedSystem) -> int | None:
     """Return the log's id, or None if the data directory is not readable on this machine."""
     if known.run is None:
         return None

@@ -15,20 +15,20 @@ from typing import Any, NamedTuple
 from trilogue.actors.journal import FilesMedium, Medium, try_lock
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.media.files import segment_path
-from trilogue.actors.journal.media.redis_address import is_redis, parse_place
+from trilogue.actors.journal.media.redis_address import is_redis, parse_redis_url
 from trilogue.actors.journal.scan import Damage, Scanner
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryUnusable, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store.contents import StoreContents
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionJudge
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.commands.show import Bars
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import redis_credentials
 from trilogue.cluster.files import ClusterRecord, read_record, store_names
 from trilogue.cluster.locate import data_unless_running, locate
-from trilogue.cluster.terminal import run, to_paste
+from trilogue.cluster.terminal import run, shell_command_line
 
 ALL = "the stores"
 
@@ -67,7 +67,9 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
     if record is None:
         raise Unavailable(f"there is no data in {data}: name the directory with --data")
     if record.unmigrated:
-        raise DirectoryUnusable(f"{data} was written by an earlier release: `{to_paste('up', '--data', data)}` migrates it")
+        raise DirectoryUnusable(
+            f"{data} was written by an earlier release: `{shell_command_line('up', '--data', data)}` migrates it"
+        )
     findings, notes, damaged_files, lost = Findings(), list[str](), dict[str, list[str]](), 0
     with ExitStack() as opened:
         stores: list[ScannedStore] = []
@@ -97,7 +99,7 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
                     if file not in files and not record.server_of(store.name):
                         files.append(file)
         for partition in sorted({partition for store in stores for partition in store.held.partitions()}):
-            lost += _judge(record, partition, stores, findings, notes, bars)
+            lost += _check_partition(record, partition, stores, findings, notes, bars)
     return {
         "ok": findings.problem_count == 0,
         "cluster": record.cluster,
@@ -125,7 +127,7 @@ def open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack)
         directory = data / name
         if directory.is_dir():
             opened.callback(try_lock(directory, allow_tmpfs=True).release)
-        medium = RedisMedium(parse_place(url), redis_credentials(), directory, record.cluster, name)
+        medium = RedisMedium(parse_redis_url(url), redis_credentials(), directory, record.cluster, name)
         opened.callback(medium.close)
         return medium
     directory = Path(own_directory(record, name, data))
@@ -135,7 +137,7 @@ def open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack)
     return FilesMedium(directory)
 
 
-def _judge(
+def _check_partition(
     record: ClusterRecord, partition: int, stores: list[ScannedStore], findings: Findings, notes: list[str], bars: Bars
 ) -> int:
     """Check the partition's log, reading each frame from any store that has it. Return the number of lost frames."""
@@ -143,7 +145,7 @@ def _judge(
         findings.add("misplaced", f"partition {partition}", "the stores hold frames of this partition, which does not exist")
         return 0
     chain, lost = chain_of(partition, stores), 0
-    judge = PartitionJudge(partition, record.partitions, {ALL: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
+    judge = PartitionChecker(partition, record.partitions, {ALL: 1}, record.log_id, DEFAULT_LIMITS.frame_bytes_max, findings)
     for index, crc in enumerate(chain, 1):
         frame = next(copies_of(partition, index, crc, stores), None) if crc is not None else None
         if frame is None:

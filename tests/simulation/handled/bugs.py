@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 from handled.seeded_run import play
 from trilogue.actors.protocol.delivery.feeds import Feeds
-from trilogue.client.handlers.access import Access
-from trilogue.client.handlers.calls import Call
-from trilogue.client.handlers.commits import Commit, Names
+from trilogue.client.handlers.access import PartitionAccess
+from trilogue.client.handlers.calls import HandlerCall
+from trilogue.client.handlers.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.handlers.dispatcher import Dispatcher
 
 SEEDS = 20_000
@@ -43,12 +43,12 @@ BUGS = {
     "a loaded commit is not sent again": Bug(0, Dispatcher, "loaded", ", commit.sends", ", ()"),
     "a send without a response is dropped": Bug(18, Dispatcher, "_sent", "self.effects.append(write)", "self._answered(cell)"),
     "a send is numbered when it leaves": Bug(1, Dispatcher, "_send", "= send\n", "= send[0], self.now_us, 1, send[3]\n"),
-    "forgotten numbers begin at 1 again": Bug(7, Commit, "sending", "else number", "else 1"),
-    "an operator drops the sends": Bug(30, Commit, "paused", "_replace(", "_replace(sends=(), "),
+    "forgotten numbers begin at 1 again": Bug(7, HandlerCommit, "sending", "else number", "else 1"),
+    "an operator drops the sends": Bug(30, HandlerCommit, "paused", "_replace(", "_replace(sends=(), "),
     "no second alarm is set": Bug(86, Dispatcher, "_begin_next", "commit.timers and not commit.alarm_us", "False"),
-    "a trimmed commit is not looked up again": Bug(347, Access, "newest", "if head != heads[session]", "if False"),
+    "a trimmed commit is not looked up again": Bug(347, PartitionAccess, "newest", "if head != heads[session]", "if False"),
     "commits are stored in another partition": Bug(
-        10, Names, "commits", "self._here(", "Names('g', (self.partition + 1) % self.partitions, self.partitions)._here("
+        10, GroupSessionNames, "commits", "self._here(", "Names('g', (self.partition + 1) % self.partitions, self.partitions)._here("
     ),
     "expired messages are handled again": Bug(218, Dispatcher, "loaded", "if number:", "if False:"),
     "feed batches with a gap are kept": Bug(396, Dispatcher, "_keep", "not follows or ", ""),
@@ -64,15 +64,15 @@ BUGS = {
         628, Dispatcher, "alarms_loaded", "self._take_alarms(run)",
         "self._take_alarms(run); self.effects.append(Trim(run[1], run[4] + 1))",
     ),
-    "a timer is kept after it fires": Bug(2, Call, "run", "context.cancel(self._order.timer)", "pass"),
+    "a timer is kept after it fires": Bug(2, HandlerCall, "run", "context.cancel(self._order.timer)", "pass"),
     "a timer comes before a message with steps": Bug(
         3038, Dispatcher, "_begin_next", "commit.steps or (claim is not None and commit.steps_timer)", "False"
     ),
-    "a step is not stored": Bug(77, Call, "keep", "not await self.host.keep(self.cell, self._result())", "False"),
-    "sends of a failed event leave": Bug(0, Call, "_result", "self.sends[: self._done_sends]", "self.sends"),
+    "a step is not stored": Bug(77, HandlerCall, "keep", "not await self.host.keep(self.cell, self._result())", "False"),
+    "sends of a failed event leave": Bug(0, HandlerCall, "_result", "self.sends[: self._done_sends]", "self.sends"),
     "the feed forgets what it has dropped": Bug(25, Feeds, "_above", "max(one.came_at, self._dropped)", "one.came_at"),
     "a claim is ignored": Bug(8, Dispatcher, "_begin_next", "claim.token != self._token", "False"),
-    "a step begins without a claim": Bug(357, Call, "check_newest", "if self.can_claim:", "if False:"),
+    "a step begins without a claim": Bug(357, HandlerCall, "check_newest", "if self.can_claim:", "if False:"),
     "a stored step ends the claim": Bug(8, Dispatcher, "_take_result", "claim=claim)", "claim=claim if is_claim else None)"),
     "a claim never expires": Bug(13, Dispatcher, "checked", "cell.expired_claim = cell.number", "pass"),
     "a changed commit is not loaded": Bug(10, Dispatcher, "checked", "cell.commit = None", "pass"),

@@ -11,13 +11,13 @@ from typing import Any
 import msgpack
 
 from handled.world import BEGIN_US, Answer, Worker, World
-from recording_handler import DOINGS, HOPELESS, Diary, anomalies_of
-from trilogue.actors.protocol.delivery.feeds import Seat
+from recording_handler import DOINGS, HOPELESS, RecordingHandler, anomalies_of
+from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import FLOOR, RUN, Floor, Run, messages_of
+from trilogue.actors.protocol.messages import FLOOR, RUN, LowWatermark, Run, messages_of
 from trilogue.client.handlers.calls import Group
-from trilogue.client.handlers.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, Names, commit_of, pack
+from trilogue.client.handlers.commits import AT_ONCE, SPAN_US, WRITER, Checkpoint, GroupSessionNames, commit_of, pack
 from trilogue.client.handlers.retries import RetryPolicy
 
 GROUP = "g"
@@ -42,17 +42,17 @@ TIGHT = Limits(
 )  # fmt: skip
 
 
-class Endless(Exception):
+class NeverIdle(Exception):
     """The workers never become idle."""
 
 
-class Story:
+class HandlerRun:
     """One seeded run. Call `play` only once."""
 
     def __init__(self, seed: int) -> None:
         self.dice = dice = Random(seed)
         self.world = World(dice, dice.choice((ROOMY, TIGHT)), dice.choice((1, 1, 1, 2)))
-        self._diary = Diary(dice, longest_s=LONGEST_S)
+        self._diary = RecordingHandler(dice, longest_s=LONGEST_S)
         self._doings = dice.sample([*DOINGS, b"poison", b"timer", b"send"], dice.randint(1, 4))
         self._is_calm, self._policy = dice.random() < 0.15, dice.choice(POLICIES)
         if self._is_calm:
@@ -84,7 +84,7 @@ class Story:
                 for worker in self._workers:
                     self.go_on(worker)
                 self._come_to_rest()
-        except (Endless, InvariantBroken) as error:
+        except (NeverIdle, InvariantBroken) as error:
             return [f"{type(error).__name__}: {error}"]
         finally:
             world.end()
@@ -120,7 +120,7 @@ class Story:
         for pattern in self._patterns:
             group.add(pattern, dict, self._handle, self._policy)
         self._count += 1
-        seat = Seat(group_in_feed, f"w{self._count}", self._count % 2, 2)
+        seat = WorkerSlot(group_in_feed, f"w{self._count}", self._count % 2, 2)
         self._workers.append(Worker(self.world, group, seat, is_careful=self._deaths > 0 or self.dice.random() < 0.1))
         self._workers[-1].wrong_us = self.dice.choice((0, 0, 0, -2_000_000))
 
@@ -132,10 +132,10 @@ class Story:
             await Answer()
         await self._diary.handle(event, ctx)
 
-    def _names(self, number: int) -> Names:
-        return Names(GROUP, number, len(self.world.partitions))
+    def _names(self, number: int) -> GroupSessionNames:
+        return GroupSessionNames(GROUP, number, len(self.world.partitions))
 
-    def _names_of(self, session: str) -> Names:
+    def _names_of(self, session: str) -> GroupSessionNames:
         return self._names(self.world.partitions.index(self.world.home_of(session)))
 
     async def _insist(self, session: str, body: bytes, sender_id: str = "") -> None:
@@ -248,7 +248,7 @@ class Story:
         self._come_to_rest()
         one = self.dice.choice(self.world.partitions)
         if one.records:
-            self.world.spawn(one.note(Floor(FLOOR, self.dice.randint(len(one.records) // 2 + 1, len(one.records)), 0)))
+            self.world.spawn(one.note(LowWatermark(FLOOR, self.dice.randint(len(one.records) // 2 + 1, len(one.records)), 0)))
 
     # ------------------------------------------------------------------ checking
 
@@ -259,7 +259,7 @@ class Story:
     def _drain(self) -> None:
         self._steps(STEPS_MAX)
         if self.world.pool:
-            raise Endless("the workers never become idle")
+            raise NeverIdle("the workers never become idle")
 
     def _come_to_rest(self) -> None:
         if len(self._patterns) == 1:
@@ -278,7 +278,7 @@ class Story:
             self._drain()
             if not has_hung and before == self.world.covered["Handle"] + self.world.covered["Load"]:
                 return
-        raise Endless("sessions are parked repeatedly")
+        raise NeverIdle("sessions are parked repeatedly")
 
     def _messages(self) -> dict[str, list[Any]]:
         """Return every message that was ever stored, by session."""
@@ -332,5 +332,5 @@ class Story:
 
 def play(seed: int) -> tuple[list[str], Counter[str]]:
     """Run one seed, and return its anomalies and event counts."""
-    story = Story(seed)
+    story = HandlerRun(seed)
     return story.play(), story.world.covered

@@ -14,19 +14,19 @@ from random import Random
 from typing import Any
 
 from indexed_log import Log
-from trilogue.actors.protocol.delivery.feeds import Fed, Feeds, Seat, Turn, in_feed
+from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot, in_feed
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import MIB, Limits
-from trilogue.actors.protocol.messages import GONE, RUN, TRIM, Gone, Run, Trim, Unnumbered, unpack_items
+from trilogue.actors.protocol.messages import GONE, RUN, TRIM, Run, TrimmedRun, TrimRecord, Unnumbered, unpack_items
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, Written
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.client.handlers import effects as rules
-from trilogue.client.handlers.access import Access
-from trilogue.client.handlers.calls import Call, Group
-from trilogue.client.handlers.commits import Names
+from trilogue.client.handlers.access import PartitionAccess
+from trilogue.client.handlers.calls import Group, HandlerCall
+from trilogue.client.handlers.commits import GroupSessionNames
 from trilogue.client.handlers.dispatcher import Dispatcher
-from trilogue.client.reading.bulk import Span
+from trilogue.client.reading.bulk import SeqRange
 
 BEGIN_US = 1_766_000_000_000_000
 
@@ -102,7 +102,7 @@ class World:
         return None
 
 
-class Partition(Access):
+class Partition(PartitionAccess):
     """A simulated SessionActor with its store, and the read interface to them."""
 
     def __init__(self, world: World, number: int, partitions: int) -> None:
@@ -135,23 +135,23 @@ class Partition(Access):
         self._do(self._sequencer.submit(PendingWrite(answer, 0, [run]), [run], self._world.now_us))
 
     async def note(self, record: Unnumbered) -> None:
-        self._do(self._sequencer.handle(submissions.Noted(None, record)))
+        self._do(self._sequencer.handle(submissions.LogRecordEvent(None, record)))
 
     def _do(self, effects: Iterable[Any]) -> None:
         sequencer, index = self._sequencer, self._index
         for effect in effects:
-            if isinstance(effect, (submissions.Acked, submissions.Refused)):
+            if isinstance(effect, (submissions.AckedEffect, submissions.RefusedEffect)):
                 if effect.source.take(effect):
                     effect.source.asker.set(effect.source.outcomes[0])
-            elif isinstance(effect, submissions.LookUp):
-                told = [submissions.Told(*state) for state in index.states(effect.asked, 64, MIB)[2]]
-                self._do(sequencer.handle(submissions.LookedUp(effect.asked, told, self._world.now_us)))
-            elif isinstance(effect, submissions.Recall):
+            elif isinstance(effect, submissions.LookupEffect):
+                told = [submissions.StoredSessionState(*state) for state in index.states(effect.asked, 64, MIB)[2]]
+                self._do(sequencer.handle(submissions.LookupResultEvent(effect.asked, told, self._world.now_us)))
+            elif isinstance(effect, submissions.RecallEffect):
                 retry = effect.retry
                 found = index.recall(retry.session, retry.sender_id, retry.first_n, retry.last_n, self._log.read)
                 first = index.first_available(retry.session)  # Trimmed messages are compacted immediately.
-                found = [one if one.first_seq >= first else Gone(GONE, *one[1:6], len(one.bodies), []) for one in found]
-                self._do(sequencer.handle(submissions.Recalled(retry, found)))
+                found = [one if one.first_seq >= first else TrimmedRun(GONE, *one[1:6], len(one.bodies), []) for one in found]
+                self._do(sequencer.handle(submissions.RecalledEvent(retry, found)))
         if sequencer.waiting:
             self._proposed.append(sequencer.cut_frame(len(self.records) + len(self._proposed) + 1))
             self._world.spawn(self._commit(sequencer))
@@ -164,22 +164,22 @@ class Partition(Access):
                 runs = [record for record in self.records[-1] if record[0] == RUN]
                 self.tell(self.feeds.committed(len(self.records), runs, self._world.now_us // 1000))
 
-    def feed(self, seat: Seat, above: int | None) -> Answer:
+    def feed(self, seat: WorkerSlot, above: int | None) -> Answer:
         self._unanswered.append(answer := Answer())
         request = len(self._unanswered) - 1
         self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), self._world.now_us // 1000))
         return answer
 
-    def tell(self, answers: list[Fed]) -> None:
+    def tell(self, answers: list[FeedResponse]) -> None:
         for fed in answers:
             self._unanswered[fed.request].set(fed)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
-        asked = [submissions.Question(session, [], []) for session in sessions]
+        asked = [submissions.SessionStateQuery(session, [], []) for session in sessions]
         states = self._index.states(asked, 0, MIB)[2]
         return await Answer({one.session: state[0] for one, state in zip(asked, states, strict=True)}) if asked else {}
 
-    async def read(self, spans: Sequence[Span]) -> list[list[Run]]:
+    async def read(self, spans: Sequence[SeqRange]) -> list[list[Run]]:
         session, after, upto = spans[0]
         after = max(after, self._index.first_available(session) - 1)
         return await Answer([self._index.runs(session, after, upto - after, 400, self._log.read) if after < upto else []])
@@ -192,7 +192,7 @@ class Partition(Access):
 class Worker:
     """A worker process. While it is paused or dead, its steps accumulate in `held`."""
 
-    def __init__(self, world: World, group: Group, seat: Seat, *, is_careful: bool) -> None:
+    def __init__(self, world: World, group: Group, seat: WorkerSlot, *, is_careful: bool) -> None:
         self.world, self.seat, self.wrong_us, self.is_careful = world, seat, 0, is_careful
         self.held: list[Any] | None = None
         self.is_leaving = False
@@ -212,11 +212,14 @@ class Shell:
 
     def __init__(self, worker: Worker, group: Group, number: int) -> None:
         self._worker, self._world, self.limits = worker, worker.world, worker.world.limits
-        self._home, self._names = self._world.partitions[number], Names(group.name, number, len(self._world.partitions))
+        self._home, self._names = (
+            self._world.partitions[number],
+            GroupSessionNames(group.name, number, len(self._world.partitions)),
+        )
         name = worker.seat.worker
         self.dispatcher = Dispatcher(self._names, group.patterns, group.handler_of, self.limits, name, name.encode())
         self.dispatcher.is_careful = worker.is_careful
-        self.calls: dict[rules.Cell, Call] = {}
+        self.calls: dict[rules.HandledSession, HandlerCall] = {}
         self._room = Answer()
         self._world.spawn(self._follow(), worker)
 
@@ -227,9 +230,11 @@ class Shell:
         dispatcher.tick()
         for effect in dispatcher.effects:
             self._world.covered[type(effect).__name__] += 1
-            if isinstance(effect, rules.Handle):
-                self.calls[effect.cell] = Call(effect, self)
-            call = self.calls.get(effect.cell) if isinstance(effect, (rules.Handle, rules.Cancel)) else None
+            if isinstance(effect, rules.CallHandlerEffect):
+                self.calls[effect.cell] = HandlerCall(effect, self)
+            call = (
+                self.calls.get(effect.cell) if isinstance(effect, (rules.CallHandlerEffect, rules.CancelCallEffect)) else None
+            )
             self._world.spawn(self._do(effect, call), self._worker)
         dispatcher.effects.clear()
         if dispatcher.wants_above is not None:
@@ -247,13 +252,13 @@ class Shell:
             if self._worker.is_leaving:
                 self._worker.leave()
                 return
-            self.happen(dispatcher.turn, fed.turn == Turn.ON)
+            self.happen(dispatcher.turn, fed.turn == FeedOwnership.ON)
             if above is not None and fed.pages is None:
                 self.happen(dispatcher.news, above, *await self._home.frames(above, fed.upto), are_old=True)
-            elif above is not None and fed.turn == Turn.ON:
+            elif above is not None and fed.turn == FeedOwnership.ON:
                 self.happen(dispatcher.news, above, fed.upto, [run for page in fed.pages for run in unpack_items(page)])
 
-    def _end(self, call: Call | None, result: rules.Result | None) -> None:
+    def _end(self, call: HandlerCall | None, result: rules.CallResult | None) -> None:
         if call is not None and self.calls.get(call.cell) is call:
             del self.calls[call.cell]
             call.is_over = True
@@ -267,7 +272,7 @@ class Shell:
             else:
                 self.happen(self.dispatcher.still_running, cell)
 
-    async def _check(self, effect: rules.Check) -> None:
+    async def _check(self, effect: rules.CheckCommitEffect) -> None:
         holder = self._world.alive.get(effect.claim.worker) if effect.claim else None
         if holder is not None:  # Polling takes time, and much more if nothing else can end the wait.
             calls = holder.shells[self._names.partition].calls if holder.held is None else ()
@@ -275,33 +280,33 @@ class Shell:
         head = (await self._home.heads([effect.cell.name]))[effect.cell.name]
         self.happen(self.dispatcher.checked, effect, head, holder is not None)
 
-    async def _do(self, effect: rules.Effect, call: Call | None) -> None:
+    async def _do(self, effect: rules.Effect, call: HandlerCall | None) -> None:
         dispatcher, home = self.dispatcher, self._home
         match effect:
-            case rules.Write():
+            case rules.WriteRunEffect():
                 self.happen(dispatcher.written, effect, await self._world.write(*effect[:4]))
-            case rules.Handle():
+            case rules.CallHandlerEffect():
                 if effect.claiming is rules.Claiming.FIRST:
                     await call.claim()
                 self._end(call, None if call.is_over else await call.run())
-            case rules.Cancel():
+            case rules.CancelCallEffect():
                 self._end(call, None)
-            case rules.Check():
+            case rules.CheckCommitEffect():
                 await self._check(effect)
-            case rules.Load(cell, with_head):
+            case rules.LoadCommitEffect(cell, with_head):
                 head = (await home.heads([cell.session]))[cell.session] if with_head else 0
                 self.happen(dispatcher.loaded, cell, *(await self._world.home_of(cell.name).newest([cell.name]))[0], head)
-            case rules.Read(cell, after, upto):
-                self.happen(dispatcher.read, effect, *await home.read([Span(cell.session, after, upto)]))
-            case rules.Resume(waiter, is_stored):
+            case rules.ReadMessagesEffect(cell, after, upto):
+                self.happen(dispatcher.read, effect, *await home.read([SeqRange(cell.session, after, upto)]))
+            case rules.ResumeCallEffect(waiter, is_stored):
                 waiter.set(is_stored)
-            case rules.Rest(cell, _):
+            case rules.DelayEffect(cell, _):
                 self.happen(dispatcher.rested, cell)
-            case rules.Trim(session, before):
-                await self._world.home_of(session).note(Trim(TRIM, session, before, 0))
-            case rules.LoadCheckpoint(session):
+            case rules.TrimSessionEffect(session, before):
+                await self._world.home_of(session).note(TrimRecord(TRIM, session, before, 0))
+            case rules.LoadCheckpointEffect(session):
                 self.happen(dispatcher.checkpoint_loaded, effect, *(await home.newest([session]))[0])
-            case rules.LoadAlarms(first, last):
+            case rules.LoadAlarmsEffect(first, last):
                 found = await home.alarms(self._names, first, last)
                 for _ in range(self._world.dice.choice((0, 0, 30))):  # The response may be delayed for a long time.
                     await Answer(None)
@@ -310,7 +315,7 @@ class Shell:
     def now_us(self) -> int:
         return self._world.now_us + self._worker.wrong_us
 
-    async def is_newest(self, cell: rules.Cell) -> bool:
+    async def is_newest(self, cell: rules.HandledSession) -> bool:
         return (await self._home.heads([cell.name]))[cell.name] <= cell.number
 
     async def work(self, function: Callable[[], Any]) -> Any:
@@ -318,6 +323,6 @@ class Shell:
             await Answer(None)
         return await Answer(await function())
 
-    async def keep(self, cell: rules.Cell, result: rules.Result) -> bool:
+    async def keep(self, cell: rules.HandledSession, result: rules.CallResult) -> bool:
         self.happen(self.dispatcher.handled, cell, result._replace(waiter=(stored := Answer())))
         return await stored

@@ -7,11 +7,11 @@ import itertools
 from functools import partial
 from typing import Any
 
-from asgi import Asked, producer
-from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, Story, play
+from asgi import AsgiRequest, producer
+from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, SystemRun, play
 from real_shells.system import PORT, TOKEN, System
 from real_shells.world import BEGIN_S, Process
-from trilogue.actors.index.disk_index import Catalogue
+from trilogue.actors.index.disk_index import DiskIndex
 from trilogue.actors.protocol import ids
 from trilogue.actors.protocol.messages import NO_PROPERTIES
 from trilogue.actors.protocol.sequencing import mutations as relays
@@ -31,7 +31,7 @@ class WithoutPrograms(System):
         await asyncio.Event().wait()
 
 
-class GatewaysStory(Story):
+class GatewaySystemRun(SystemRun):
     """Three users each have a private session, and compete for a fourth one."""
 
     SYSTEM = WithoutPrograms
@@ -55,9 +55,9 @@ class GatewaysStory(Story):
         self._expect("the race", (await follower).values, [*range(sum(won))])
         return []
 
-    def _ask(self, *request: Any, **headers: object) -> Asked:
+    def _ask(self, *request: Any, **headers: object) -> AsgiRequest:
         self.world.covered["requests"] += 1
-        return Asked(self.world.dice.choice(self._gateways), *request, **headers)
+        return AsgiRequest(self.world.dice.choice(self._gateways), *request, **headers)
 
     def _expect(self, what: str, found: Any, wanted: Any) -> None:
         if found != wanted:
@@ -78,7 +78,7 @@ class GatewaysStory(Story):
         dice, path, texts = self.world.dice, f"stream/{name}", itertools.count()
         state, values, head, position, epoch, sent = "missing", dict[int, Any](), 0, 0, 0, list[int]()
 
-        async def ask(status: int, *request: Any, **headers: object) -> Asked:
+        async def ask(status: int, *request: Any, **headers: object) -> AsgiRequest:
             answer = await self._ask(*request, trilogue_sender=name, **headers)
             self._expect(f"{request} {headers} when it is {state}", answer.status, status)
             return answer
@@ -118,8 +118,8 @@ class GatewaysStory(Story):
 
 
 GATEWAY_BUGS = {
-    "the index's file has no properties": (Catalogue, "properties", lambda *_: NO_PROPERTIES),
-    "the index's file has no edits": (Catalogue, "edits_below", lambda *_: []),
+    "the index's file has no properties": (DiskIndex, "properties", lambda *_: NO_PROPERTIES),
+    "the index's file has no edits": (DiskIndex, "edits_below", lambda *_: []),
     "If-Match is ignored": (sequencer, "decide", lambda relay, *more: relays.decide(relay._replace(if_head=-1), *more)),
     "numbers outlive a deletion": (relaying, "producer_id_of", lambda name, producer, _: ids.producer_id_of(name, producer, 0)),
     "a lost response causes a duplicate": (actor, "compared", lambda _relay, duplicate, _original: duplicate),
@@ -129,5 +129,5 @@ GATEWAY_BUGS = {
 
 def first_anomaly_with(bug: str) -> str:
     """Plant the bug and try seeded runs. Return the first anomaly, or an empty string if there is none."""
-    outcomes = (play(seed, before=partial(setattr, *GATEWAY_BUGS[bug]), kind=GatewaysStory) for seed in range(60))
+    outcomes = (play(seed, before=partial(setattr, *GATEWAY_BUGS[bug]), kind=GatewaySystemRun) for seed in range(60))
     return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from real_shells.seeded_run import CLIENTS, FAULTS_END_S, PATIENCE_S, Story
+from real_shells.seeded_run import CLIENTS, FAULTS_END_S, PATIENCE_S, SystemRun
 from real_shells.system import PORT, SESSIONS, TOKEN, System
 from real_shells.world import Process
-from recording_handler import DOINGS, TARGETS, Diary, anomalies_of
-from trilogue.actors.protocol.delivery.feeds import Seat
+from recording_handler import DOINGS, TARGETS, RecordingHandler, anomalies_of
+from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client, Limits
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Group
 from trilogue.client.handlers.retries import RetryPolicy
-from trilogue.client.handlers.worker import Worker
+from trilogue.client.handlers.worker import HandlerWorker
 from trilogue.cluster.files import SUPERVISOR
 
 GAP_S = 0.1
@@ -25,7 +25,7 @@ class HandlersSystem(System):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.diary, self.group = Diary(self.world.dice, longest_s=2), Group("g")
+        self.diary, self.group = RecordingHandler(self.world.dice, longest_s=2), Group("g")
         self.group.add("room-*", dict, self.diary.handle, RetryPolicy(None, first_delay_s=0.1, max_delay_s=1))
         self._are_rivals = self.world.dice.random() < 0.5
 
@@ -35,10 +35,12 @@ class HandlersSystem(System):
 
     async def _run_program(self, name: str) -> None:
         async with self.client() as client:
-            await Worker(self.group, client, Seat(name if self._are_rivals else "g", name, CLIENTS.index(name), 2)).run()
+            await HandlerWorker(
+                self.group, client, WorkerSlot(name if self._are_rivals else "g", name, CLIENTS.index(name), 2)
+            ).run()
 
 
-class HandlersStory(Story):
+class HandlerSystemRun(SystemRun):
     """A client that suffers no faults sends during the run, and checks the results afterwards."""
 
     SYSTEM = HandlersSystem

@@ -20,7 +20,7 @@ from typing import Any
 import msgpack
 
 from real_shells.world import Process, World
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 
 FULL_BYTES = 256 * 1024
 PIECES = 0.03
@@ -124,7 +124,7 @@ def _words(data: bytes) -> str:
     """Format the first message in `data` for the trace."""
     try:
         message = msgpack.unpackb(data[PREFIX_BYTES : PREFIX_BYTES + int.from_bytes(data[4:8], "little")], strict_map_key=False)
-        return f"{Say(message[0]).name} {str(message[1:])[:150]}"
+        return f"{MessageType(message[0]).name} {str(message[1:])[:150]}"
     except (ValueError, TypeError, LookupError):  # The data is a partial frame or a handshake.
         return f"{len(data)} bytes" if data else "the end"
 

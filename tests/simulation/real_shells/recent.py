@@ -8,7 +8,7 @@ import itertools
 from functools import partial
 
 from real_shells.gateways import WithoutPrograms
-from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, Story, play
+from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, SystemRun, play
 from real_shells.system import PORT, TOKEN
 from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.errors import Unavailable
@@ -18,7 +18,7 @@ from trilogue.client import Client
 from trilogue.cluster.files import SUPERVISOR
 
 
-class RecentStory(Story):
+class RecentReadsRun(SystemRun):
     """Each session has an owner, which modifies it and compares its newest messages with a model, and a second reader."""
 
     SYSTEM = WithoutPrograms
@@ -86,5 +86,5 @@ CACHE_BUGS = {
 
 def first_anomaly_with_cache_bug(bug):
     """Plant the bug and try seeded runs. Return the first anomaly, or an empty string if there is none."""
-    outcomes = (play(seed, before=partial(setattr, *CACHE_BUGS[bug]), kind=RecentStory) for seed in range(10))
+    outcomes = (play(seed, before=partial(setattr, *CACHE_BUGS[bug]), kind=RecentReadsRun) for seed in range(10))
     return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")

@@ -22,7 +22,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from history_checker import Fault, History, judge, load
+from history_checker import Fault, History, check_history, load
 from local_system.load import Program
 from real_shells.system import PORT, SESSIONS, Disk, System
 from real_shells.world import BEGIN_S, World
@@ -100,7 +100,7 @@ def _record(stores: int, min_copies: int) -> ClusterRecord:
     return ClusterRecord("c" * 32, 7, 2, COPIES, stores, "now", COPIES, min_copies, 2, places=places)
 
 
-class Story:
+class SystemRun:
     """One seeded run: a system and its fault plan."""
 
     SYSTEM = System
@@ -137,7 +137,7 @@ class Story:
         register = system.register()
         world.covered["simulated ms in all"] = round((world.now - BEGIN_S) * 1000)
         world.covered["takeover"] = sum(one.epoch - 1 for one in register.partitions.values())
-        found = judge(history, system.contents(), system.record.min_copies, register)
+        found = check_history(history, system.contents(), system.record.min_copies, register)
         return [*world.problems, *map(str, found), *self._overstated(history), *late]
 
     def _come_to_rest(self) -> list[str]:
@@ -296,7 +296,7 @@ def play(
     only: Collection[int] | None = None,
     before: Callable[[], object] = lambda: None,
     trace: bool = False,
-    kind: type[Story] = Story,
+    kind: type[SystemRun] = SystemRun,
 ) -> Outcome:
     """Run `seed` in a child process, in which the simulation replaces the operating system.
 
@@ -321,7 +321,7 @@ def play(
 
 
 def _play_here(
-    kind: type[Story], seed: int, plan: Plan, root: Path, before: Callable[[], object], trace: bool, writer: int
+    kind: type[SystemRun], seed: int, plan: Plan, root: Path, before: Callable[[], object], trace: bool, writer: int
 ) -> None:
     end, clock = os._exit, time.monotonic
     began_s, world = clock(), None

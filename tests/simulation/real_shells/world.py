@@ -35,7 +35,7 @@ _serials = itertools.count(1)
 _pack = struct.Struct("<dI").pack
 
 
-class Ended(BaseException):
+class ProcessExited(BaseException):
     """Raised when the current process exits, to stop the rest of its code from running."""
 
 
@@ -105,7 +105,7 @@ class World:
         """Simulate `os._exit`."""
         assert self.running is not None
         self.running.end()
-        raise Ended
+        raise ProcessExited
 
     def enter(self) -> None:
         """Replace the operating system's functions for this whole process. This is irreversible, so use a child process."""
@@ -121,12 +121,12 @@ class World:
         random.seed(self.dice.random())
         gc.disable()
         gc.collect = gc.freeze = lambda *_: 0  # type: ignore[assignment]
-        sys.stderr = _Said(self)  # type: ignore[assignment]
+        sys.stderr = _CapturedStderr(self)  # type: ignore[assignment]
         outbox_file.SimpleQueue = lambda: _Jobs(self)  # type: ignore[assignment, misc]
         outbox_file.threading = SimpleNamespace(Thread=lambda **_: SimpleNamespace(start=lambda: None))  # type: ignore[assignment]
 
 
-class _Said:
+class _CapturedStderr:
     """Captures the output that processes print before they exit."""
 
     def __init__(self, world: World) -> None:
@@ -332,7 +332,7 @@ class Process(asyncio.AbstractEventLoop):
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        if self.alive and not isinstance(error, Ended):
+        if self.alive and not isinstance(error, ProcessExited):
             self.world.problems.append(f"error: {self.name}: {context['message']}: {type(error).__name__}: {error}")
 
     def get_debug(self) -> bool:

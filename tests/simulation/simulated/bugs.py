@@ -16,36 +16,50 @@ from simulated.serving import Serving
 from simulated.session import SessionProcess
 from simulated.store import StoreProcess
 from trilogue.actors.index import recent
-from trilogue.actors.index.disk_index import Segment, Segments
-from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.index.disk_index import DiskIndexWriter, Segment
+from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.delivery import fan_out as subscriptions
-from trilogue.actors.protocol.delivery.fan_out import Deliver, Subscriptions
+from trilogue.actors.protocol.delivery.fan_out import Deliver, PartitionSubscriptions
 from trilogue.actors.protocol.format import compacted_frame as compaction
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, decode_frame, encode_frame
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.messages import ALIAS, GONE, pack_records
 from trilogue.actors.protocol.replication import log_writer as log
 from trilogue.actors.protocol.replication import partition_writer as writer
 from trilogue.actors.protocol.replication import takeover
 from trilogue.actors.protocol.replication.log_writer import UNKNOWN, LogWriter
 from trilogue.actors.protocol.replication.partition_writer import PartitionWriter
-from trilogue.actors.protocol.replication.takeover import Takeover, _Phase
-from trilogue.actors.protocol.replication.writer_events import AskFence, AskJoin, CompareAndSet, Filled, Frame, StoreLost, Tick
+from trilogue.actors.protocol.replication.takeover import Takeover, _TakeoverPhase
+from trilogue.actors.protocol.replication.writer_events import (
+    BackfillDoneEvent,
+    Frame,
+    SendFenceEffect,
+    SendJoinEffect,
+    StoreLostEvent,
+    WriteRecordEffect,
+    WriterTickEvent,
+)
 from trilogue.actors.protocol.sequencing import duplicates as retries
 from trilogue.actors.protocol.sequencing import sequencer
 from trilogue.actors.protocol.sequencing import session_cache as session_states
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.actors.protocol.sequencing.sequencer_events import Acked, Readable, Recall, Refusal, Refused
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    AckedEffect,
+    ReadableEffect,
+    RecallEffect,
+    RefusedEffect,
+    RunRefusal,
+)
 from trilogue.actors.protocol.sequencing.session_cache import SessionState, SessionStates
 from trilogue.actors.protocol.storage import partition_state as holdings
 from trilogue.actors.protocol.storage import store_state as store
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
-from trilogue.actors.protocol.storage.store_state import StoreState, Tell, WriteFence
-from trilogue.actors.protocol.timing.backoff import Pace
-from trilogue.actors.protocol.timing.log_clock import LogClock, Reading, SteadyClock
+from trilogue.actors.protocol.storage.store_state import RespondEffect, StoreState, WriteFence
+from trilogue.actors.protocol.timing.backoff import ReconnectPacer
+from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, SteadyClock
 from trilogue.client.outbox.durable import FileOutbox
-from trilogue.client.outbox.outbox import Deadlines, Flow
+from trilogue.client.outbox.outbox import Deadlines, PartitionFlow
 from trilogue.client.reading.subscriptions import Inbox
 
 Patch = tuple[Any, str, Any]
@@ -106,13 +120,13 @@ def _declare_behind(self: Any, go_on: Any = LogWriter.go_on) -> list[Any]:
 
 
 def _any_fill(self: Any, event: Any, handle: Any = LogWriter.handle) -> list[Any]:
-    if isinstance(event, Filled):
+    if isinstance(event, BackfillDoneEvent):
         event, self._filling = event._replace(number=self._fills), event.store
     effects: list[Any] = handle(self, event)
     return effects
 
 
-def _one_must_remember(wish: Any, members: Any, *rest: Any, replacement: Any = log.replacement) -> Any:
+def _one_must_remember(wish: Any, members: Any, *rest: Any, replacement: Any = log.choose_replicas) -> Any:
     wanted = replacement(wish, members, *rest)
     return wanted if wanted is not None and set(wanted) & set(members) else None
 
@@ -120,9 +134,9 @@ def _one_must_remember(wish: Any, members: Any, *rest: Any, replacement: Any = l
 def _declare_first(self: Any, consider: Any = LogWriter._consider) -> list[Any]:
     effects: list[Any] = consider(self)
     if self._change is not None and self._change.record is None:
-        self._joins_due = [effect for effect in effects if isinstance(effect, AskJoin)]
+        self._joins_due = [effect for effect in effects if isinstance(effect, SendJoinEffect)]
         self._joining.update(dict.fromkeys(self._change.fresh, max(self.open_at, self.committed)))
-        effects = [effect for effect in effects if not isinstance(effect, AskJoin)] + self.go_on()
+        effects = [effect for effect in effects if not isinstance(effect, SendJoinEffect)] + self.go_on()
         self._votes.update(dict.fromkeys(self._change.fresh, UNKNOWN))
     return effects
 
@@ -193,7 +207,7 @@ def _no_fence_on_return(self: Any, member: Any, machine: str, up: Any = LogWrite
         return effects
     self._votes[member.key] = max(self.committed, self._votes[member.key])
     self._met.add(member.key)
-    rest = [effect for effect in effects if not isinstance(effect, AskFence)]
+    rest = [effect for effect in effects if not isinstance(effect, SendFenceEffect)]
     return [*rest, *self._send_from(member.key, self._votes[member.key])]
 
 
@@ -218,19 +232,19 @@ def _restamp(self: Any, finish: Any = Takeover._fetch_or_finish) -> list[Any]:
 
 def _choose_again(self: Any, event: Any, handle: Any = PartitionWriter.handle) -> list[Any]:
     taking, log = self._taking, self.log
-    chosen_is_lost = isinstance(event, StoreLost) and event.store == taking._source
+    chosen_is_lost = isinstance(event, StoreLostEvent) and event.store == taking._source
     if chosen_is_lost and log is not None and not self.recovered and len(taking._answers) > 1 and log._change is None:
         del taking._answers[event.store]
         taking._record, taking._version, taking._frames = log.record, log.version, []
-        taking._phase = _Phase.FENCE
+        taking._phase = _TakeoverPhase.FENCE
         self._stage, self.log = taking, None
-        return [*handle(self, event), *handle(self, Tick(self._now_ms))]
+        return [*handle(self, event), *handle(self, WriterTickEvent(self._now_ms))]
     effects: list[Any] = handle(self, event)
     return effects
 
 
 def _believe_anybody(self: Any, decide: Any = Takeover._decide_if_enough) -> list[Any]:
-    if self._phase is _Phase.FENCE and self._answers and self._now_ms - self._since_ms >= self._limits.fence_wait_ms:
+    if self._phase is _TakeoverPhase.FENCE and self._answers and self._now_ms - self._since_ms >= self._limits.fence_wait_ms:
         return self._decide(self._answers)  # type: ignore[no-any-return]
     effects: list[Any] = decide(self)
     return effects
@@ -242,12 +256,12 @@ def _same_writer(self: Any, *, writer: str, init: Any = PartitionWriter.__init__
 
 def _resume_epoch(self: Any, claim: Any = Takeover._claim_if_silent) -> list[Any]:
     effects: list[Any] = claim(self)
-    if self._record is not None and any(isinstance(effect, CompareAndSet) for effect in effects):
+    if self._record is not None and any(isinstance(effect, WriteRecordEffect) for effect in effects):
         read = self._read_record
         if read.writer == self._writer:
             self._record, self.epoch = read, read.epoch
-            self._enter(_Phase.FENCE)
-            return [AskFence(member.key, self.epoch) for member in self._reachable()]
+            self._enter(_TakeoverPhase.FENCE)
+            return [SendFenceEffect(member.key, self.epoch) for member in self._reachable()]
     return effects
 
 
@@ -274,12 +288,12 @@ def _fence_overtakes(self: Any, event: Any, fence: Any = StoreState._fence) -> l
     effects: list[Any] = fence(self, event)
     if durable is None:
         return effects
-    early = [Say.REPLY, event.request_id, 0, list(durable)]
-    return [Tell(e.source, early, False) if isinstance(e, Tell) and e.after_sync else e for e in effects]
+    early = [MessageType.REPLY, event.request_id, 0, list(durable)]
+    return [RespondEffect(e.source, early, False) if isinstance(e, RespondEffect) and e.after_sync else e for e in effects]
 
 
 def _fence_volatile(self: Any, event: Any, fence: Any = StoreState._fence) -> list[Any]:
-    return [effect._replace(after_sync=False) if isinstance(effect, Tell) else effect for effect in fence(self, event)]
+    return [effect._replace(after_sync=False) if isinstance(effect, RespondEffect) else effect for effect in fence(self, event)]
 
 
 def _fence_unwritten(self: Any, event: Any, fence: Any = StoreState._fence) -> list[Any]:
@@ -287,7 +301,9 @@ def _fence_unwritten(self: Any, event: Any, fence: Any = StoreState._fence) -> l
 
 
 def _yes_volatile(self: Any, event: Any, append: Any = StoreState._append) -> list[Any]:
-    return [effect._replace(after_sync=False) if isinstance(effect, Tell) else effect for effect in append(self, event)]
+    return [
+        effect._replace(after_sync=False) if isinstance(effect, RespondEffect) else effect for effect in append(self, event)
+    ]
 
 
 def _fence_at_a_tie(self: Any, event: Any) -> list[Any]:
@@ -344,7 +360,7 @@ def _index_what_is_there(self: Any, upto: int, read_frame: Any) -> None:
             recent.upto += 1
 
 
-def _counts_before_it_is_written(self: Any, partition: int, recent: Any, flush: Any = Segments.flush) -> Any:
+def _counts_before_it_is_written(self: Any, partition: int, recent: Any, flush: Any = DiskIndexWriter.flush) -> Any:
     segment = Segment(self._next_id, partition, 0, recent.upto, recent.frame_crc, recent.last_stored_at_us, recent.floor)
     self._register(segment, [])
     self._register = lambda *_: None
@@ -357,12 +373,12 @@ def _nothing_leaves(self: Any, session: str) -> list[Any]:
     return [entry] if entry is not None else []
 
 
-def _merges_all_but_the_oldest(self: Any, old: list[Any], merge: Any = Segments._merge) -> Any:
+def _merges_all_but_the_oldest(self: Any, old: list[Any], merge: Any = DiskIndexWriter._merge) -> Any:
     yield from merge(self, old[1:])
     self._take_out(old[:1])
 
 
-def _index_ahead(self: Any, partition: int, upto: int, *rest: Any, advance: Any = IndexKeeper.advance) -> Any:
+def _index_ahead(self: Any, partition: int, upto: int, *rest: Any, advance: Any = IndexManager.advance) -> Any:
     read_frame = rest[0]
     try:
         read_frame(upto + 1)
@@ -401,8 +417,8 @@ def _refuse_first(self: Any, source: Any, runs: list[Any], now_us: int, submit: 
         if last_n is None or first_n == expected:
             effects += submit(self, source, [run], now_us)
         else:
-            refusal = Refusal(session, sender_id, first_n, len(bodies), Code.OUT_OF_ORDER, "", expected)
-            effects.append(Refused(source, [refusal]))
+            refusal = RunRefusal(session, sender_id, first_n, len(bodies), Code.OUT_OF_ORDER, "", expected)
+            effects.append(RefusedEffect(source, [refusal]))
     return effects
 
 
@@ -419,17 +435,17 @@ def _ack_at_once(self: Any, source: Any, runs: list[Any], now_us: int, submit: A
     before = len(self._waiting)
     effects: list[Any] = submit(self, source, runs, now_us)
     acks = [(r[1], r[2], r[3], len(r[7]), r[4], False) for r in self._waiting[before:]]
-    return effects + ([Acked(source, acks)] if acks else [])
+    return effects + ([AckedEffect(source, acks)] if acks else [])
 
 
 def _read_at_once(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
     before = len(self._waiting)
     effects: list[Any] = submit(self, source, runs, now_us)
-    return [*effects, Readable([run for run in self._waiting[before:] if run[0] == 1])]
+    return [*effects, ReadableEffect([run for run in self._waiting[before:] if run[0] == 1])]
 
 
 def _retry_answered_early(self: Any, retry: Any) -> list[Any]:
-    return [Recall(retry)]
+    return [RecallEffect(retry)]
 
 
 # ---------------------------------------------------------------------- sessions that are not in memory
@@ -501,7 +517,7 @@ def _skip_one_of_a_group(self: Any, runs: Any) -> list[Any]:
     ]
 
 
-def _deaf_before_it_begins(self: Any, event: Any, subscribed: Any = Subscriptions._on_subscribed) -> list[Any]:
+def _deaf_before_it_begins(self: Any, event: Any, subscribed: Any = PartitionSubscriptions._on_subscribed) -> list[Any]:
     asked: dict[Any, Any] = self.__dict__.setdefault("asked", {})
     place = event.source, event.subscription
     if not event.sessions:
@@ -512,7 +528,7 @@ def _deaf_before_it_begins(self: Any, event: Any, subscribed: Any = Subscription
     return effects
 
 
-def _has_or_will(self: Any, source: Any, number: int, has: Any = Subscriptions.has) -> bool:
+def _has_or_will(self: Any, source: Any, number: int, has: Any = PartitionSubscriptions.has) -> bool:
     return (source, number) in self.__dict__.get("asked", {}) or has(self, source, number)
 
 
@@ -529,7 +545,7 @@ def _live_while_a_page_is_read(self: Any, runs: Any) -> list[Any]:
     return _on_committed(self, runs)
 
 
-_on_committed, _on_page = Subscriptions._on_committed, Subscriptions._on_page
+_on_committed, _on_page = PartitionSubscriptions._on_committed, PartitionSubscriptions._on_page
 
 
 def _arrival_order(self: Any, runs: Any) -> list[Any]:
@@ -563,7 +579,9 @@ def _submit_unsaved(self: Any, save: Any = FileOutbox.save) -> None:
     save(self)
 
 
-def _oldest_is_meant(self: Any, now: float, epoch: int, copies: int, runs: Any, _: int, acked: Any = Flow.acked) -> None:
+def _oldest_is_meant(
+    self: Any, now: float, epoch: int, copies: int, runs: Any, _: int, acked: Any = PartitionFlow.acked
+) -> None:
     meant = []
     for session, sender_id, first_n, count, first_seq, duplicate in runs:
         lane = self.lanes.get((session, sender_id))
@@ -658,7 +676,7 @@ def _without_keys_of_gone(frame: bytes, is_gone: Any, keys_from_us: int, real: A
     return left
 
 
-def _flush_without_trims(self: Any, partition: int, recent: Any, flush: Any = Segments.flush) -> Any:
+def _flush_without_trims(self: Any, partition: int, recent: Any, flush: Any = DiskIndexWriter.flush) -> Any:
     recent.trims = {}
     return flush(self, partition, recent)
 
@@ -682,7 +700,7 @@ def _told_at_once(self: Any, record: Any, then: Callable[[], None] = lambda: Non
 def _leap_over_what_is_gone(self: Any, session: str, after: int, first_available: int) -> list[Any]:
     for place in self._pages.get((session, after), []):
         place.at = first_available - 1
-    effects: list[Any] = self.handle(subscriptions.PageRead(session, after, [], first_available))
+    effects: list[Any] = self.handle(subscriptions.PageReadEvent(session, after, [], first_available))
     return effects
 
 
@@ -807,7 +825,7 @@ ABSENT = {
 OWN: dict[str, Bug] = {
     "index_counts_early": Bug(
         "a segment of the index counts before its rows are written",
-        [(Segments, "flush", _counts_before_it_is_written)],
+        [(DiskIndexWriter, "flush", _counts_before_it_is_written)],
         "takeovers",
         50,
     ),
@@ -819,13 +837,13 @@ OWN: dict[str, Bug] = {
     ),
     "index_merge_loses": Bug(
         "a merge of an index's segments leaves out the oldest of them",
-        [(Segments, "_merge", _merges_all_but_the_oldest)],
+        [(DiskIndexWriter, "_merge", _merges_all_but_the_oldest)],
         "takeovers",
         100,
     ),
     "index_uncommitted": Bug(
         "the index adds a frame that is not known to be committed",
-        [(IndexKeeper, "advance", _index_ahead)],
+        [(IndexManager, "advance", _index_ahead)],
         "mixed",
         4000,
     ),
@@ -919,31 +937,31 @@ OWN: dict[str, Bug] = {
     "read_at_once": Bug("delivers uncommitted messages to readers", [(Sequencer, "submit", _read_at_once)], "takeovers", 200),
     "credit_drops": Bug(
         "a subscription without credit skips messages",
-        [(Subscriptions, "_on_committed", _drop_without_credit)],
+        [(PartitionSubscriptions, "_on_committed", _drop_without_credit)],
         "readers",
         50,
     ),
     "group_skips_one": Bug(
         "a delivery to several subscriptions leaves one of them out",
-        [(Subscriptions, "_on_committed", _skip_one_of_a_group)],
+        [(PartitionSubscriptions, "_on_committed", _skip_one_of_a_group)],
         "readers",
         50,
     ),
     "deaf_before_it_begins": Bug(
         "ignores credit that arrives while a subscription's sessions are being looked up",
-        [(Subscriptions, "_on_subscribed", _deaf_before_it_begins), (Subscriptions, "has", _has_or_will)],
+        [(PartitionSubscriptions, "_on_subscribed", _deaf_before_it_begins), (PartitionSubscriptions, "has", _has_or_will)],
         "readers",
         3000,
     ),
     "page_for_one": Bug(
         "a shared page is delivered only to the first subscription",
-        [(Subscriptions, "_on_page", _one_gets_the_page)],
+        [(PartitionSubscriptions, "_on_page", _one_gets_the_page)],
         "readers",
         200,
     ),
     "leaps_to_live": Bug(
         "a slow reader returns to live delivery before its pages arrive",
-        [(Subscriptions, "_on_committed", _live_while_a_page_is_read)],
+        [(PartitionSubscriptions, "_on_committed", _live_while_a_page_is_read)],
         "readers",
         50,
     ),
@@ -991,7 +1009,7 @@ OWN: dict[str, Bug] = {
     ),
     "one_reading_drives": Bug(
         "one reading of a wall clock drives the log's time",
-        [(SteadyClock, "read", lambda self, wall_us, boot_us: Reading(wall_us))],
+        [(SteadyClock, "read", lambda self, wall_us, boot_us: ClockReading(wall_us))],
         "clocks",
         50,
     ),
@@ -1027,7 +1045,7 @@ OWN: dict[str, Bug] = {
         200,
     ),
     "trims_in_memory": Bug(
-        "trims are not written to the on-disk index", [(Segments, "flush", _flush_without_trims)], "trims", 50
+        "trims are not written to the on-disk index", [(DiskIndexWriter, "flush", _flush_without_trims)], "trims", 50
     ),
     "floor_in_memory": Bug(
         "the low watermark is lost when the index is flushed", [(PartitionIndex, "leave", _floor_left)], "trims", 50
@@ -1043,12 +1061,12 @@ OWN: dict[str, Bug] = {
     ),
     "subscription_leaps": Bug(
         "a subscription silently skips trimmed messages",
-        [(Subscriptions, "_on_gone", _leap_over_what_is_gone)],
+        [(PartitionSubscriptions, "_on_gone", _leap_over_what_is_gone)],
         "trims",
         20,
     ),
-    "no_pace": Bug("reconnects without backoff", [(Pace, "wait_s", lambda self, now: 0.0)], "weather", 50),
-    "oldest_is_meant": Bug("applies any ack to the oldest message", [(Flow, "acked", _oldest_is_meant)], "mixed", 200),
+    "no_pace": Bug("reconnects without backoff", [(ReconnectPacer, "wait_s", lambda self, now: 0.0)], "weather", 50),
+    "oldest_is_meant": Bug("applies any ack to the oldest message", [(PartitionFlow, "acked", _oldest_is_meant)], "mixed", 200),
     "settled_when_saved": Bug(
         "the outbox file treats saved messages as acked",
         [(FileOutbox, "committed", _settled_when_saved)],

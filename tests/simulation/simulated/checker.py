@@ -165,7 +165,7 @@ def _its_crc(frame: bytes) -> bytes:
     return frame[124:128] if frame[6] == THIN else frame[60:64]
 
 
-def judge(history: list[tuple[Any, ...]], logs: dict[str, list[bytes]], still_unacked: int) -> list[str]:
+def check_run(history: list[tuple[Any, ...]], logs: dict[str, list[bytes]], still_unacked: int) -> list[str]:
     """Return all anomalies, worst first. An empty list means that the run passed."""
     found: list[str] = []
     name, frames = max(logs.items(), key=lambda item: len(item[1]))

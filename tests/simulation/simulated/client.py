@@ -14,14 +14,14 @@ from typing import Any
 from simulated.file import OutboxFile
 from simulated.scheduler import Link, Process
 from trilogue.actors.protocol.errors import ConflictingKey, GivenUp, MessageTooLarge, ProofOfLoss, TrilogueError
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.messages import Message, Run
-from trilogue.actors.protocol.timing.backoff import Pace
+from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.client.connection.links import runs_of
-from trilogue.client.outbox.durable import Commit, FileOutbox
-from trilogue.client.outbox.outbox import Deadlines, Lane
+from trilogue.client.outbox.durable import FileOutbox, OutboxCommit
+from trilogue.client.outbox.outbox import Deadlines, SenderQueue
 from trilogue.client.reading.subscriptions import Inbox
 
 LOOK_MS = 30
@@ -52,7 +52,7 @@ LIMITS = Limits(
 class Answer:
     """A stand-in for the future of one message's outcome."""
 
-    def __init__(self, client: ClientProcess, lane: Lane, n: int) -> None:
+    def __init__(self, client: ClientProcess, lane: SenderQueue, n: int) -> None:
         self.client, self.lane, self.n = client, lane, n
         self._done = False
 
@@ -114,7 +114,7 @@ class ClientProcess(Process):
         self.outbox.route(partitions=1)
         self.flow = self.outbox.flow(0)
         self.deadlines = Deadlines(self.outbox)
-        self.pace = Pace()
+        self.pace = ReconnectPacer()
         self.old: list[tuple[str, str, int, bytes]] = []  # Acked messages: (session, sender_id, n, body)
         self.sent: dict[tuple[str, str, int], bytes] = {}
         self.link: Link | None = None
@@ -161,7 +161,7 @@ class ClientProcess(Process):
 
     # ------------------------------------------------------------------ the application
 
-    def hand_over(self, dice: Random, request: bytes = b"", key: str | None = None) -> Lane | None:
+    def hand_over(self, dice: Random, request: bytes = b"", key: str | None = None) -> SenderQueue | None:
         """Call `send`. Occasionally the message exceeds the size limit."""
         session = dice.choice(self.sessions)
         lane = self.outbox.lane(session, self.name)
@@ -203,7 +203,7 @@ class ClientProcess(Process):
             if answer is not None and self.deadlines.cancel(answer):
                 self.world.count("client: a message was cancelled")
 
-    def _may_end(self, lane: Lane, n: int) -> None:
+    def _may_end(self, lane: SenderQueue, n: int) -> None:
         self.world.history.append(("may_end", self.world.now, lane.sender_id, lane.session, n))
 
     def retry_an_old_one(self, dice: Random) -> None:
@@ -211,7 +211,7 @@ class ClientProcess(Process):
         if self.flow.is_open and self.link is not None and self.old:
             session, sender_id, n, body = dice.choice(self.old)
             self.world.count("client: an old retry")
-            self.link.send(self, [Say.SUBMIT, [[session, sender_id, n, [self.world.now], [body]]]])
+            self.link.send(self, [MessageType.SUBMIT, [[session, sender_id, n, [self.world.now], [body]]]])
 
     def skip_ahead(self, dice: Random) -> None:
         """Send the last saved message first. It must be refused."""
@@ -238,10 +238,10 @@ class ClientProcess(Process):
         self.outbox.save()
         self._pump()
 
-    def _commit(self, commit: Commit) -> None:
+    def _commit(self, commit: OutboxCommit) -> None:
         self.world.at(self.world.rng.randrange(1, 6), self, self._committed, commit)
 
-    def _committed(self, commit: Commit) -> None:
+    def _committed(self, commit: OutboxCommit) -> None:
         self.file.apply(commit)
         for session, sender, outbox_id, first_n, _, bodies, *_keys in commit.runs:
             for n in range(first_n, first_n + len(bodies)):
@@ -300,13 +300,13 @@ class ClientProcess(Process):
                 self._submit(link, runs)
             if given_up:
                 self.world.count("client: a number given up")
-                link.send(self, [Say.GIVE_UP, given_up])
+                link.send(self, [MessageType.GIVE_UP, given_up])
 
     def _submit(self, link: Link, runs: list[Any]) -> None:
         for session, sender_id, first_n, _, bodies, *_keys in runs:
             for n in range(first_n, first_n + len(bodies)):
                 self.world.history.append(("submitted", self.world.now, sender_id, session, n))
-        link.send(self, [Say.SUBMIT, runs])
+        link.send(self, [MessageType.SUBMIT, runs])
 
     # ------------------------------------------------------------------ responses
 
@@ -316,25 +316,25 @@ class ClientProcess(Process):
         self._heard_at = self.world.now
         self.world.weather.answered(self)
         match message:
-            case [Say.OPEN, 0, epoch, _, _]:
+            case [MessageType.OPEN, 0, epoch, _, _]:
                 if not self.flow.opened(epoch):
                     self.world.count("client: an old epoch is left")
                     link.close(self)
                     return
                 self._subscribe_all()
-            case [Say.WAITING, partition, _, _]:
+            case [MessageType.WAITING, partition, _, _]:
                 if partition != 0:
                     link.close(self)
                 else:
                     self.flow.closed()
-            case [Say.ACKED, epoch, copies, runs, machines]:
+            case [MessageType.ACKED, epoch, copies, runs, machines]:
                 self._note_acks(runs)
                 self.flow.acked(self.world.now / SCALE, epoch, copies, runs, machines)
-            case [Say.REFUSED, epoch, refusals]:
+            case [MessageType.REFUSED, epoch, refusals]:
                 self.world.note(self.name, "refused", [[*refusal[:5], refusal[6]] for refusal in refusals])
                 if self.flow.refused(self.world.now / SCALE, epoch, refusals):
                     link.close(self)
-            case [Say.DELIVER, numbers, raw]:
+            case [MessageType.DELIVER, numbers, raw]:
                 for group in [group for group in self.groups if group.number in numbers]:
                     reader = group.readers[raw[0][1]]
                     runs = runs_of(reader.session, raw)
@@ -344,7 +344,7 @@ class ClientProcess(Process):
                     group.outstanding -= sum(len(run.bodies) for run in runs)
                     self._arrived(reader, runs)
                 self.world.count("client: a delivery for several readers" if len(numbers) > 1 else "client: a delivery")
-            case [Say.ENDED, number, _, _, session, first_available]:
+            case [MessageType.ENDED, number, _, _, session, first_available]:
                 for group in [group for group in self.groups if group.number == number]:
                     group.number = 0
                     self._trimmed(group.readers[session], first_available)
@@ -362,7 +362,7 @@ class ClientProcess(Process):
         reader.inbox = Inbox(first_available - 1, CREDIT)
         self.world.at(self.world.rng.randrange(0, 4), self, partial(self._move_cursor, reader, first_available - 1))
         if reader.group.number and self.link is not None:
-            self.link.send(self, [Say.UNSUBSCRIBE, reader.group.number])
+            self.link.send(self, [MessageType.UNSUBSCRIBE, reader.group.number])
         reader.group.number = 0
         self._subscribe_all()
 
@@ -406,7 +406,7 @@ class ClientProcess(Process):
             places.append([reader.session, reader.inbox.at])
             fact = (reader.name, number, reader.session, reader.inbox.at)
             self.world.history.append(("subscribed", self.world.now, *fact))
-        link.request(self, Say.SUBSCRIBE, number, places, group.outstanding, BYTES, then=then)
+        link.request(self, MessageType.SUBSCRIBE, number, places, group.outstanding, BYTES, then=then)
 
     def _arrived(self, reader: Reader, runs: list[Run]) -> None:
         reader.buffer.extend(reader.inbox.add(runs))
@@ -433,7 +433,7 @@ class ClientProcess(Process):
             else:
                 self._arrived(reader, runs_of(reader.session, answer[1][0]))
 
-        link.request(self, Say.HISTORY, reader.session, after, limit, then=then)
+        link.request(self, MessageType.HISTORY, reader.session, after, limit, then=then)
 
     def ask_for_a_page(self, dice: Random) -> None:
         """Read a page alongside the subscription. The page may overlap it or be ahead of it."""
@@ -463,7 +463,7 @@ class ClientProcess(Process):
         room = group.room
         if room > 0 and group.number and self.link is not None:
             group.outstanding += room
-            self.link.send(self, [Say.CREDIT, group.number, room, BYTES])
+            self.link.send(self, [MessageType.CREDIT, group.number, room, BYTES])
 
     def read_on(self, dice: Random) -> None:
         """Read a page of history, independently of any subscription."""
@@ -485,7 +485,7 @@ class ClientProcess(Process):
                         ("read", self.world.now, self.name, name, first_seq + k, sender_id, first_n + k, body)
                     )
 
-        link.request(self, Say.HISTORY, session, after, dice.randrange(1, 8), then=then)
+        link.request(self, MessageType.HISTORY, session, after, dice.randrange(1, 8), then=then)
 
     def trim_one(self, dice: Random) -> None:
         """Trim old messages of a session."""
@@ -501,7 +501,7 @@ class ClientProcess(Process):
                 self.world.count("client: a trim was answered")
                 self.world.history.append(("trim_done", self.world.now, session, before))
 
-        link.request(self, Say.TRIM, session, before, then=then)
+        link.request(self, MessageType.TRIM, session, before, then=then)
 
     def ask_where_it_begins(self, session: str) -> None:
         """Query a session's first available seq at the end of the run."""
@@ -515,7 +515,7 @@ class ClientProcess(Process):
                 first = page if isinstance(page, int) else page[0][4] if page else head + 1
                 self.world.history.append(("begins", self.world.now, session, first))
 
-        link.request(self, Say.HISTORY, session, 0, 1, then=then)
+        link.request(self, MessageType.HISTORY, session, 0, 1, then=then)
 
     def ask_for_heads(self, dice: Random) -> None:
         """Query the heads of the client's sessions, and of some sessions that do not exist."""
@@ -532,7 +532,7 @@ class ClientProcess(Process):
                     fact = (self.name, session, acked.get(session, 0), head)
                     self.world.history.append(("heads", self.world.now, *fact))
 
-        link.request(self, Say.HEADS, sessions, then=then)
+        link.request(self, MessageType.HEADS, sessions, then=then)
 
     def settle(self) -> None:
         """After the faults, consume all messages and retry failed subscriptions."""

@@ -11,7 +11,7 @@ from typing import Any
 from simulated.scheduler import Link, Process
 
 
-class Weather:
+class ClientNetwork:
     """The client network faults of one run. With `bad`, clients use the product's ``backoff``, and their attempts are
     counted."""
 

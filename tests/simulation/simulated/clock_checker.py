@@ -22,7 +22,7 @@ LATE_MS = 700
 new."""
 
 
-def judge_clocks(history: list[tuple[Any, ...]], frames: list[bytes], made_ms: dict[int, int], end_ms: int) -> list[str]:
+def check_log_clock(history: list[tuple[Any, ...]], frames: list[bytes], made_ms: dict[int, int], end_ms: int) -> list[str]:
     """Return all anomalies. An empty list means that the run passed."""
     found: list[str] = []
     handed: dict[tuple[str, str, int], int] = {}

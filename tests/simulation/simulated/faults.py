@@ -10,20 +10,20 @@ from random import Random
 from typing import Any
 
 from simulated.client import ClientProcess
-from simulated.client_network import Weather
+from simulated.client_network import ClientNetwork
 from simulated.register import Register
-from simulated.scheduler import Clockwork, Process
+from simulated.scheduler import EventScheduler, Process
 from simulated.session import SessionProcess
 from simulated.store import INCARNATION, Disk, StoreProcess
 from simulated.supervisor import SupervisorProcess
-from trilogue.actors.protocol.messages import FLOOR, Floor
-from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.messages import FLOOR, LowWatermark
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 
 PROCESSES_MAX = 14
 CLOCK_RIGHT_AGAIN_MS = 250
 
 
-class Faults(Clockwork):
+class Faults(EventScheduler):
     """A simulation with fault injection. `dice` is the random generator of the current step."""
 
     register: Register
@@ -32,10 +32,10 @@ class Faults(Clockwork):
     sessions: list[SessionProcess]
     clients: list[ClientProcess]
     supervisor: SupervisorProcess
-    wish: Wish
+    wish: ReplicationOptions
     dice: Random
     cut_off: set[tuple[str, str]]
-    weather: Weather
+    weather: ClientNetwork
     calm: bool
     rude: float
 
@@ -72,7 +72,7 @@ class Faults(Clockwork):
         if owner is not None and owner.log.committed:
             upto = self.dice.randrange(1, owner.log.committed + 1)
             self.count("owner: a low watermark was logged")
-            owner.note(Floor(FLOOR, upto, owner.log_time_us()))
+            owner.note(LowWatermark(FLOOR, upto, owner.log_time_us()))
 
     def _pick(self, those: list[Any]) -> Any:
         return self.dice.choice(those) if those else None

@@ -5,7 +5,7 @@ It survives the client's process. A commit is applied atomically, some time afte
 
 from __future__ import annotations
 
-from trilogue.client.outbox.durable import Commit, LaneRow, NumberRow, Stored, StoredRun
+from trilogue.client.outbox.durable import LaneRow, NumberRow, OutboxCommit, OutboxContents, StoredRun
 
 
 class OutboxFile:
@@ -18,15 +18,15 @@ class OutboxFile:
         self.given_up: set[NumberRow] = set()
         self.cursors: dict[str, int] = {}
 
-    def load(self) -> Stored:
+    def load(self) -> OutboxContents:
         """Return the file's contents."""
         batches = [
             (number, [[*run[:4], list(run[4]), list(run[5]), *map(list, run[6:])] for run in runs])
             for number, runs in self.batches.items()
         ]
-        return Stored(self.outbox_id, list(self.lanes.values()), batches, tuple(sorted(self.given_up)))
+        return OutboxContents(self.outbox_id, list(self.lanes.values()), batches, tuple(sorted(self.given_up)))
 
-    def apply(self, commit: Commit) -> None:
+    def apply(self, commit: OutboxCommit) -> None:
         """Make a commit durable."""
         if commit.batch_id:
             self.batches[commit.batch_id] = commit.runs

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from simulated.scheduler import Clockwork, Process
+from simulated.scheduler import EventScheduler, Process
 
 OVERDUE_MS = 60
 
@@ -19,7 +19,7 @@ Then = Callable[[int, Any], None]
 class Register:
     """One atomic value. `cut_off` names the processes that currently cannot reach it."""
 
-    def __init__(self, world: Clockwork) -> None:
+    def __init__(self, world: EventScheduler) -> None:
         self.world = world
         self.version = 0
         self.value: Any = None

@@ -13,8 +13,8 @@ from simulated.register_world import World
 from trilogue.actors.protocol.register import proposal as proposals
 from trilogue.actors.protocol.register import voter_set as charters
 from trilogue.actors.protocol.register import votes
-from trilogue.actors.protocol.register.proposal import CompareAndSet, NotInForce, Proposal, Settled
-from trilogue.actors.protocol.register.votes import Ballot, Ballots, Cell, Vote
+from trilogue.actors.protocol.register.proposal import Proposal, ProposalDoneEffect, RegisterCompareAndSet, VersionConflict
+from trilogue.actors.protocol.register.votes import AcceptorCell, Ballot, Ballots, Vote
 
 
 class RegisterBug(NamedTuple):
@@ -25,7 +25,7 @@ class RegisterBug(NamedTuple):
     seeds: int
 
 
-def _tie_is_a_promise(cell: Cell, ballot: Ballot) -> tuple[Cell | None, Vote]:
+def _tie_is_a_promise(cell: AcceptorCell, ballot: Ballot) -> tuple[AcceptorCell | None, Vote]:
     if ballot < cell.promised or ballot == votes.NO_BALLOT:
         return None, Vote(False, *cell)
     return cell._replace(promised=ballot), Vote(True, ballot, cell.accepted, cell.value)
@@ -36,24 +36,24 @@ def _same_ballots(self: Any) -> Ballot:
     return Ballot(self._n, "p")
 
 
-def _promise_is_not_kept(cell: Cell, ballot: Ballot, prepare: Any = votes.prepare) -> tuple[Cell | None, Vote]:
+def _promise_is_not_kept(cell: AcceptorCell, ballot: Ballot, prepare: Any = votes.prepare) -> tuple[AcceptorCell | None, Vote]:
     return None, prepare(cell, ballot)[1]
 
 
 def _silence_is_no(self: Any, again: Any = Proposal._again) -> list[Any]:
-    self._phase = proposals._Phase.OVER
-    if isinstance(self._operation, CompareAndSet):
-        return [Settled(NotInForce(-1, None, False))]
+    self._phase = proposals._ProposalPhase.OVER
+    if isinstance(self._operation, RegisterCompareAndSet):
+        return [ProposalDoneEffect(VersionConflict(-1, None, False))]
     effects: list[Any] = again(self)
     return effects
 
 
-def _retry_says_no(self: Any, version: int, data: bytes | None) -> NotInForce:
-    return NotInForce(version, data, False)
+def _retry_says_no(self: Any, version: int, data: bytes | None) -> VersionConflict:
+    return VersionConflict(version, data, False)
 
 
 def _one_voice_is_in_force(self: Any, old: Any, new: Any, then: Any, in_force: bool, propose: Any = Proposal._propose) -> Any:
-    return propose(self, old, new, then, in_force or self._phase is proposals._Phase.LOOK)
+    return propose(self, old, new, then, in_force or self._phase is proposals._ProposalPhase.LOOK)
 
 
 REGISTER_MODEL = {

@@ -13,7 +13,7 @@ import msgpack
 NEXT = "charter"
 
 
-class Judge:
+class RegisterChecker:
     """Records facts in time order. Each entry of `anomalies` is a violation: its kind, followed by the details."""
 
     def __init__(self, founders: set[str]) -> None:

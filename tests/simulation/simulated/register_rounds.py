@@ -30,7 +30,7 @@ class RoundsRegister(Register):
         super().__init__(world)
         self.world: Any = world
         names = sorted(world.disks)[:3]
-        self.charter = charters.Charter(1, {name: world.disks[name].uuid for name in names})
+        self.charter = charters.VoterSet(1, {name: world.disks[name].uuid for name in names})
         self._ballots: dict[str, votes.Ballots] = {}
         self._accepted: dict[Any, set[str]] = {}
         self._asks = 0
@@ -43,19 +43,19 @@ class RoundsRegister(Register):
         def settled(outcome: Any) -> None:
             then(outcome.version, decode_record(outcome.data) if outcome.data is not None else None)
 
-        Round(self, process, proposals.Read(), settled).begin()
+        Round(self, process, proposals.RegisterRead(), settled).begin()
 
     def compare_and_set(self, process: Process, version: int, value: Any, then: Callable[[int, str], None]) -> None:
         self.asked.append(value)
 
         def settled(outcome: Any) -> None:
-            if isinstance(outcome, proposals.Set):
+            if isinstance(outcome, proposals.ValueWritten):
                 then(outcome.version, "")
             else:
                 self.world.count("register: compare-and-set lost")
                 then(outcome.version, "the record names another writer or version")
 
-        Round(self, process, proposals.CompareAndSet(version, encode_record(value)), settled).begin()
+        Round(self, process, proposals.RegisterCompareAndSet(version, encode_record(value)), settled).begin()
 
     def ballots_of(self, process: Process) -> votes.Ballots:
         """Return the process's ballot source, which is unique per incarnation."""
@@ -64,10 +64,10 @@ class RoundsRegister(Register):
     def vote(self, name: str, ask: Any) -> votes.Vote | None:
         """Return the vote of a store's acceptor, or None if it is not a voter or is not running."""
         disk, store = self.world.disks[name], self.world.stores[name]
-        if not store.alive or not charters.takes_part(self.charter, disk.uuid):
+        if not store.alive or not charters.is_voter(self.charter, disk.uuid):
             return None
         cell = disk.cells.get(ask.key, votes.EMPTY)
-        if isinstance(ask, proposals.AskPrepare):
+        if isinstance(ask, proposals.SendPrepareEffect):
             kept, vote = votes.prepare(cell, ask.ballot)
         else:
             kept, vote = votes.accept(cell, ask.ballot, ask.value)
@@ -96,7 +96,7 @@ class Round:
     def __init__(self, register: RoundsRegister, process: Process, operation: Any, then: Callable[[Any], None]) -> None:
         self.register, self.process, self.then = register, process, then
         self.world = register.world
-        known = charters.Charters()
+        known = charters.KnownVoterSets()
         known.learn(register.charter)
         self.proposal: Any = proposals.Proposal(KEY, operation, known, register.ballots_of(process))
         self._open: set[str] = set()
@@ -109,14 +109,14 @@ class Round:
     def _run(self, effects: list[Any]) -> None:
         for effect in effects:
             match effect:
-                case proposals.Settled(outcome):
+                case proposals.ProposalDoneEffect(outcome):
                     self._ask = -1
                     self.then(outcome)
-                case proposals.TryAgain():
+                case proposals.RetryRoundEffect():
                     self.world.count("register: another round")
                     self._ask = -1
                     self.world.at(self.world.rng.randrange(1, BACK_OFF_MS), self.process, self.begin)
-                case proposals.AskPrepare() | proposals.AskAccept():
+                case proposals.SendPrepareEffect() | proposals.SendAcceptEffect():
                     self._send(effect)
                 case _:
                     raise AssertionError(effect)
@@ -143,11 +143,11 @@ class Round:
     def _answered(self, name: str, ask: Any, vote: Any) -> None:
         if self._ask == ask.ask and name in self._open:
             self._open.discard(name)
-            event = proposals.Failed(ask.ask, name) if vote is None else proposals.Voted(ask.ask, name, vote)
+            event = proposals.AcceptorFailedEvent(ask.ask, name) if vote is None else proposals.VoteEvent(ask.ask, name, vote)
             self._run(self.proposal.handle(event))
 
     def _overdue(self, ask: Any) -> None:
         for name in sorted(self._open):
             if self._ask == ask.ask and name in self._open:
                 self._open.discard(name)
-                self._run(self.proposal.handle(proposals.Failed(ask.ask, name)))
+                self._run(self.proposal.handle(proposals.AcceptorFailedEvent(ask.ask, name)))

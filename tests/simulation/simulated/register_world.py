@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from simulated.register_checker import NEXT, Judge
+from simulated.register_checker import NEXT, RegisterChecker
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.register import proposal as proposals
 from trilogue.actors.protocol.register import voter_set as charters
@@ -27,15 +27,15 @@ class Disk:
 
     def __init__(self, acceptor: str) -> None:
         self.id = acceptor
-        self.charters = charters.Charters()
-        self.cells: dict[tuple[int, str], votes.Cell] = {}
+        self.charters = charters.KnownVoterSets()
+        self.cells: dict[tuple[int, str], votes.AcceptorCell] = {}
 
 
 class Process:
     """One incarnation of a proposer: its ballots, its knowledge of the register and its current operation."""
 
-    def __init__(self, name: str, founded: charters.Charter) -> None:
-        self.charters = charters.Charters()
+    def __init__(self, name: str, founded: charters.VoterSet) -> None:
+        self.charters = charters.KnownVoterSets()
         self.charters.learn(founded)
         self.ballots = votes.Ballots(name)
         self.known: dict[str, int] = {}
@@ -56,10 +56,10 @@ class World:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.disks = {name: Disk(f"{name}#1") for name in STORES}
-        self.first = charters.Charter(1, {name: self.disks[name].id for name in STORES[:3]})
+        self.first = charters.VoterSet(1, {name: self.disks[name].id for name in STORES[:3]})
         for name in self.first.acceptors:
             self.disks[name].charters.learn(self.first)
-        self.judge = Judge(set(self.first.acceptors.values()))
+        self.judge = RegisterChecker(set(self.first.acceptors.values()))
         self.net: list[tuple[Any, ...]] = []
         self.emptied = False
         self.calm = False
@@ -141,13 +141,13 @@ class World:
             names.append(rng.choice([name for name in STORES if name not in names]))
             pinned, process.key, process.name = newest.number, NEXT, f"{NEXT}@{newest.number}"
             following = charters.following(newest, {name: self.disks[name].id for name in names})
-            operation: Any = proposals.CompareAndSet(0, charters.encode_charter(following))
+            operation: Any = proposals.RegisterCompareAndSet(0, charters.encode_voter_set(following))
         else:
             process.key = process.name = rng.choice(KEYS)
             wanted = process.known.get(process.key, 0) + (rng.random() < 0.05)
-            operation = proposals.CompareAndSet(wanted, f"d{self.operations}".encode())
+            operation = proposals.RegisterCompareAndSet(wanted, f"d{self.operations}".encode())
             if rng.random() < 0.3:
-                operation = proposals.Read()
+                operation = proposals.RegisterRead()
         process.wanted, process.own = getattr(operation, "version", 0), getattr(operation, "data", b"")
         process.floor = self.judge.top(process.name)
         process.proposal = proposals.Proposal(process.key, operation, process.charters, process.ballots, pinned)
@@ -160,20 +160,20 @@ class World:
             return
         for name, ask in list(process.asked.items()):
             if process.proposal is not None and not process.idle and process.asked.pop(name, None) is not None:
-                self._run(process, process.proposal.handle(proposals.Failed(ask, name)))
+                self._run(process, process.proposal.handle(proposals.AcceptorFailedEvent(ask, name)))
 
     # ------------------------------------------------------------------ a process
 
     def _run(self, process: Process, effects: list[Any]) -> None:
         for effect in effects:
             match effect:
-                case proposals.Settled(outcome):
+                case proposals.ProposalDoneEffect(outcome):
                     self._settle(process, outcome)
-                case proposals.TryAgain():
+                case proposals.RetryRoundEffect():
                     process.idle = True
                     if self.rng.random() < 0.3:
                         self._learn(process, 0)
-                case proposals.Lacking(number):
+                case proposals.FetchVoterSetEffect(number):
                     process.idle = True
                     self._learn(process, number)
                 case _:
@@ -191,19 +191,19 @@ class World:
         judge, key = self.judge, process.key
         process.proposal = None
         match outcome:
-            case proposals.Found(version, data):
+            case proposals.ValueFound(version, data):
                 judge.found(process.name, version, data, process.floor)
-            case proposals.Set(version):
+            case proposals.ValueWritten(version):
                 judge.set(process.name, process.wanted, process.own, version)
                 data = process.own
-            case proposals.NotInForce(-1):
+            case proposals.VersionConflict(-1):
                 judge.said_never(process.own)
                 return
-            case proposals.NotInForce(version, data, tried):
+            case proposals.VersionConflict(version, data, tried):
                 judge.not_in_force(process.name, process.wanted, process.own, version, data, tried, process.floor)
         process.known[key] = version
         if key == NEXT and data is not None:
-            charter = charters.decode_charter(data)
+            charter = charters.decode_voter_set(data)
             process.charters.learn(charter)
             before = process.charters.get(charter.number - 1)
             self.net += [("found", name, known) for name in charter.acceptors for known in (before, charter)]
@@ -216,21 +216,21 @@ class World:
         elif process.asked.get(name) == ask.ask:
             del process.asked[name]
         if not process.idle:
-            event = proposals.Failed(ask.ask, name) if vote is None else proposals.Voted(ask.ask, name, vote)
+            event = proposals.AcceptorFailedEvent(ask.ask, name) if vote is None else proposals.VoteEvent(ask.ask, name, vote)
             self._run(process, process.proposal.handle(event))
 
     # ------------------------------------------------------------------ an acceptor
 
-    def _found(self, name: str, charter: charters.Charter) -> None:
+    def _found(self, name: str, charter: charters.VoterSet) -> None:
         self.disks[name].charters.learn(charter)
 
     def _ask(self, process: Process, operation: int, ask: Any, name: str) -> None:
         disk = self.disks[name]
         number, key = ask.charter.number, ask.key
         vote = None
-        if charters.takes_part(disk.charters.get(number), disk.id):
+        if charters.is_voter(disk.charters.get(number), disk.id):
             cell = disk.cells.get((number, key), votes.EMPTY)
-            if isinstance(ask, proposals.AskPrepare):
+            if isinstance(ask, proposals.SendPrepareEffect):
                 kept, vote = votes.prepare(cell, ask.ballot)
             else:
                 kept, vote = votes.accept(cell, ask.ballot, ask.value)

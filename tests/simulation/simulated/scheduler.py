@@ -23,7 +23,7 @@ WALL_MS = 100_000_000
 class Process:
     """A process that can be paused or killed. Subclasses handle messages and closed links."""
 
-    def __init__(self, world: Clockwork, name: str) -> None:
+    def __init__(self, world: EventScheduler, name: str) -> None:
         self.world, self.name = world, name
         self.alive, self.paused = True, False
         self.held: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
@@ -52,7 +52,7 @@ class Process:
             self.world.at(0, self, action, *arguments)
 
 
-class Clockwork:
+class EventScheduler:
     """The scheduler. `at` schedules an action for a process, and `run_until` advances time."""
 
     def __init__(self, seed: int) -> None:
@@ -118,7 +118,7 @@ class Clockwork:
 class Link:
     """A connection that delivers the messages of each direction in order, until it is closed or cut."""
 
-    def __init__(self, world: Clockwork, connector: Process, acceptor: Process) -> None:
+    def __init__(self, world: EventScheduler, connector: Process, acceptor: Process) -> None:
         self.world = world
         self.ends = (connector, acceptor)
         self.info: Any = None  # The greeting that the accepting end sent when the link was opened.

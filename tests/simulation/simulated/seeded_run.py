@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterator
 from random import Random
 from typing import Any
 
-from simulated.checker import judge
+from simulated.checker import check_run
 from simulated.client import ClientProcess
-from simulated.client_network import Weather
-from simulated.clock_checker import judge_clocks
+from simulated.client_network import ClientNetwork
+from simulated.clock_checker import check_log_clock
 from simulated.faults import Faults
 from simulated.file import OutboxFile
 from simulated.plan import FAULTS_END_MS, PROFILES, Step, make_plan
@@ -30,7 +30,7 @@ from trilogue.actors.protocol.format.compacted_frame import payload_of_records
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.messages import ALIAS, keys_of, unpack_items
-from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 
 STORES = ("store-1", "store-2", "store-3", "store-4")
 SESSIONS = ("session-0", "session-1")
@@ -96,11 +96,11 @@ SEEDS_IN_A_ROW = 10
 class Outcome:
     """The result of a seeded run."""
 
-    def __init__(self, anomalies: list[str], fingerprint: str, story: Story) -> None:
+    def __init__(self, anomalies: list[str], fingerprint: str, story: PartitionRun) -> None:
         self.anomalies, self.fingerprint, self.story = anomalies, fingerprint, story
 
 
-class Story(Faults):
+class PartitionRun(Faults):
     """The simulation of one seed. `only` restricts the plan to these steps."""
 
     def __init__(self, seed: int, profile: str = "", only: Collection[int] | None = None) -> None:
@@ -111,10 +111,10 @@ class Story(Faults):
         self.history: list[tuple[Any, ...]] = []
         self.dice = Random(seed)
         self.calm = False
-        self.weather = Weather(self, bad=self.profile == "weather")
+        self.weather = ClientNetwork(self, bad=self.profile == "weather")
         self.cut_off = set()
         self.rude = self.rng.choice((0.0, 0.0, 0.3))
-        self.wish = Wish(COPIES, 2 if self.profile == "joins" else self.rng.choice((2, 3, 3, 3)), STORES)
+        self.wish = ReplicationOptions(COPIES, 2 if self.profile == "joins" else self.rng.choice((2, 3, 3, 3)), STORES)
         self.disks = {name: Disk(f"{name}#1") for name in STORES}
         self.stores = {name: StoreProcess(self, name, self.disks[name], SMALL) for name in STORES}
         self.witness = Witness(self)
@@ -225,8 +225,8 @@ class Story(Faults):
             self._count_keys(log)
         if self.profile == "clocks":
             log = max(logs.values(), key=len)
-            anomalies += judge_clocks(self.history, log, self.witness.made_ms, self.now)
-        anomalies = [*self.witness.anomalies[:3], *judge(self.history, logs, unacked), *anomalies]
+            anomalies += check_log_clock(self.history, log, self.witness.made_ms, self.now)
+        anomalies = [*self.witness.anomalies[:3], *check_run(self.history, logs, unacked), *anomalies]
         return Outcome(anomalies, self.fingerprint(), self)
 
     def _count_keys(self, log: list[bytes]) -> None:
@@ -343,6 +343,6 @@ def chain_of(disk: Disk) -> list[bytes]:
 
 def play(seed: int, profile: str = "", keep_trace: bool = False, only: Collection[int] | None = None) -> Outcome:
     """Run `seed`. The profile is derived from the seed unless one is given."""
-    story = Story(seed, profile, only)
+    story = PartitionRun(seed, profile, only)
     story.keep_trace = keep_trace
     return story.play()

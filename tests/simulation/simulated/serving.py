@@ -1,4 +1,4 @@
-"""The client-facing half of a simulated SessionActor: the product's `Sequencer` and `Subscriptions`, with glue code.
+"""The client-facing half of a simulated SessionActor: the product's `Sequencer` and `PartitionSubscriptions`, with glue code.
 
 It has no rules of its own. It handles events and effects as `session.actor`, `lookups`, `reads` and `readers` do, without
 sockets.
@@ -13,32 +13,39 @@ from typing import Any
 from simulated.scheduler import Link, Process
 from simulated.store import PARTITION
 from trilogue.actors.protocol.delivery import fan_out as subscriptions
-from trilogue.actors.protocol.delivery.fan_out import Credited, Deliver, End, ReadPage, Subscribed, Subscriptions
+from trilogue.actors.protocol.delivery.fan_out import (
+    CreditEvent,
+    Deliver,
+    EndSubscriptionEffect,
+    PartitionSubscriptions,
+    ReadPage,
+    SubscribedEvent,
+)
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import TRIM, Run, Trim, Unnumbered, unpack_record
-from trilogue.actors.protocol.replication.writer_events import NotStored, Stored
+from trilogue.actors.protocol.messages import TRIM, Run, TrimRecord, Unnumbered, unpack_record
+from trilogue.actors.protocol.replication.writer_events import FramesRefusedEvent, FramesStoredEvent
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    Acked,
-    Done,
-    GivenUp,
-    Loaded,
-    LookedUp,
-    LookUp,
-    Noted,
-    Readable,
-    Recall,
-    Recalled,
-    Refused,
+    AckedEffect,
+    HeadsLoadedEffect,
+    HeadsRequestedEvent,
+    LogRecordEvent,
+    LookupEffect,
+    LookupResultEvent,
+    NumbersAbandonedEvent,
+    ReadableEffect,
+    RecalledEvent,
+    RecallEffect,
+    RecordCommittedEffect,
+    RefusedEffect,
     Retry,
-    Submitted,
-    Told,
-    Wanted,
+    StoredSessionState,
+    SubmittedEvent,
     check_runs,
 )
-from trilogue.actors.protocol.timing.log_clock import LogClock, Reading
+from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock
 
 AGAIN_MS = 20
 TRIES = 3
@@ -62,8 +69,8 @@ class Serving(Process):
         self.world: Any = world
         self.limits = limits
         self.sequencer = Sequencer(PARTITION, 1, limits)
-        self.subscriptions = Subscriptions(HISTORY_MESSAGES_MAX, PAGE_BYTES_MAX, CREDIT_BYTES_MAX)
-        self.time = LogClock(0, (), Reading(0), 0, limits)
+        self.subscriptions = PartitionSubscriptions(HISTORY_MESSAGES_MAX, PAGE_BYTES_MAX, CREDIT_BYTES_MAX)
+        self.time = LogClock(0, (), ClockReading(0), 0, limits)
         self.open = False
         self.clients: list[Link] = []
 
@@ -108,32 +115,32 @@ class Serving(Process):
     def _greet(self, link: Link) -> None:
         if self.open and not self._waiting_text:
             assert self.log is not None
-            link.send(self, [Say.OPEN, PARTITION, self.log.epoch, self.log.copies, self.limits.body_bytes_max])
+            link.send(self, [MessageType.OPEN, PARTITION, self.log.epoch, self.log.copies, self.limits.body_bytes_max])
         else:
-            link.send(self, [Say.WAITING, PARTITION if self.machine is not None else -1, self._waiting_text, self.open])
+            link.send(self, [MessageType.WAITING, PARTITION if self.machine is not None else -1, self._waiting_text, self.open])
 
     def on_message(self, link: Link, message: list[Any]) -> None:
         match message:
-            case [Say.STORED, _, epoch, index, crc]:
-                self._feed(Stored(link.info.key, epoch, index, crc))
-            case [Say.NOT_STORED, _, epoch, code, text]:
-                self._feed(NotStored(link.info.key, epoch, Code(code), text))
-            case [Say.SUBMIT, runs]:
+            case [MessageType.STORED, _, epoch, index, crc]:
+                self._feed(FramesStoredEvent(link.info.key, epoch, index, crc))
+            case [MessageType.NOT_STORED, _, epoch, code, text]:
+                self._feed(FramesRefusedEvent(link.info.key, epoch, Code(code), text))
+            case [MessageType.SUBMIT, runs]:
                 check_runs(runs, self.limits)
                 if self.open:
-                    self._decide(Submitted(link, runs, self.log_time_us()))
+                    self._decide(SubmittedEvent(link, runs, self.log_time_us()))
                     self._plan_cut()
                 else:
                     link.close(self)
-            case [Say.GIVE_UP, numbers]:
+            case [MessageType.GIVE_UP, numbers]:
                 if self.open:
-                    self._decide(GivenUp(link, numbers, self.log_time_us()))
+                    self._decide(NumbersAbandonedEvent(link, numbers, self.log_time_us()))
                     self._plan_cut()
                 else:
                     link.close(self)
-            case [Say.CREDIT, number, messages, size]:
-                self._tell(self.subscriptions.handle(Credited(link, number, messages, size)))
-            case [Say.UNSUBSCRIBE, number]:
+            case [MessageType.CREDIT, number, messages, size]:
+                self._tell(self.subscriptions.handle(CreditEvent(link, number, messages, size)))
+            case [MessageType.UNSUBSCRIBE, number]:
                 self.subscriptions.forget(link, number)
             case [say, request, *arguments]:
                 self._on_request(link, say, request, arguments)
@@ -143,40 +150,40 @@ class Serving(Process):
 
     def _on_request(self, link: Link, say: int, request: int, arguments: list[Any]) -> None:
         def reply(value: Any, code: int = 0) -> None:
-            link.send(self, [Say.REPLY, request, code, value])
+            link.send(self, [MessageType.REPLY, request, code, value])
 
         match say, arguments:
-            case Say.PING, _:
+            case MessageType.PING, _:
                 machine = self.machine
                 waiting = self._waiting_text or ("" if self.open else "opening")
                 state = "spare" if machine is None else f"waiting: {waiting}" if waiting else "open"
                 log = self.log
                 reply(["session", self.session, PARTITION if machine is not None else -1, log.epoch if log else 0, state])
-            case Say.TAKE, _:
+            case MessageType.TAKE, _:
                 self.take()
                 reply(None)
             case _ if not self.open:
                 reply("not open", Code.UNAVAILABLE)
-            case Say.HISTORY, [session, after, limit]:
+            case MessageType.HISTORY, [session, after, limit]:
                 self._want([session], lambda heads: self._history(reply, session, after, limit, heads))
-            case Say.TRIM, [session, before]:
+            case MessageType.TRIM, [session, before]:
                 self._want([session], lambda heads: self._trim(reply, session, before, heads))
-            case Say.HEADS, [sessions]:
+            case MessageType.HEADS, [sessions]:
                 self._want(
                     sessions, lambda heads: reply(heads, 0) if heads is not None else reply("no store", Code.UNAVAILABLE)
                 )
-            case Say.SUBSCRIBE, [number, sessions, messages, size]:
-                self._tell(self.subscriptions.handle(Subscribed(link, number, [], messages, size)))
+            case MessageType.SUBSCRIBE, [number, sessions, messages, size]:
+                self._tell(self.subscriptions.handle(SubscribedEvent(link, number, [], messages, size)))
                 self._want(
                     [session for session, _ in sessions],
-                    lambda heads: self._subscribe(link, reply, Subscribed(link, number, sessions, 0, 0), heads),
+                    lambda heads: self._subscribe(link, reply, SubscribedEvent(link, number, sessions, 0, 0), heads),
                 )
 
     # ------------------------------------------------------------------ reading
 
     def _want(self, sessions: list[str], then: Callable[[list[int] | None], None]) -> None:
         """Call `then` with each session's last readable seq, querying a store if needed, or with None if no store responds."""
-        self._decide(Wanted(then, sessions))
+        self._decide(HeadsRequestedEvent(then, sessions))
 
     def _history(self, reply: Callable[..., None], session: str, after: int, limit: int, heads: list[int] | None) -> None:
         if heads is None or after >= heads[0]:
@@ -187,7 +194,7 @@ class Serving(Process):
         def then(page: Any) -> None:
             reply(*(([page, head],) if page is not None else ("no store answers", Code.UNAVAILABLE)))
 
-        self._ask(then, Say.RUNS, PARTITION, self.readable_upto(), session, after, min(limit, head - after))
+        self._ask(then, MessageType.RUNS, PARTITION, self.readable_upto(), session, after, min(limit, head - after))
 
     def _trim(self, reply: Callable[..., None], session: str, before: int, heads: list[int] | None) -> None:
         if heads is None:
@@ -195,14 +202,14 @@ class Serving(Process):
         elif not 0 < before <= heads[0] + 1:
             reply(f"it has {heads[0]} messages", Code.INVALID_RANGE)
         else:
-            self.note(Trim(TRIM, session, before, self.log_time_us()), lambda: reply(before))
+            self.note(TrimRecord(TRIM, session, before, self.log_time_us()), lambda: reply(before))
 
     def note(self, record: Unnumbered, then: Callable[[], None] = lambda: None) -> None:
         """Append the record to the log."""
-        self._decide(Noted(then, record))
+        self._decide(LogRecordEvent(then, record))
         self._plan_cut()
 
-    def _subscribe(self, link: Link, reply: Callable[..., None], wish: Subscribed, heads: list[int] | None) -> None:
+    def _subscribe(self, link: Link, reply: Callable[..., None], wish: SubscribedEvent, heads: list[int] | None) -> None:
         if heads is None or not self.subscriptions.has(link, wish.subscription):
             self.subscriptions.refused(link, wish.subscription)
             reply("no store answers", Code.UNAVAILABLE)
@@ -213,23 +220,23 @@ class Serving(Process):
 
     def _tell(self, effects: list[Any]) -> None:
         for effect in effects:
-            if isinstance(effect, End):
+            if isinstance(effect, EndSubscriptionEffect):
                 self.world.count("serving: a subscription ended at a trim")
                 over: Any = effect.source
                 ended = effect.subscription, Code.TRIMMED, "it was trimmed", effect.session, effect.first_available
-                over.send(self, [Say.ENDED, *ended])
+                over.send(self, [MessageType.ENDED, *ended])
             elif isinstance(effect, Deliver):
                 link: Any = effect.source
-                link.send(self, [Say.DELIVER, effect.subscriptions, effect.runs])
+                link.send(self, [MessageType.DELIVER, effect.subscriptions, effect.runs])
                 if self.world.rng.random() < FULL_SOCKETS:
-                    self.subscriptions.handle(subscriptions.Blocked(link))
+                    self.subscriptions.handle(subscriptions.SourceBlockedEvent(link))
                     self.world.at(self.world.rng.randrange(1, 50), self, self._free, link)
             else:
                 self._read_page(effect)
 
     def _free(self, link: Any) -> None:
         if not link.is_closed(self):
-            self._tell(self.subscriptions.handle(subscriptions.Freed(link)))
+            self._tell(self.subscriptions.handle(subscriptions.SourceUnblockedEvent(link)))
 
     def _read_page(self, order: ReadPage) -> None:
         """Read a page for subscriptions. Retry while no store responds and a subscriber still needs the page."""
@@ -237,7 +244,7 @@ class Serving(Process):
         if not self.open:
             return
         if not self.subscriptions.awaits(session, after):
-            self.subscriptions.handle(subscriptions.PageRead(session, after, [], after))
+            self.subscriptions.handle(subscriptions.PageReadEvent(session, after, [], after))
             return
 
         def then(page: Any) -> None:
@@ -245,7 +252,7 @@ class Serving(Process):
                 self.world.at(AGAIN_MS, self, self._read_page, order)
                 return
             if isinstance(page, int):
-                self._tell(self.subscriptions.handle(subscriptions.PageGone(session, after, page)))
+                self._tell(self.subscriptions.handle(subscriptions.PageTrimmedEvent(session, after, page)))
                 return
             runs = [run for run in map(unpack_record, page) if isinstance(run, Run)]
             self._want([session], partial(ended, runs))
@@ -254,9 +261,9 @@ class Serving(Process):
             if heads is None:
                 self.world.at(AGAIN_MS, self, self._read_page, order)
             else:
-                self._tell(self.subscriptions.handle(subscriptions.PageRead(session, after, runs, heads[0])))
+                self._tell(self.subscriptions.handle(subscriptions.PageReadEvent(session, after, runs, heads[0])))
 
-        self._ask(then, Say.RUNS, PARTITION, self.readable_upto(), session, after, order.messages, order.size_bytes)
+        self._ask(then, MessageType.RUNS, PARTITION, self.readable_upto(), session, after, order.messages, order.size_bytes)
 
     def readable_upto(self) -> int:
         """The last frame that may be read from stores on behalf of a reader."""
@@ -276,56 +283,59 @@ class Serving(Process):
             self.world.count("states: a run waits for a look-up")
         self._run(effects)
 
-    def _look_up(self, order: LookUp, tries: int = 1) -> None:
+    def _look_up(self, order: LookupEffect, tries: int = 1) -> None:
         """Query a store for uncached session states. After several attempts, report failure to the sequencer."""
 
         def then(answer: Any) -> None:
             if answer is None and tries == TRIES:
                 self.world.count("states: no store told them")
-                self._decide(LookedUp(order.asked, None, self.log_time_us()))
+                self._decide(LookupResultEvent(order.asked, None, self.log_time_us()))
             elif answer is None:
                 self.world.at(AGAIN_MS, self, self._look_up, order, tries + 1)
             else:
                 self._told(order, answer)
 
-        self._ask(then, Say.STATES, PARTITION, order.upto, order.asked)
+        self._ask(then, MessageType.STATES, PARTITION, order.upto, order.asked)
 
-    def _told(self, order: LookUp, answer: Any) -> None:
+    def _told(self, order: LookupEffect, answer: Any) -> None:
         _, covered, states, _ = answer
         if covered > self.log.committed:
             self._end("a store has committed more: another writer took this partition over")
             return
-        told = [Told(*state[:3], {key: KnownKey(*known) for key, known in state[3].items()}, state[4]) for state in states]
+        told = [
+            StoredSessionState(*state[:3], {key: KnownKey(*known) for key, known in state[3].items()}, state[4])
+            for state in states
+        ]
         self.world.count("states: told" if all(one.whole for one in told) else "states: told of the senders asked for")
         asked, rest = order.asked[: len(told)], order.asked[len(told) :]
-        self._decide(LookedUp(asked, told, self.log_time_us()))
+        self._decide(LookupResultEvent(asked, told, self.log_time_us()))
         if rest and self.alive:
             self.world.count("states: told in parts")
-            self._look_up(LookUp(order.upto, rest))
+            self._look_up(LookupEffect(order.upto, rest))
         self._plan_cut()
 
     def _run(self, effects: list[Any]) -> None:
         assert self.log is not None
         for effect in effects:
             match effect:
-                case Acked(source, acks):
-                    self._answer(source, [Say.ACKED, self.log.epoch, self.log.copies, acks, 1])
-                case Readable(runs):
+                case AckedEffect(source, acks):
+                    self._answer(source, [MessageType.ACKED, self.log.epoch, self.log.copies, acks, 1])
+                case ReadableEffect(runs):
                     followed: dict[str, list[Run]] = {}
                     for run in runs:
                         if self.subscriptions.follows(run[1]):
                             followed.setdefault(run[1], []).append(Run._make(run))
                     for of_session in followed.values():
-                        self._tell(self.subscriptions.handle(subscriptions.Committed(of_session)))
-                case Refused(source, refusals):
-                    self._answer(source, [Say.REFUSED, self.log.epoch, refusals])
-                case Recall(retry):
+                        self._tell(self.subscriptions.handle(subscriptions.RunsCommittedEvent(of_session)))
+                case RefusedEffect(source, refusals):
+                    self._answer(source, [MessageType.REFUSED, self.log.epoch, refusals])
+                case RecallEffect(retry):
                     self._recall(retry)
-                case LookUp():
+                case LookupEffect():
                     self._look_up(effect)
-                case Loaded(waiter, heads):
+                case HeadsLoadedEffect(waiter, heads):
                     waiter(heads)
-                case Done(waiter):
+                case RecordCommittedEffect(waiter):
                     waiter()
 
     def _answer(self, source: Any, message: list[Any]) -> None:
@@ -336,6 +346,8 @@ class Serving(Process):
 
         def then(page: Any) -> None:
             records = None if page is None else [unpack_record(item) for item in page]
-            self._decide(Recalled(retry, records))
+            self._decide(RecalledEvent(retry, records))
 
-        self._ask(then, Say.RECALL, PARTITION, self.log.committed, retry.session, retry.sender_id, retry.first_n, retry.last_n)
+        self._ask(
+            then, MessageType.RECALL, PARTITION, self.log.committed, retry.session, retry.sender_id, retry.first_n, retry.last_n
+        )

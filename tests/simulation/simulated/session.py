@@ -12,36 +12,44 @@ from simulated.scheduler import Link
 from simulated.serving import AGAIN_MS, Serving
 from simulated.store import LOG_ID, PARTITION, StoreProcess
 from simulated.witness import crc_of
-from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, Say, StoreView, TailEntry
+from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import FLOOR, Floor, pack_records
-from trilogue.actors.protocol.replication.ensemble import Wish
-from trilogue.actors.protocol.replication.partition_record import Member
-from trilogue.actors.protocol.replication.partition_writer import Inspect, Inspected, PartitionWriter, Recovered
-from trilogue.actors.protocol.replication.takeover import AskHeard, FenceRefused, Fetch, Fetched, Heard, ReadRecord, RecordRead
+from trilogue.actors.protocol.messages import FLOOR, LowWatermark, pack_records
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
+from trilogue.actors.protocol.replication.partition_record import Replica
+from trilogue.actors.protocol.replication.partition_writer import Inspect, InspectedEvent, PartitionWriter, RecoveredEffect
+from trilogue.actors.protocol.replication.takeover import (
+    FenceRefusedEvent,
+    Fetch,
+    FramesFetchedEvent,
+    HeartbeatReportEvent,
+    QueryHeartbeatEffect,
+    ReadRecord,
+    RecordReadEvent,
+)
 from trilogue.actors.protocol.replication.writer_events import (
-    AskFence,
-    AskJoin,
     Backfill,
-    Committed,
-    CompareAndSet,
-    Ended,
-    Fenced,
-    Filled,
-    Idle,
-    Joined,
-    NotStored,
-    Proposed,
+    BackfillDoneEvent,
+    FencedEvent,
+    FramesCommittedEffect,
+    FramesRefusedEvent,
+    IdleEvent,
+    JoinedEvent,
+    OptionsChangedEvent,
+    PayloadProposedEvent,
+    RecordWriteResultEvent,
+    SendFenceEffect,
     SendFrames,
-    Settled,
-    StoreLost,
-    StoreUp,
-    Tick,
-    Wished,
+    SendJoinEffect,
+    StoreLostEvent,
+    StoreUpEvent,
+    WriteRecordEffect,
+    WriterStoppedEffect,
+    WriterTickEvent,
 )
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.actors.protocol.sequencing.sequencer_events import FrameCommitted
-from trilogue.actors.protocol.timing.log_clock import LogClock, Reading, agreed
+from trilogue.actors.protocol.sequencing.sequencer_events import FrameCommittedEvent
+from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, median_reading
 
 RECONNECT_MS = 20
 HURRY_MS = 5
@@ -54,7 +62,9 @@ SPARE = "it is a spare"
 class SessionProcess(Serving):
     """One process of the SessionActor `session`. It is a spare until it is ordered to take over the partition."""
 
-    def __init__(self, world: Any, name: str, session: str, stores: tuple[str, ...], wish: Wish, limits: Limits) -> None:
+    def __init__(
+        self, world: Any, name: str, session: str, stores: tuple[str, ...], wish: ReplicationOptions, limits: Limits
+    ) -> None:
         super().__init__(world, name, limits)
         self.session = session
         self.stores, self.wish = stores, wish
@@ -84,14 +94,14 @@ class SessionProcess(Serving):
             self.world.at(RECONNECT_MS, self, self._connect, name)
             return
         link = Link(self.world, self, store)
-        link.info = Member(name, *store.identity)
+        link.info = Replica(name, *store.identity)
         self.world.at(self.world.delay(), self, self._connected, link)
 
     def _connected(self, link: Link) -> None:
         if link.is_closed(self):
             return  # `on_closed` has scheduled the next attempt.
         self.connections[link.info.key] = link
-        self._feed(StoreUp(link.info))
+        self._feed(StoreUpEvent(link.info))
 
     def on_closed(self, link: Link) -> None:
         if link.ends[0] is not self:
@@ -103,7 +113,7 @@ class SessionProcess(Serving):
         self.world.at(self.world.rng.randrange(1, RECONNECT_MS), self, self._connect, member.name)
         if self.connections.get(member.key) is link:
             del self.connections[member.key]
-            self._feed(StoreLost(member.key))
+            self._feed(StoreLostEvent(member.key))
 
     def _end(self, why: str) -> None:
         self.world.note(self.name, "ends:", why)
@@ -127,19 +137,19 @@ class SessionProcess(Serving):
         )
         self.writer = self.machine.writer
         self.world.note(self.name, "begins as", self.writer)
-        self._do(self.machine, self.machine.begin([StoreUp(link.info) for link in self.connections.values()]))
+        self._do(self.machine, self.machine.begin([StoreUpEvent(link.info) for link in self.connections.values()]))
         self._tick(self.machine)
 
     def hear_of_wish(self) -> None:
         """Receive the current desired state from the Supervisor."""
         self.wish = self.world.wish
-        self._feed(Wished(self.wish))
+        self._feed(OptionsChangedEvent(self.wish))
 
     def _tick(self, machine: PartitionWriter, number: int = 0) -> None:
         if machine is not self.machine or number not in (0, self._ticks):
             return
         self._resting = False
-        self._feed(Tick(self.world.now - self.born))
+        self._feed(WriterTickEvent(self.world.now - self.born))
         self._note()
         log = self.log
         wait_ms = HURRY_MS if log is None else self.limits.tick_ms
@@ -151,7 +161,7 @@ class SessionProcess(Serving):
             if self._resting or self.world.now >= self._heartbeat_ms:
                 self._heartbeat_ms = self.world.now + self.limits.writer_ping_ms
                 for link in list(self.connections.values()):
-                    link.send(self, [Say.HEARTBEAT, PARTITION, machine.epoch, self.writer, False])
+                    link.send(self, [MessageType.HEARTBEAT, PARTITION, machine.epoch, self.writer, False])
         self._ticks += 1
         self.world.at(wait_ms, self, self._tick, machine, self._ticks)
 
@@ -177,7 +187,7 @@ class SessionProcess(Serving):
             if self._resting:
                 self._tick(machine)
             self._do(machine, machine.handle(event))
-            if isinstance(event, StoreUp | StoreLost):
+            if isinstance(event, StoreUpEvent | StoreLostEvent):
                 self._note()
 
     def _do(self, machine: PartitionWriter, effects: list[Any]) -> None:
@@ -189,22 +199,22 @@ class SessionProcess(Serving):
                 case SendFrames(stores, frames):
                     self.world.witness.sent(machine, frames)
                     self._send(machine.epoch, stores, frames)
-                case Committed(upto):
+                case FramesCommittedEffect(upto):
                     self.world.witness.committed(machine, upto)
-                    self._decide(FrameCommitted(upto))
+                    self._decide(FrameCommittedEvent(upto))
                     self._plan_cut()
                     self._plan_idle()
                 case ReadRecord():
-                    self.world.register.read(self, lambda version, record: self._to(machine, RecordRead(version, record)))
-                case CompareAndSet(version, record):
+                    self.world.register.read(self, lambda version, record: self._to(machine, RecordReadEvent(version, record)))
+                case WriteRecordEffect(version, record):
                     self.world.register.compare_and_set(
-                        self, version, record, lambda version, text: self._to(machine, Settled(version, text))
+                        self, version, record, lambda version, text: self._to(machine, RecordWriteResultEvent(version, text))
                     )
-                case Recovered(upto):
+                case RecoveredEffect(upto):
                     self._find_the_end(machine, upto)
                 case Backfill():
                     self._backfill(machine, effect)
-                case Ended(text):
+                case WriterStoppedEffect(text):
                     self._over(machine, text)
                     return
                 case _:
@@ -229,13 +239,13 @@ class SessionProcess(Serving):
         link = self.connections.get(key)
         if link is None:
             if isinstance(effect, Fetch):
-                self.world.at(0, self, self._to, machine, Fetched([]))
+                self.world.at(0, self, self._to, machine, FramesFetchedEvent([]))
             return
 
         def then(answer: Any) -> None:
             if answer is None or machine is not self.machine or self.connections.get(key) is not link:
                 if isinstance(effect, Fetch):
-                    self._to(machine, Fetched([]))
+                    self._to(machine, FramesFetchedEvent([]))
                 return
             code, value = answer
             if code and code != Code.DEPOSED and not isinstance(effect, Fetch):
@@ -243,32 +253,32 @@ class SessionProcess(Serving):
                 return
             match effect:
                 case Inspect():
-                    self._to(machine, Inspected(key, StoreView(*value)))
-                case AskHeard():
+                    self._to(machine, InspectedEvent(key, StoreView(*value)))
+                case QueryHeartbeatEffect():
                     rude = self.world.rng.random() < self.world.rude
-                    self._to(machine, Heard(key, value[0], -1 if rude else value[1]))
+                    self._to(machine, HeartbeatReportEvent(key, value[0], -1 if rude else value[1]))
                 case Fetch():
-                    self._to(machine, Fetched(value if code == 0 else []))
+                    self._to(machine, FramesFetchedEvent(value if code == 0 else []))
                 case _ if code:
-                    refused = NotStored(key, machine.epoch, Code(code), value)
-                    self._to(machine, refused if machine.log is not None else FenceRefused(key, value))
-                case AskFence():
-                    self._to(machine, Fenced(key, _fence_answer(value)))
-                case AskJoin():
-                    self._to(machine, Joined(key, effect.number, _fence_answer(value)))
+                    refused = FramesRefusedEvent(key, machine.epoch, Code(code), value)
+                    self._to(machine, refused if machine.log is not None else FenceRefusedEvent(key, value))
+                case SendFenceEffect():
+                    self._to(machine, FencedEvent(key, _fence_answer(value)))
+                case SendJoinEffect():
+                    self._to(machine, JoinedEvent(key, effect.number, _fence_answer(value)))
 
         match effect:
             case Inspect():
-                link.request(self, Say.INSPECT, PARTITION, then=then)
-            case AskHeard():
-                link.request(self, Say.HEARD, PARTITION, then=then)
-            case AskFence(_, epoch):
-                link.request(self, Say.FENCE, PARTITION, epoch, self.writer, self.name, then=then)
-            case AskJoin(_, number, first, prev_crc, intervals):
+                link.request(self, MessageType.INSPECT, PARTITION, then=then)
+            case QueryHeartbeatEffect():
+                link.request(self, MessageType.HEARD, PARTITION, then=then)
+            case SendFenceEffect(_, epoch):
+                link.request(self, MessageType.FENCE, PARTITION, epoch, self.writer, self.name, then=then)
+            case SendJoinEffect(_, number, first, prev_crc, intervals):
                 asked = (PARTITION, machine.epoch, self.writer, self.name, number, first, prev_crc, intervals)
-                link.request(self, Say.JOIN, *asked, then=then)
+                link.request(self, MessageType.JOIN, *asked, then=then)
             case Fetch(_, first, last):
-                link.request(self, Say.FRAMES, PARTITION, first, last, then=then)
+                link.request(self, MessageType.FRAMES, PARTITION, first, last, then=then)
             case _:
                 raise AssertionError(effect)
 
@@ -276,7 +286,7 @@ class SessionProcess(Serving):
         """Send the store its missing frames one at a time, until it has all of them or a step fails."""
         link = self.connections.get(order.store)
         if link is not None:
-            link.request(self, Say.LACKS, PARTITION, then=partial(self._fill_next, machine, order, None))
+            link.request(self, MessageType.LACKS, PARTITION, then=partial(self._fill_next, machine, order, None))
         else:
             self._fill_next(machine, order, None, None)
 
@@ -289,7 +299,7 @@ class SessionProcess(Serving):
         base, index, crc = lacks or (order.last + 1, 0, 0)
         if index < order.first or lacks == before or not sources:
             wait_ms = 0 if base <= order.first else AGAIN_MS
-            self.world.at(wait_ms, self, self._to, machine, Filled(order.number, order.store, base))
+            self.world.at(wait_ms, self, self._to, machine, BackfillDoneEvent(order.number, order.store, base))
             return
 
         def fetched(answer: Any) -> None:
@@ -298,9 +308,9 @@ class SessionProcess(Serving):
             link = self.connections.get(order.store)
             if found and machine is self.machine and link is not None:
                 asked = PARTITION, machine.epoch, self.writer, found
-                link.request(self, Say.FILL, *asked, then=partial(self._fill_next, machine, order, lacks))
+                link.request(self, MessageType.FILL, *asked, then=partial(self._fill_next, machine, order, lacks))
             elif sources:
-                sources.pop().request(self, Say.FRAMES, PARTITION, index, index, then=fetched)
+                sources.pop().request(self, MessageType.FRAMES, PARTITION, index, index, then=fetched)
             else:
                 self._fill_next(machine, order, lacks, [0, lacks])
 
@@ -333,13 +343,13 @@ class SessionProcess(Serving):
             self._open(machine, Sequencer(PARTITION, 1, self.limits, upto, last_stored_at_us, leaps))
             self._look_at_the_clocks()
 
-        self._ask(then, Say.STATES, PARTITION, upto, [])
+        self._ask(then, MessageType.STATES, PARTITION, upto, [])
 
-    def _read_clocks(self) -> Reading | None:
+    def _read_clocks(self) -> ClockReading | None:
         """Return the stores' majority clock reading. This takes no simulated time, which would change every run for no gain."""
         stores = [link.ends[1] for link in self.connections.values()]
         clocks = [store.read_clock() for store in stores if isinstance(store, StoreProcess) and store.alive]
-        return agreed(clocks) if clocks else None
+        return median_reading(clocks) if clocks else None
 
     def _look_at_the_clocks(self) -> None:
         reading = self._read_clocks()
@@ -356,10 +366,10 @@ class SessionProcess(Serving):
         def then(upto: Any) -> None:
             if upto is not None and upto > self._floor:
                 self._floor = upto
-                self.note(Floor(FLOOR, upto, self.log_time_us()))
+                self.note(LowWatermark(FLOOR, upto, self.log_time_us()))
 
         before_us = self.time.ago(1000 * KEEP_MS, self.world.boot_us())
-        self._ask(then, Say.OLD, PARTITION, self.log.committed, before_us)
+        self._ask(then, MessageType.OLD, PARTITION, self.log.committed, before_us)
 
     def _open(self, machine: PartitionWriter, sequencer: Sequencer) -> None:
         assert machine.log is not None
@@ -374,7 +384,7 @@ class SessionProcess(Serving):
         for frame in frames:
             for key in stores:
                 if key in self.connections:
-                    self.connections[key].send(self, [Say.APPEND, PARTITION, epoch, self.writer, [frame]])
+                    self.connections[key].send(self, [MessageType.APPEND, PARTITION, epoch, self.writer, [frame]])
 
     def _plan_cut(self) -> None:
         if not self._cut_is_due and self.open:
@@ -387,7 +397,7 @@ class SessionProcess(Serving):
         assert log is not None
         while self.alive and self.sequencer.waiting and log.has_room:
             records = self.sequencer.cut_frame(log.last_index + 1)
-            self._feed(Proposed(pack_records(records), len(records)))
+            self._feed(PayloadProposedEvent(pack_records(records), len(records)))
 
     def _plan_idle(self) -> None:
         if not self._idle_is_due:
@@ -397,8 +407,8 @@ class SessionProcess(Serving):
     def _idle(self) -> None:
         self._idle_is_due = False
         if self.log is not None and not self.sequencer.waiting and self.log.has_room:
-            self._feed(Idle())
+            self._feed(IdleEvent())
 
 
-def _fence_answer(value: list[Any]) -> FenceAnswer:
-    return FenceAnswer(value[0], value[1], value[2], [TailEntry(*entry) for entry in value[3]])
+def _fence_answer(value: list[Any]) -> FenceResponse:
+    return FenceResponse(value[0], value[1], value[2], [TailEntry(*entry) for entry in value[3]])

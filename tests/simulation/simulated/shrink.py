@@ -10,7 +10,7 @@ from collections.abc import Callable
 from traceback import extract_tb
 
 from simulated.plan import Step
-from simulated.seeded_run import Story, play
+from simulated.seeded_run import PartitionRun, play
 
 PLAYS_MAX = 600
 
@@ -48,7 +48,7 @@ def shrunk(steps: list[int], fails: Callable[[set[int]], bool], plays_max: int =
 def shrink(seed: int, profile: str = "") -> tuple[list[Step], list[str]]:
     """Shrink a failing run. Return the remaining steps and the anomalies that they cause."""
     kind = kind_of(anomalies_of(seed, profile)[0])
-    steps = Story(seed, profile).steps
+    steps = PartitionRun(seed, profile).steps
     faults_last = [step.number for step in steps]
 
     def fails(only: set[int]) -> bool:

@@ -10,30 +10,30 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from simulated.scheduler import Link, Process
-from trilogue.actors.index.disk_index import Catalogue
-from trilogue.actors.index.entries import Place, sender_crc
-from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.index.disk_index import DiskIndex
+from trilogue.actors.index.entries import RecordLocation, sender_crc
+from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format import compacted_frame as compaction
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.sequencer_events import Question
+from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval
 from trilogue.actors.protocol.storage.store_state import (
-    AppendAsked,
+    AppendRequestEvent,
+    BackfillRequestEvent,
     Event,
-    FenceAsked,
-    FillAsked,
-    JoinAsked,
+    FenceRequestEvent,
+    JoinRequestEvent,
+    RespondEffect,
     StoreState,
-    Tell,
     WriteFence,
     WriteFill,
     WriteFrame,
     WriteJoin,
 )
-from trilogue.actors.protocol.timing.failure_detector import Silence
-from trilogue.actors.protocol.timing.log_clock import Reading, SteadyClock, ago
+from trilogue.actors.protocol.timing.failure_detector import FailureDetector
+from trilogue.actors.protocol.timing.log_clock import ClockReading, SteadyClock, ago
 
 PARTITION = 0
 LOG_ID = 7
@@ -105,12 +105,12 @@ class Disk:
         self.incarnation = 1
         self.entries: list[Entry] = []
         self.cells: dict[str, Any] = {}  # The acceptor's cells.
-        self.catalogue: Catalogue | None = None  # The on-disk index.
+        self.catalogue: DiskIndex | None = None  # The on-disk index.
         self.catalogue_of = (uuid, 0)
         self.frames = Frames()  # The store's view of its synced frames.
 
 
-class Asker:
+class ResponseTarget:
     """The destination of a response. The product's effects carry it as their source."""
 
     def __init__(self, store: StoreProcess, link: Link) -> None:
@@ -133,7 +133,7 @@ class StoreProcess(Process):
         self.disk, self.limits = disk, limits
         self.state = StoreState(LOG_ID, limits)
         self._steps = count()
-        self.indexes = IndexKeeper(None, "", self._crc_at, limits, self._steps.__next__)
+        self.indexes = IndexManager(None, "", self._crc_at, limits, self._steps.__next__)
         if disk.catalogue is not None and disk.catalogue_of == self.identity:
             self.indexes.begin_with(disk.catalogue)
         disk.catalogue, disk.catalogue_of = self.indexes.catalogue, self.identity
@@ -141,9 +141,9 @@ class StoreProcess(Process):
         self.full = self.fills_up = self.sync_fails = False
         self.unsynced: list[Entry] = []
         self._last_written = 0
-        self._tells: list[Tell] = []
+        self._tells: list[RespondEffect] = []
         self._placings: list[Any] = []
-        self._heard: tuple[Link, Silence] | None = None
+        self._heard: tuple[Link, FailureDetector] | None = None
         self._flush_is_due = False
         self.sync_ms = world.rng.choice((2, 2, 10))
         self._clock = SteadyClock(world.wall_us(name), world.boot_us(), limits)
@@ -159,7 +159,7 @@ class StoreProcess(Process):
         self.read_clock()
         self.world.at(CLOCK_MS, self, self._look_at_the_clock)
 
-    def read_clock(self) -> Reading:
+    def read_clock(self) -> ClockReading:
         """Return a reading of the store's steady clock."""
         return self._clock.read(self.world.wall_us(self.name), self.world.boot_us())
 
@@ -219,8 +219,8 @@ class StoreProcess(Process):
                         self._last_written = first - 1
                 case WriteFence(_, fence):
                     self._write(fence)
-                case Tell(source, message, after_sync):
-                    if not after_sync and message[0] == Say.NOT_STORED:
+                case RespondEffect(source, message, after_sync):
+                    if not after_sync and message[0] == MessageType.NOT_STORED:
                         self.world.count(f"store refuses: {Code(message[3]).name.lower()}")
                     if after_sync:
                         self._tells.append(effect)
@@ -238,10 +238,10 @@ class StoreProcess(Process):
 
     def _refuse(self, event: Event) -> None:
         self.world.count("store refuses: full")
-        if isinstance(event, AppendAsked):
-            message = [Say.NOT_STORED, event.partition, event.epoch, int(Code.FULL), "its disk is full"]
+        if isinstance(event, AppendRequestEvent):
+            message = [MessageType.NOT_STORED, event.partition, event.epoch, int(Code.FULL), "its disk is full"]
         else:
-            message = [Say.REPLY, event.request_id, int(Code.FULL), "its disk is full"]
+            message = [MessageType.REPLY, event.request_id, int(Code.FULL), "its disk is full"]
         event.source.send(message)
 
     def _flush(self) -> None:
@@ -268,42 +268,42 @@ class StoreProcess(Process):
     # ------------------------------------------------------------------ messages
 
     def on_message(self, link: Link, message: list[Any]) -> None:
-        source = Asker(self, link)
+        source = ResponseTarget(self, link)
         match message:
-            case [Say.APPEND, partition, epoch, writer, frames]:
-                self._decide(link, AppendAsked(source, partition, epoch, writer, frames))
-            case [Say.FENCE, request, partition, epoch, writer, address]:
-                self._decide(link, FenceAsked(source, request, partition, epoch, writer, address))
-            case [Say.JOIN, request, partition, epoch, writer, address, number, first, prev_crc, intervals]:
+            case [MessageType.APPEND, partition, epoch, writer, frames]:
+                self._decide(link, AppendRequestEvent(source, partition, epoch, writer, frames))
+            case [MessageType.FENCE, request, partition, epoch, writer, address]:
+                self._decide(link, FenceRequestEvent(source, request, partition, epoch, writer, address))
+            case [MessageType.JOIN, request, partition, epoch, writer, address, number, first, prev_crc, intervals]:
                 pairs = [(start, end) for start, end in intervals]
                 self._decide(
-                    link, JoinAsked(source, request, partition, epoch, writer, address, number, first, prev_crc, pairs)
+                    link, JoinRequestEvent(source, request, partition, epoch, writer, address, number, first, prev_crc, pairs)
                 )
-            case [Say.FILL, request, partition, epoch, writer, frames]:
-                self._decide(link, FillAsked(source, request, partition, epoch, writer, frames))
-            case [Say.HEARTBEAT, partition, epoch, writer, _]:
+            case [MessageType.FILL, request, partition, epoch, writer, frames]:
+                self._decide(link, BackfillRequestEvent(source, request, partition, epoch, writer, frames))
+            case [MessageType.HEARTBEAT, partition, epoch, writer, _]:
                 state = self.state.partition(partition)
                 if state.obeys(epoch, writer):
                     self._note_heard(link)
                 elif state.highest_epoch > epoch:
-                    source.send([Say.NOT_STORED, partition, epoch, int(Code.DEPOSED), "another writer has come"])
-            case [Say.INSPECT, request, partition]:
-                source.send([Say.REPLY, request, 0, list(self.state.view(partition))])
-            case [Say.LACKS, request, partition]:
-                source.send([Say.REPLY, request, 0, self.state.lacks(partition)])
-            case [Say.HEARD, request, partition]:
-                source.send([Say.REPLY, request, 0, [self.state.partition(partition).fence.epoch, *self._silence()]])
-            case [Say.WHERE, request]:
+                    source.send([MessageType.NOT_STORED, partition, epoch, int(Code.DEPOSED), "another writer has come"])
+            case [MessageType.INSPECT, request, partition]:
+                source.send([MessageType.REPLY, request, 0, list(self.state.view(partition))])
+            case [MessageType.LACKS, request, partition]:
+                source.send([MessageType.REPLY, request, 0, self.state.lacks(partition)])
+            case [MessageType.HEARD, request, partition]:
+                source.send([MessageType.REPLY, request, 0, [self.state.partition(partition).fence.epoch, *self._silence()]])
+            case [MessageType.WHERE, request]:
                 writers = {partition: [fence.epoch, fence.address] for partition, fence in self.state.fences()}
-                source.send([Say.REPLY, request, 0, writers])
-            case [Say.FRAMES, request, _, first, last]:
-                source.send([Say.REPLY, request, 0, self.frames.between(first, last, 3)])
+                source.send([MessageType.REPLY, request, 0, writers])
+            case [MessageType.FRAMES, request, _, first, last]:
+                source.send([MessageType.REPLY, request, 0, self.frames.between(first, last, 3)])
             case [say, request, _, upto, *rest]:
                 if not self.is_whole(upto):
-                    source.send([Say.REPLY, request, int(Code.UNAVAILABLE), "not here yet"])
+                    source.send([MessageType.REPLY, request, int(Code.UNAVAILABLE), "not here yet"])
                     return
                 self.indexes.advance(PARTITION, upto, self._frame, FOR_EVER)
-                source.send([Say.REPLY, request, 0, self._read(say, upto, rest)])
+                source.send([MessageType.REPLY, request, 0, self._read(say, upto, rest)])
                 self.indexes.tidy(next(self._steps) + INDEX_STEPS, rest=True)
 
     def is_whole(self, upto: int) -> bool:
@@ -315,7 +315,7 @@ class StoreProcess(Process):
             self._heard[1].heard(self.world.now)
         else:
             limits = self.limits
-            self._heard = link, Silence(limits.writer_silent_ms, limits.writer_rest_ping_ms, limits, self.world.now)
+            self._heard = link, FailureDetector(limits.writer_silent_ms, limits.writer_rest_ping_ms, limits, self.world.now)
 
     def _silence(self) -> tuple[int, int]:
         """Return the time since the writer's last heartbeat (-1 if it is not connected), and the heartbeat timeout."""
@@ -326,23 +326,23 @@ class StoreProcess(Process):
     def _read(self, say: int, upto: int, rest: list[Any]) -> Any:
         index = self.indexes.of(PARTITION)
         match say, rest:
-            case Say.STATES, [asked]:
-                return self._states(upto, [Question(*one) for one in asked])
-            case Say.OLD, [before_us]:
+            case MessageType.STATES, [asked]:
+                return self._states(upto, [SessionStateQuery(*one) for one in asked])
+            case MessageType.OLD, [before_us]:
                 frames = ((at, self.frames.by_index[at]) for at in range(upto, 0, -1))
                 with_messages = ((at, frame) for at, frame in frames if compaction.holds_messages(frame))
                 return next((at for at, frame in with_messages if (compaction.last_stored(frame) or 0) < before_us), 0)
-            case Say.RUNS, [session, after, limit, *_]:
+            case MessageType.RUNS, [session, after, limit, *_]:
                 return index.runs(session, after, limit, 200, self._record)
-            case Say.RECALL, [session, sender_id, first_n, last_n]:
+            case MessageType.RECALL, [session, sender_id, first_n, last_n]:
                 return index.recall(session, sender_id, first_n, last_n, self._record)
         raise AssertionError(f"a read {say} of unknown shape")
 
-    def _states(self, upto: int, asked: list[Question]) -> Any:
+    def _states(self, upto: int, asked: list[SessionStateQuery]) -> Any:
         """Look up session states. Sometimes cover only the requested frames or senders, as any store may."""
         indexes = self.indexes
         if asked and self.world.rng.random() < 0.3:
-            indexes = IndexKeeper(None, "", self._crc_at, self.limits)
+            indexes = IndexManager(None, "", self._crc_at, self.limits)
             indexes.advance(PARTITION, upto, self._frame, FOR_EVER)
         bytes_max = self.world.rng.choice((1, 300))
         answer = indexes.of(PARTITION).states(asked, self.limits.senders_answered_max, bytes_max)
@@ -361,7 +361,7 @@ class StoreProcess(Process):
     def _crc_at(self, _: int, index: int) -> int | None:
         return self.state.partition(PARTITION).crc_at(index)
 
-    def _record(self, session: str, place: Place) -> bytes:
+    def _record(self, session: str, place: RecordLocation) -> bytes:
         frame = self.frames.by_index[place.frame_index]
         record = frame[place.offset : place.offset + place.size]
         if len(record) == place.size and crc32(record) == place.crc:

@@ -9,19 +9,19 @@ from typing import Any
 
 from simulated.scheduler import Link, Process
 from simulated.store import PARTITION
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.cluster.control.assignment import (
-    Answered,
-    AskStores,
+    ActorDisconnectedEvent,
+    ActorReportedEvent,
     Assignment,
-    Begun,
-    Epochs,
+    AssignmentTickEvent,
     Event,
-    Lost,
-    Order,
-    Refused,
-    Tick,
+    OrderTakeoverEffect,
+    QueryEpochsEffect,
+    StoreEpochsEvent,
+    TakeoverRefusedEvent,
+    TakeoverStartedEvent,
 )
 
 RECONNECT_MS = 15
@@ -66,7 +66,7 @@ class SupervisorProcess(Process):
         if self.streams.get(name) is link:
             del self.streams[name]
             if name not in self.stores:
-                self._handle(Lost(name, self.world.now))
+                self._handle(ActorDisconnectedEvent(name, self.world.now))
         self.world.at(self.world.rng.randrange(1, RECONNECT_MS), self, self._connect, name)
 
     def on_message(self, link: Link, message: list[Any]) -> None:
@@ -81,38 +81,38 @@ class SupervisorProcess(Process):
         def then(answer: Any) -> None:
             if answer is not None:
                 _, (_, _, partition, epoch, state) = answer
-                self._handle(Answered(link.info, partition, epoch, state, self.world.now))
+                self._handle(ActorReportedEvent(link.info, partition, epoch, state, self.world.now))
                 self.world.at(self.limits.supervisor_ping_ms, self, self._ping, link)
 
-        link.request(self, Say.PING, then=then)
+        link.request(self, MessageType.PING, then=then)
 
     def _ask_store(self, link: Link, until_it_answers: bool = False) -> None:
         def then(answer: Any) -> None:
             if answer is not None and answer[0] == 0:
                 epochs = {partition: epoch for partition, (epoch, _) in answer[1].items()}
-                self._handle(Epochs(link.info, epochs, self.world.now))
+                self._handle(StoreEpochsEvent(link.info, epochs, self.world.now))
             elif until_it_answers and not link.is_closed(self):
                 self.world.at(self.limits.supervisor_ping_ms, self, self._ask_store, link, True)
 
-        link.request(self, Say.WHERE, then=then)
+        link.request(self, MessageType.WHERE, then=then)
 
     def _tick(self) -> None:
         self.world.at(self.limits.supervisor_ping_ms // 2, self, self._tick)
-        self._handle(Tick(self.world.now))
+        self._handle(AssignmentTickEvent(self.world.now))
 
     # ------------------------------------------------------------------ deciding
 
     def _handle(self, event: Event) -> None:
         for effect in self.assignment.handle(event):
-            if isinstance(effect, Order):
+            if isinstance(effect, OrderTakeoverEffect):
                 self._order(effect)
             else:
-                assert isinstance(effect, AskStores)
+                assert isinstance(effect, QueryEpochsEffect)
                 for name in self.stores:
                     if name in self.streams:
                         self._ask_store(self.streams[name])
 
-    def _order(self, order: Order) -> None:
+    def _order(self, order: OrderTakeoverEffect) -> None:
         name, partition, epoch = order
         assert partition == PARTITION
         self.world.note("order", name, epoch)
@@ -126,16 +126,16 @@ class SupervisorProcess(Process):
 
         def then(answer: Any) -> None:
             if answer is not None and answer[0] == 0:
-                said(Begun(name, partition, self.world.now))
+                said(TakeoverStartedEvent(name, partition, self.world.now))
             else:
-                said(Refused(name, partition, "lost" if answer is None else answer[1], self.world.now))
+                said(TakeoverRefusedEvent(name, partition, "lost" if answer is None else answer[1], self.world.now))
 
         def overdue() -> None:
-            said(Refused(name, partition, "silent", self.world.now))
+            said(TakeoverRefusedEvent(name, partition, "silent", self.world.now))
 
         link = self.streams.get(name)
         if link is None:
             self.world.at(0, self, then, None)
         else:
-            link.request(self, Say.TAKE, partition, epoch, then=then)
+            link.request(self, MessageType.TAKE, partition, epoch, then=then)
             self.world.at(self.limits.supervisor_take_ms, self, overdue)

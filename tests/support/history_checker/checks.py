@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 
 from history_checker.anomalies import Anomaly, Kind
-from history_checker.history import Acked, Fault, HandedOver, History, Reading
+from history_checker.history import Acked, EnqueuedMessage, Fault, History, Reading
 from history_checker.journals import StoreContents
 from history_checker.register import Register
 from history_checker.truth import Truth, truth_of
@@ -18,7 +18,7 @@ from history_checker.truth import Truth, truth_of
 NS_PER_S = 1e9
 
 
-def judge(
+def check_history(
     history: History, stores: Sequence[StoreContents], copies: int = 3, register: Register | None = None
 ) -> list[Anomaly]:
     """Return all anomalies of a test run.
@@ -50,7 +50,7 @@ def judge(
     return anomalies
 
 
-def _name_what_is_gone(history: History, truth: Truth, handed: dict[str, HandedOver]) -> None:
+def _name_what_is_gone(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> None:
     """Identify messages whose bodies were compacted on all stores, using the numbers recorded by acks and readers."""
     for ack in history.acked:
         if ack.mark in handed:
@@ -63,7 +63,7 @@ def _name_what_is_gone(history: History, truth: Truth, handed: dict[str, HandedO
 # ---------------------------------------------------------------------- sent messages
 
 
-def _lost(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
+def _lost(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     acked = {one.mark: one for one in history.acked}
     for mark, ack in acked.items():
         if mark not in truth.places:
@@ -91,7 +91,7 @@ def _duplicated(truth: Truth) -> Iterator[Anomaly]:
             yield Anomaly(Kind.DUPLICATED, mark, f"stands at {where}")
 
 
-def _places(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
+def _places(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     """Check that each acked message is stored at the seq and under the sender number in its ack."""
     for ack in history.acked:
         places = truth.places.get(ack.mark, [])
@@ -131,7 +131,7 @@ def _sender_order(history: History, truth: Truth) -> Iterator[Anomaly]:
             last[lane] = max((seq, mark), (place.seq, one.mark))
 
 
-def _real_time(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
+def _real_time(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     """Check that a message acked before another was enqueued precedes that other message (G6)."""
     floors: dict[str, tuple[list[int], list[Acked]]] = {}
     for session, found in _acks_by_session(history, handed).items():
@@ -151,7 +151,7 @@ def _real_time(history: History, truth: Truth, handed: dict[str, HandedOver]) ->
                 yield Anomaly(Kind.REAL_TIME, one.session, what)
 
 
-def _acks_by_session(history: History, handed: dict[str, HandedOver]) -> dict[str, list[Acked]]:
+def _acks_by_session(history: History, handed: dict[str, EnqueuedMessage]) -> dict[str, list[Acked]]:
     acks: dict[str, list[Acked]] = {}
     for ack in history.acked:
         if ack.mark in handed:
@@ -159,7 +159,7 @@ def _acks_by_session(history: History, handed: dict[str, HandedOver]) -> dict[st
     return acks
 
 
-def _made_up(truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
+def _made_up(truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     for mark, places in truth.places.items():
         one = handed.get(mark)
         for place in places:
@@ -171,7 +171,7 @@ def _made_up(truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
                 yield Anomaly(Kind.MADE_UP, f"{place.session} {place.seq}", f"{mark} was for {one.session} by {one.sender}")
 
 
-def _answers(history: History, handed: dict[str, HandedOver], copies: int) -> Iterator[Anomaly]:
+def _answers(history: History, handed: dict[str, EnqueuedMessage], copies: int) -> Iterator[Anomaly]:
     """Check that acks are consistent: one seq per message, one message per seq and one outcome per sender number."""
     by_mark: dict[str, int] = {}
     by_place: dict[tuple[str, int], str] = {}
@@ -192,7 +192,7 @@ def _answers(history: History, handed: dict[str, HandedOver], copies: int) -> It
                 yield Anomaly(Kind.CONFLICTING_ANSWERS, session, f"{what}: {seen} and {new}")
 
 
-def _deposed(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
+def _deposed(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     """Check that the acking writer or an earlier one stored each message (G9), and that no client accepts a deposed writer."""
     seen: dict[tuple[str, str], int] = {}
     for ack in history.acked:
@@ -238,7 +238,7 @@ def _reading(reading: Reading, truth: Truth) -> Iterator[Anomaly]:
             yield Anomaly(Kind.NOT_COMMITTED, who, what)
 
 
-def _read_all(history: History, truth: Truth, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
+def _read_all(history: History, truth: Truth, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     """Check that a reader that reached a session's end saw all earlier messages, and all that were acked before it started."""
     acks = _acks_by_session(history, handed)
     for reading in history.readings:
@@ -269,7 +269,7 @@ def _readers(history: History) -> Iterator[Anomaly]:
 # ---------------------------------------------------------------------- recovery
 
 
-def _came_back(history: History, handed: dict[str, HandedOver]) -> Iterator[Anomaly]:
+def _came_back(history: History, handed: dict[str, EnqueuedMessage]) -> Iterator[Anomaly]:
     stalls = Stalls(history)
     for fault in history.faults:
         for session in fault.sessions:

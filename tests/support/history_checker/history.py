@@ -36,7 +36,7 @@ def mark_of(body: bytes) -> str:
     return f"{body.split(b' ', 1)[0].decode(errors='replace')}#{crc32(body):08x}"
 
 
-class HandedOver(NamedTuple):
+class EnqueuedMessage(NamedTuple):
     """A message was about to be enqueued on a client. `outbox` identifies the client across restarts."""
 
     mark: str
@@ -96,7 +96,7 @@ class Reading:
 class History:
     """All events of a test run. Each outbox's messages are listed in the order they were enqueued."""
 
-    handed: list[HandedOver] = field(default_factory=list)
+    handed: list[EnqueuedMessage] = field(default_factory=list)
     acked: list[Acked] = field(default_factory=list)
     failed: dict[str, str] = field(default_factory=dict)
     proofs: dict[str, str] = field(default_factory=dict)
@@ -144,7 +144,7 @@ class _Life:
             case "handed":
                 history.flushed.discard(self._name)
                 self._marks.append(event["mark"])
-                handed = HandedOver(event["mark"], self._name, event["session"], event["sender"], event["t"])
+                handed = EnqueuedMessage(event["mark"], self._name, event["session"], event["sender"], event["t"])
                 history.handed.append(handed)
             case "acked":
                 by = self._path.name.removesuffix(".jsonl")

@@ -26,7 +26,7 @@ import msgpack
 KEY = "partition/"
 
 
-class Said(NamedTuple):
+class ReplicaRange(NamedTuple):
     """A log range. All `members` (name -> (store, incarnation)) hold the frames from `first` up to the next range."""
 
     first: int
@@ -37,9 +37,9 @@ class Ensembles(NamedTuple):
     """One partition's record in the register."""
 
     epoch: int
-    ranges: tuple[Said, ...]
+    ranges: tuple[ReplicaRange, ...]
 
-    def of(self, index: int) -> Said:
+    def of(self, index: int) -> ReplicaRange:
         """Return the range that contains the frame at `index`."""
         return next(said for said in reversed(self.ranges) if said.first <= index)
 
@@ -104,7 +104,7 @@ def _in_force(key: str, newest: int, acceptors: Iterable[_Acceptor]) -> Ensemble
             return Ensembles(
                 epoch,
                 tuple(
-                    Said(first, {name: (store, incarnation) for name, store, incarnation in members})
+                    ReplicaRange(first, {name: (store, incarnation) for name, store, incarnation in members})
                     for first, members in ranges
                 ),
             )

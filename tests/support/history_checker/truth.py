@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from history_checker.anomalies import Anomaly, Kind
 from history_checker.history import mark_of
 from history_checker.journals import Frame, StoreContents
-from history_checker.register import Ensembles, Said
+from history_checker.register import Ensembles, ReplicaRange
 
 RUN, FLOOR, KEYED, GONE = 1, 4, 6, 7
 WITH_MESSAGES = RUN, KEYED, GONE
@@ -133,7 +133,7 @@ def truth_of(
     for partition in sorted({*(ensembles or ()), *(partition for store in stores for partition in store.partitions)}):
         holders = [store for store in stores if partition in store.partitions]
         if ensembles is None:
-            said = Ensembles(ANY, (Said(1, {store.name: store.identity for store in holders}),))
+            said = Ensembles(ANY, (ReplicaRange(1, {store.name: store.identity for store in holders}),))
         elif partition in ensembles:
             said = ensembles[partition]
         else:
@@ -258,7 +258,7 @@ class _Agreement:
             return None
         return _together([frame for frame in there if frame.crc == there[0].crc])
 
-    def _living(self, said: Said) -> list[StoreContents]:
+    def _living(self, said: ReplicaRange) -> list[StoreContents]:
         """Return the range's replicas that still have the same store identity and incarnation."""
         return [store for store in self._holders if said.members.get(store.name) == store.identity]
 

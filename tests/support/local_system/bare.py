@@ -26,7 +26,7 @@ from local_system.waiting import eventually
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.connection import Refused, connect
 from trilogue.actors.protocol.errors import DataError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Ack, Client
 from trilogue.cluster.config.placement import choose_ports
@@ -102,7 +102,9 @@ class BareSystem:
 
     def take(self, session: str, partition: int = 0, epoch: int = 0) -> None:
         """Order the SessionActor, as soon as it responds, to take over the partition from the writer of `epoch`."""
-        eventually(lambda: self.ask(session, Say.TAKE, partition, epoch) != "", PATIENCE_S, f"{session} accepts the order")
+        eventually(
+            lambda: self.ask(session, MessageType.TAKE, partition, epoch) != "", PATIENCE_S, f"{session} accepts the order"
+        )
 
     def until(self, session: str, **wanted: Any) -> dict[str, Any]:
         """Wait until the SessionActor's status matches `wanted` (values or predicates), and return the status."""
@@ -116,9 +118,9 @@ class BareSystem:
 
     def status(self, name: str) -> dict[str, Any]:
         """Return the actor's status, or an empty dict if it does not respond."""
-        return self.ask(name, Say.STATUS) or {}
+        return self.ask(name, MessageType.STATUS) or {}
 
-    def ask(self, name: str, say: Say, *items: Any) -> Any:
+    def ask(self, name: str, say: MessageType, *items: Any) -> Any:
         """Send a request to an actor. Return the response, or an empty string if there is none."""
 
         async def asked() -> Any:
@@ -147,9 +149,9 @@ class BareSystem:
         opened, done = asyncio.Event(), asyncio.Event()
 
         def heard(_: Any, message: list[Any]) -> None:
-            if message[0] == Say.OPEN:
+            if message[0] == MessageType.OPEN:
                 opened.set()
-            elif message[0] == Say.ACKED:
+            elif message[0] == MessageType.ACKED:
                 for session, sender_id, first_n, messages, first_seq, duplicate in message[3]:
                     found.update({(session, sender_id, first_n + k): (first_seq + k, duplicate) for k in range(messages)})
                 if len(found) == len(runs):
@@ -159,7 +161,7 @@ class BareSystem:
             connection = await connect(self.address_of(owner), TOKEN, on_message=heard, on_closed=_nothing)
             await opened.wait()
             for run in runs:
-                connection.send([Say.SUBMIT, [run]])
+                connection.send([MessageType.SUBMIT, [run]])
             await done.wait()
             connection.close()
         return found

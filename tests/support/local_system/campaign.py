@@ -16,7 +16,7 @@ from time import monotonic_ns
 from types import TracebackType
 from typing import Any, NamedTuple
 
-from history_checker import Anomaly, History, judge, load, read_register, summary
+from history_checker import Anomaly, History, check_history, load, read_register, summary
 from local_system.load import Config
 from local_system.programs import LoadProgram
 from local_system.system import LocalSystem
@@ -290,4 +290,4 @@ class Campaign:
             before = self.system.committed()
             contents, register = list(map(self.system.contents_of, stores)), read_register(self.system.stores)
             if self.system.committed() == before:
-                return judge(history, contents, copies=self.system.copies, register=register)
+                return check_history(history, contents, copies=self.system.copies, register=register)

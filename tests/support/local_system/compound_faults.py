@@ -19,7 +19,7 @@ import psutil
 from local_system.campaign import ACTOR_BOUND_S, SPARE_BOUND_S, Campaign
 from local_system.waiting import eventually
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.locate import ask
 
 PILED_UP = 60
@@ -179,7 +179,7 @@ class Rival:
     def status(self) -> dict[str, Any]:
         """Return the rival's status, or an empty dict if it does not respond."""
         try:
-            return dict(asyncio.run(ask(self.address, self._system.token, Say.STATUS)))
+            return dict(asyncio.run(ask(self.address, self._system.token, MessageType.STATUS)))
         except Unavailable:
             return {}
 

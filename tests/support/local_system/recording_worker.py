@@ -1,5 +1,5 @@
-"""A worker program for the `Diary` handler: ``python -m local_system.recording_worker ADDRESSES TOKEN_FILE STEPS_FILE PLACE
-PLACES``.
+"""A worker program for the `RecordingHandler` handler: ``python -m local_system.recording_worker ADDRESSES TOKEN_FILE
+STEPS_FILE PLACE PLACES``.
 
 It runs the worker in a child process, restarts the child immediately when it is killed, and prints each child's process id.
 With PLACES 0, the worker competes with the others by claiming all partitions.
@@ -16,25 +16,25 @@ from random import Random
 
 import uvloop
 
-from recording_handler import Diary
-from trilogue.actors.protocol.delivery.feeds import Seat
+from recording_handler import RecordingHandler
+from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client, Limits
 from trilogue.client.handlers.calls import Group
-from trilogue.client.handlers.worker import Worker
+from trilogue.client.handlers.worker import HandlerWorker
 
 GROUP = "diary"
 LONGEST_S = 5.0
 
 
 async def work(addresses: str, token_file: str, steps_file: str, place: str, places: str) -> None:
-    diary, group = Diary(Random(), LONGEST_S), Group(GROUP)
+    diary, group = RecordingHandler(Random(), LONGEST_S), Group(GROUP)
     steps = os.open(steps_file, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     diary.saw = lambda *step: os.write(steps, f"\n{json.dumps(step)}".encode())
     group.add("s-*", dict, diary.handle)
-    seat = Seat(GROUP if int(places) else "rival", str(os.getpid()), int(place), int(places) or 1)
+    seat = WorkerSlot(GROUP if int(places) else "rival", str(os.getpid()), int(place), int(places) or 1)
     token, limits = Path(token_file).read_text().strip(), Limits(commits_kept_max=4)
     async with Client(address=addresses, token=token, limits=limits, connect_timeout_s=600) as client:
-        await Worker(group, client, seat).run()
+        await HandlerWorker(group, client, seat).run()
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from pathlib import Path
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import connect
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.actor import SessionActor
 
 NAME = "session-rival"
@@ -58,7 +58,7 @@ async def main(data: Path, partition: int, detours: dict[str, str]) -> None:
     print(address, flush=True)
     while (await actor.status())["state"] != "open":
         if (await actor.status())["partition"] is None:
-            await connection.request(Say.TAKE, partition, 0)
+            await connection.request(MessageType.TAKE, partition, 0)
         await asyncio.sleep(AGAIN_S)
     await asyncio.Event().wait()
 

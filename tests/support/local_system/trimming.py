@@ -22,12 +22,12 @@ from typing import Any
 from history_checker import (
     Acked,
     Anomaly,
-    HandedOver,
+    EnqueuedMessage,
     History,
     Read,
     Reading,
     StoreContents,
-    judge,
+    check_history,
     mark_of,
     read_register,
     read_store,
@@ -112,7 +112,7 @@ class TrimmedSystem:
     def _hand_over(self, client: Client, sender: str, session: str) -> None:
         self._count += 1
         body = b"%s.%d " % (sender.encode(), self._count) + bytes(self.random.randrange(BODY_BYTES))
-        self.history.handed.append(HandedOver(mark_of(body), sender, session, sender, monotonic_ns()))
+        self.history.handed.append(EnqueuedMessage(mark_of(body), sender, session, sender, monotonic_ns()))
         client.post(session, body).add_done_callback(partial(self._answered, body))
 
     def _answered(self, body: bytes, future: asyncio.Future[Ack]) -> None:
@@ -301,7 +301,7 @@ class TrimmedSystem:
     def anomalies(self, contents: list[StoreContents] | None = None) -> list[Anomaly]:
         """Return the anomalies that the checker finds."""
         directories = [self.root / store for store in self.system.stores]
-        return judge(self.history, contents or self.contents(), copies=3, register=read_register(directories))
+        return check_history(self.history, contents or self.contents(), copies=3, register=read_register(directories))
 
     def verify(self) -> dict[str, Any]:
         """Run `trilogue verify` on the store directories and return its report."""

@@ -12,7 +12,7 @@ import pytest
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.connection import connect
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.session.actor import SessionActor
@@ -23,28 +23,28 @@ DEADLINE_S = 600
 HUGE = 2**63
 
 MALFORMED: list[list[Any]] = [
-    [Say.SUBMIT], [Say.SUBMIT, 5], [Say.SUBMIT, None], [Say.SUBMIT, [5]], [Say.SUBMIT, {}], [Say.SUBMIT, [], 1],
-    [Say.SUBMIT, [["s", "a", 1, [1], ["text"]]]], [Say.GIVE_UP], [Say.GIVE_UP, 5], [Say.GIVE_UP, [5]],
-    [Say.GIVE_UP, [["s", "a", 0]]], [Say.CREDIT], [Say.CREDIT, 1, 0], [Say.CREDIT, 1, HUGE, 1], [Say.CREDIT, "1", 1, 1],
-    [Say.CREDIT, 1, 1, -1], [Say.CREDIT, 1, 1, HUGE], [Say.SUBSCRIBE, 1, 1, [5], 1, 1], [Say.SUBSCRIBE, 1, 1, [["s"]], 1, 1],
-    [999], [999, 1], [Say.DELIVER, [1], []], [Say.STORED, 0, 1, 1, 1], [-1, -1], [Say.UNSUBSCRIBE], [Say.HISTORY],
-    [Say.HISTORY, "x"], [Say.APPEND],
-    [Say.APPEND, 0, 1, "w", []], [Say.APPEND, 0, 1, "w", [5]], [Say.APPEND, "0", 1, "w", [b""]],
-    [Say.FENCE, 1, 0, 0, "w", "a"], [Say.FENCE, 1, -1, 1, "w", "a"], [Say.FENCE, 1, 99, 1, "w", "a"], [Say.FENCE, 1],
-    [Say.FRAMES, 1, "0", 1, 1], [Say.RUNS, 1, 0], [Say.RECALL, 1, 0, 0, "s", "a", 1], [Say.INSPECT, 1],
-    [Say.STATES, 1, 0, 0], [Say.STATES, 1, 0, 0, [5]], [Say.STATES, 1, 0, 0, [["s", [], 1]]],
-    [Say.STATES, 1, 0, 0, [["s", [1], []]]],
-    [Say.OPEN, 0, 1, 3, 5], [Say.WAITING, 0, "x"], [Say.TAKE], [Say.TAKE, 1], [Say.TAKE, 1, 0], [Say.TAKE, 1, 1, 0],
-    [Say.TAKE, 1, -1, 0], [Say.TAKE, 1, "0", 0], [Say.TAKE, 1, 0, None], [Say.TAKE, 1, 0, 0, 0], [Say.JOIN],
-    [Say.JOIN, 1, 0, 1, "w"],
-    [Say.JOIN, 1, 0, 1, "w", "a", 1, 2, -1, []], [Say.JOIN, 1, 0, 1, "w", "a", 1, 2, 0, [5]], [Say.FILL, 1, 0, 1, "w"],
-    [Say.FILL, 1, 0, 1, "w", [5]], [Say.HEARD, 1], [Say.HEARD, 1, "0"], [Say.HEARD, 1, 99], [Say.PREPARE, 1], [Say.ACCEPT, 1],
-    [Say.PREPARE, 1, 1, 5, 1, "p"], [Say.PREPARE, 1, "1", "k", 1, "p"], [Say.ACCEPT, 1, 1, "k", 1, "p", 5],
-    [Say.ACCEPT, 1, 1, "k", HUGE, "p", [1, b"", False]], [Say.FOUND, 1], [Say.FOUND, 1, 1, 5], [Say.FOUND, 1, 1, {"s": 5}],
-    [Say.CHARTER, 1, 1], [Say.LACKS, 1], [Say.LACKS, 1, "0"], [Say.OUTLINE, 1, 0, 5],
-    [Say.HEARTBEAT], [Say.HEARTBEAT, 0, 1, "w", 1], [Say.HEARTBEAT, -1, 1, "w", True],
-    [Say.WRITE, 1], [Say.WRITE, 1, []], [Say.WRITE, 1, [5]], [Say.WRITE, 1, [["s", "a", 1, [1], [b""]]] * 2],
-    [Say.FEED, 1], [Say.FEED, 1, 0, "g", "w", 0, 0], [Say.FEED, 1, "0", "g", "w", 0, 1], [Say.DISMISS, 1, 5],
+    [MessageType.SUBMIT], [MessageType.SUBMIT, 5], [MessageType.SUBMIT, None], [MessageType.SUBMIT, [5]], [MessageType.SUBMIT, {}], [MessageType.SUBMIT, [], 1],
+    [MessageType.SUBMIT, [["s", "a", 1, [1], ["text"]]]], [MessageType.GIVE_UP], [MessageType.GIVE_UP, 5], [MessageType.GIVE_UP, [5]],
+    [MessageType.GIVE_UP, [["s", "a", 0]]], [MessageType.CREDIT], [MessageType.CREDIT, 1, 0], [MessageType.CREDIT, 1, HUGE, 1], [MessageType.CREDIT, "1", 1, 1],
+    [MessageType.CREDIT, 1, 1, -1], [MessageType.CREDIT, 1, 1, HUGE], [MessageType.SUBSCRIBE, 1, 1, [5], 1, 1], [MessageType.SUBSCRIBE, 1, 1, [["s"]], 1, 1],
+    [999], [999, 1], [MessageType.DELIVER, [1], []], [MessageType.STORED, 0, 1, 1, 1], [-1, -1], [MessageType.UNSUBSCRIBE], [MessageType.HISTORY],
+    [MessageType.HISTORY, "x"], [MessageType.APPEND],
+    [MessageType.APPEND, 0, 1, "w", []], [MessageType.APPEND, 0, 1, "w", [5]], [MessageType.APPEND, "0", 1, "w", [b""]],
+    [MessageType.FENCE, 1, 0, 0, "w", "a"], [MessageType.FENCE, 1, -1, 1, "w", "a"], [MessageType.FENCE, 1, 99, 1, "w", "a"], [MessageType.FENCE, 1],
+    [MessageType.FRAMES, 1, "0", 1, 1], [MessageType.RUNS, 1, 0], [MessageType.RECALL, 1, 0, 0, "s", "a", 1], [MessageType.INSPECT, 1],
+    [MessageType.STATES, 1, 0, 0], [MessageType.STATES, 1, 0, 0, [5]], [MessageType.STATES, 1, 0, 0, [["s", [], 1]]],
+    [MessageType.STATES, 1, 0, 0, [["s", [1], []]]],
+    [MessageType.OPEN, 0, 1, 3, 5], [MessageType.WAITING, 0, "x"], [MessageType.TAKE], [MessageType.TAKE, 1], [MessageType.TAKE, 1, 0], [MessageType.TAKE, 1, 1, 0],
+    [MessageType.TAKE, 1, -1, 0], [MessageType.TAKE, 1, "0", 0], [MessageType.TAKE, 1, 0, None], [MessageType.TAKE, 1, 0, 0, 0], [MessageType.JOIN],
+    [MessageType.JOIN, 1, 0, 1, "w"],
+    [MessageType.JOIN, 1, 0, 1, "w", "a", 1, 2, -1, []], [MessageType.JOIN, 1, 0, 1, "w", "a", 1, 2, 0, [5]], [MessageType.FILL, 1, 0, 1, "w"],
+    [MessageType.FILL, 1, 0, 1, "w", [5]], [MessageType.HEARD, 1], [MessageType.HEARD, 1, "0"], [MessageType.HEARD, 1, 99], [MessageType.PREPARE, 1], [MessageType.ACCEPT, 1],
+    [MessageType.PREPARE, 1, 1, 5, 1, "p"], [MessageType.PREPARE, 1, "1", "k", 1, "p"], [MessageType.ACCEPT, 1, 1, "k", 1, "p", 5],
+    [MessageType.ACCEPT, 1, 1, "k", HUGE, "p", [1, b"", False]], [MessageType.FOUND, 1], [MessageType.FOUND, 1, 1, 5], [MessageType.FOUND, 1, 1, {"s": 5}],
+    [MessageType.CHARTER, 1, 1], [MessageType.LACKS, 1], [MessageType.LACKS, 1, "0"], [MessageType.OUTLINE, 1, 0, 5],
+    [MessageType.HEARTBEAT], [MessageType.HEARTBEAT, 0, 1, "w", 1], [MessageType.HEARTBEAT, -1, 1, "w", True],
+    [MessageType.WRITE, 1], [MessageType.WRITE, 1, []], [MessageType.WRITE, 1, [5]], [MessageType.WRITE, 1, [["s", "a", 1, [1], [b""]]] * 2],
+    [MessageType.FEED, 1], [MessageType.FEED, 1, 0, "g", "w", 0, 0], [MessageType.FEED, 1, "0", "g", "w", 0, 1], [MessageType.DISMISS, 1, 5],
 ]  # fmt: skip
 
 
@@ -88,14 +88,14 @@ async def bombard(address: str, ends: list[str]) -> None:
             on_closed=lambda _, reason, ended=ended: ended.done() or ended.set_result(reason),
         )
         bad.send(message)
-        pings = asyncio.ensure_future(bad.request(Say.PING))
+        pings = asyncio.ensure_future(bad.request(MessageType.PING))
         await asyncio.wait([ended, pings], return_when=asyncio.FIRST_COMPLETED)
         assert ends == [], f"{message} terminated the process"
         bad.close()
         await asyncio.wait([pings])
         pings.exception()
         good = await connect(address, "token", on_message=lambda *_: None, on_closed=lambda *_: None)
-        assert (await good.request(Say.PING))[0] in ("session", "store")
+        assert (await good.request(MessageType.PING))[0] in ("session", "store")
         good.close()
 
 
@@ -115,11 +115,11 @@ def test_malformed_message_never_terminates_a_session_actor(ends: list[str], tmp
         address = await session_of("store-1", book=book).ready()
         await bombard(address, ends)
         supervisor = await connect(address, "token", on_message=lambda *_: None, on_closed=lambda *_: None)
-        await supervisor.request(Say.TAKE, 0, 0)
-        assert (await supervisor.request(Say.PING))[2] == 0, "the actor is no longer a spare"
+        await supervisor.request(MessageType.TAKE, 0, 0)
+        assert (await supervisor.request(MessageType.PING))[2] == 0, "the actor is no longer a spare"
         await bombard(address, ends)
         book["store-1"] = await store_in(tmp_path).ready()
-        while (await supervisor.request(Say.PING))[4] != "open":  # noqa: ASYNC110
+        while (await supervisor.request(MessageType.PING))[4] != "open":  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         await bombard(address, ends)
 

@@ -10,7 +10,7 @@ import pytest
 
 from trilogue.bench import limits
 from trilogue.bench.load import open_loop
-from trilogue.bench.load.callers import Job, Shape, Share
+from trilogue.bench.load.callers import CallerJob, Shape, Share
 from trilogue.bench.load.receipts import Receipts
 from trilogue.bench.load.workload import Noise
 
@@ -95,7 +95,7 @@ class MemoryLog:
 
 def run_share(log, shape, process=0, processes=1):
     receipts = new_receipts()
-    job = Job(shape, "s", time.monotonic_ns(), seconds=3600)
+    job = CallerJob(shape, "s", time.monotonic_ns(), seconds=3600)
     return asyncio.run(Share(log, receipts, job, process, processes, 1).run()), receipts
 
 

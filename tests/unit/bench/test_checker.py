@@ -7,14 +7,14 @@ from collections.abc import Callable
 import pyarrow as pa
 import pytest
 
-from trilogue.bench.load.checker import EXAMPLES_MAX, Acks, Ledger, Reading, Verdict, rows_of
-from trilogue.bench.load.workload import Line, at_random, said_by
+from trilogue.bench.load.checker import EXAMPLES_MAX, Acks, Ledger, ReadChecker, Verdict, rows_of
+from trilogue.bench.load.workload import Line, at_random, conversation_workload
 from trilogue.bench.scenarios.bulk_reads import compare
-from trilogue.bench.scenarios.handlers import judge_state
+from trilogue.bench.scenarios.handlers import verify_state
 from trilogue.client import Ack, Message
 
 SAID = [("alice", 1), ("bob", 1), ("alice", 2), ("alice", 3), ("bob", 2)]  # (sender, the sender's message number)
-WORKLOAD = said_by([Line(session="room", sender=who, sent_at=0, text=f"{who} {n}") for who, n in SAID])
+WORKLOAD = conversation_workload([Line(session="room", sender=who, sent_at=0, text=f"{who} {n}") for who, n in SAID])
 Change = Callable[[list[Ack], list[Message]], None]
 
 
@@ -30,7 +30,7 @@ def judged(acks: list[Ack], history: list[Message]) -> Verdict:
     told = Acks(WORKLOAD, copies=3)
     told.add(acks)
     verdict = told.judge()
-    reading = Reading(Ledger(WORKLOAD, len(SAID), told).session(0), verdict)
+    reading = ReadChecker(Ledger(WORKLOAD, len(SAID), told).session(0), verdict)
     reading.take(rows_of(history[:3]))
     reading.take(rows_of(history[3:]))
     reading.end()
@@ -129,5 +129,5 @@ def test_table_is_checked_like_a_history() -> None:
     ("count", "crc", "found"), [(5, 7, (0, 0, 0)), (3, 1, (2, 0, 0)), (6, 1, (0, 1, 0)), (5, 1, (0, 0, 1))]
 )
 def test_handler_state_that_does_not_match_its_messages_is_detected(count: int, crc: int, found: tuple[int, int, int]) -> None:
-    judge_state("s", {"count": count, "crc": crc}, 5, 7, verdict := Verdict())
+    verify_state("s", {"count": count, "crc": crc}, 5, 7, verdict := Verdict())
     assert (verdict.lost, verdict.duplicated, verdict.reordered) == found

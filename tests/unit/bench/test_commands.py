@@ -17,9 +17,9 @@ from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.actors.runtime.locks import lock_directory
 from trilogue.bench.harness import baseline as floor
 from trilogue.bench.harness import system
-from trilogue.bench.harness.system import SCRATCH_MARK, System, Where, pids_by_role, scratch_directory
+from trilogue.bench.harness.system import SCRATCH_MARK, MeasuredSystem, SystemOptions, pids_by_role, scratch_directory
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import CpuUs, FloorFigures, Latency, Outcome, Result, show, spread, write_json
+from trilogue.bench.output.report import BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, show, spread, write_json
 from trilogue.bench.scenarios import all as scenarios
 from trilogue.bench.scenarios.all import Bench
 from trilogue.cluster.commands.cli import run
@@ -98,14 +98,17 @@ def test_missing_redis_server_prints_install_advice(
 
 def test_scratch_directory_on_tmpfs_is_refused_and_removed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(system, "filesystem_of", lambda _: "tmpfs")
-    with pytest.raises(DirectoryUnusable, match="fdatasync means nothing"), scratch_directory(Where(data=tmp_path / "deep")):
+    with (
+        pytest.raises(DirectoryUnusable, match="fdatasync means nothing"),
+        scratch_directory(SystemOptions(data=tmp_path / "deep")),
+    ):
         raise AssertionError("not reached")
     assert list(tmp_path.iterdir()) == []
 
 
 def test_scratch_directory_is_removed_with_the_parents_created_for_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(system, "filesystem_of", lambda _: "ext4")
-    with scratch_directory(Where(data=tmp_path / "deep" / "down")) as directory:
+    with scratch_directory(SystemOptions(data=tmp_path / "deep" / "down")) as directory:
         (directory / "data").mkdir()
         assert directory.parent == tmp_path / "deep" / "down"
     assert list(tmp_path.iterdir()) == []
@@ -124,7 +127,7 @@ def test_directory_of_a_killed_benchmark_is_removed_and_that_of_a_running_one_is
     ray = RayRun("127.0.0.1:1", str(temp_dir), pids={PROGRAM: 1})
     RunFile("c", str(dead / "data"), "", "launch", ray, "").write(dead / "data" / "run.json")
     lock = lock_directory(living)
-    with scratch_directory(Where(data=tmp_path)) as directory:
+    with scratch_directory(SystemOptions(data=tmp_path)) as directory:
         assert sorted(tmp_path.iterdir()) == sorted([living, foreign, directory])
     lock.release()
 
@@ -138,7 +141,7 @@ def test_only_processes_on_this_machine_are_counted() -> None:
 def test_replacement_of_a_redis_store_invalidates_the_run(tmp_path: Path) -> None:
     def checked(*members: str) -> None:
         status: dict[str, Any] = {"partitions": [{"stores": list(members)}]}
-        System(None, 1, 1, tmp_path, lambda: status, on_redis=("store-3",)).check_members()  # type: ignore[arg-type]
+        MeasuredSystem(None, 1, 1, tmp_path, lambda: status, on_redis=("store-3",)).check_members()  # type: ignore[arg-type]
 
     checked("store-1", "store-2", "store-3")
     with pytest.raises(Unavailable, match="store-3 was replaced by a spare store during the run"):
@@ -153,7 +156,7 @@ def test_baseline_measurement_leaves_no_files(tmp_path: Path, monkeypatch: pytes
         def phase(self, name: str) -> None:
             assert name == "measuring the floor"
 
-    outcome = scenarios.floor(Bench(Where(), 1, Progress()))  # type: ignore[arg-type]
+    outcome = scenarios.floor(Bench(SystemOptions(), 1, Progress()))  # type: ignore[arg-type]
     assert outcome.result.floor.latency_ms_p50 > 0
     assert outcome.result.messages_per_s > 0
     assert list(tmp_path.iterdir()) == []
@@ -167,17 +170,17 @@ KEYS = [
 ]  # fmt: skip
 
 
-def result(**changed: Any) -> Result:
+def result(**changed: Any) -> BenchResult:
     machine = {"cpu": "x", "cores": 2, "memory_gib": 8, "kernel": "Linux", "python": "3.11", "filesystem": "ext4"}
     values: dict[str, Any] = {
         "command": "throughput", "commit": "v0", "machine": machine, "settings": {"sessions": 64, "offered_messages_per_s": 5},
         "messages": 1000, "seconds": 0.01, "messages_per_s": 100_000.0, "latency_ms": Latency(1, 2, 3, 4), "lost": 0,
-        "duplicated": 0, "reordered": 0, "cpu_us_per_message": CpuUs(4, None, 2), "floor": FloorFigures(0.3, 400_000),
+        "duplicated": 0, "reordered": 0, "cpu_us_per_message": CpuUs(4, None, 2), "floor": BaselineFigures(0.3, 400_000),
     }  # fmt: skip
-    return Result(**values | changed)
+    return BenchResult(**values | changed)
 
 
-def shown(outcome: Outcome) -> str:
+def shown(outcome: BenchOutcome) -> str:
     console = Console(width=120, file=io.StringIO())
     show(outcome, console)
     return console.file.getvalue()  # type: ignore[attr-defined]
@@ -195,7 +198,9 @@ def test_json_has_the_common_keys_followed_by_command_specific_keys(tmp_path: Pa
 
 
 def test_headline_includes_the_verdict_and_unknown_cpu_time_is_not_shown_as_zero() -> None:
-    text = shown(Outcome(result=result(), answer="100,000 messages/s", read="1,000 messages read back", also={"stale acks": 0}))
+    text = shown(
+        BenchOutcome(result=result(), answer="100,000 messages/s", read="1,000 messages read back", also={"stale acks": 0})
+    )
     first = "100,000 messages/s · 1,000 messages read back: lost 0, duplicated 0, reordered 0, stale acks 0"
     assert text.splitlines()[0] == first
     assert "client 4.00 µs, session not known, store 2.00 µs" in text
@@ -205,7 +210,7 @@ def test_headline_includes_the_verdict_and_unknown_cpu_time_is_not_shown_as_zero
 @pytest.mark.parametrize("found", [{"lost": 2}, {"duplicated": 2}, {"reordered": 2}, {"stale acks": 2}])
 def test_run_with_anomalies_fails_and_reports_them_first(found: dict[str, int]) -> None:
     changed = {} if "stale acks" in found else found
-    outcome = Outcome(result=result(**changed), answer="fast", also={} if changed else found, examples=["room seq 7"])
+    outcome = BenchOutcome(result=result(**changed), answer="fast", also={} if changed else found, examples=["room seq 7"])
     text = shown(outcome)
     assert outcome.failed
     assert text.startswith("FAILED: ")
@@ -245,7 +250,7 @@ ROWS = [result(own={"partitions": count}) for count in (1, 2)]
 def test_each_panel_is_drawn_with_the_headline_and_the_verdict(
     panels: list[Callable[..., None]], drawn: str, tmp_path: Path
 ) -> None:
-    outcome = Outcome(result=result(), answer="100 messages/s", read="all read back", panels=panels)
+    outcome = BenchOutcome(result=result(), answer="100 messages/s", read="all read back", panels=panels)
     plots.save(outcome, tmp_path / "picture.svg")
     text = (tmp_path / "picture.svg").read_text()
     assert drawn in text

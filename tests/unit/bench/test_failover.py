@@ -16,7 +16,17 @@ import pytest
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.driver import SteadyReport
-from trilogue.bench.scenarios.failover import BEFORE_MS, MS, Fault, Felt, Victim, choose, felt, lacks, strike
+from trilogue.bench.scenarios.failover import (
+    BEFORE_MS,
+    MS,
+    Fault,
+    FaultImpact,
+    FaultTarget,
+    choose,
+    measure_impact,
+    recovery_problem,
+    signal_victim,
+)
 
 PID = os.getpid()
 SERVED = {0: "session-0", 1: "session-1"}
@@ -47,11 +57,11 @@ def status(
 def test_victims_cycle_through_the_active_writers_or_the_replicas() -> None:
     moved = status({0: "session-2", 1: "session-1"})
     assert [choose(moved, "session", turn).name for turn in range(3)] == ["session-2", "session-1", "session-2"]
-    assert choose(moved, "session", 0) == Victim("session-2", PID, [0], 5)
+    assert choose(moved, "session", 0) == FaultTarget("session-2", PID, [0], 5)
     stores = [choose(moved, "store", turn) for turn in range(5)]
     assert [one.name for one in stores] == ["store-1", "store-2", "store-3", "store-4", "store-1"]
     assert [one.partitions for one in stores[:4]] == [[0], [0, 1], [0, 1], [1]]
-    assert choose(moved, "supervisor", 7) == Victim("supervisor", PID, [0, 1], 0)
+    assert choose(moved, "supervisor", 7) == FaultTarget("supervisor", PID, [0, 1], 0)
 
 
 def test_victim_must_be_a_local_ray_actor_that_serves_a_partition() -> None:
@@ -62,7 +72,7 @@ def test_victim_must_be_a_local_ray_actor_that_serves_a_partition() -> None:
     with pytest.raises(UsageError, match="does not run on this machine"):
         choose(status(address="10.0.0.7:1"), "session", 0)
     with pytest.raises(Unavailable, match="is not a Ray actor"):
-        strike(Victim("session-0", PID, [0]), signal.SIGKILL)
+        signal_victim(FaultTarget("session-0", PID, [0]), signal.SIGKILL)
 
 
 def test_fault_records_the_time_before_and_after_the_signal() -> None:
@@ -70,7 +80,7 @@ def test_fault_records_the_time_before_and_after_the_signal() -> None:
     named = Path(f"/proc/{victim.pid}/cmdline")
     while not named.read_bytes():  # the command line is briefly empty after exec
         assert victim.poll() is None
-    fault = strike(Victim("session-0", victim.pid, [2], 9), signal.SIGKILL)
+    fault = signal_victim(FaultTarget("session-0", victim.pid, [2], 9), signal.SIGKILL)
     assert victim.wait() == -signal.SIGKILL
     assert fault.before_ns <= fault.after_ns
 
@@ -89,7 +99,7 @@ def test_fault_records_the_time_before_and_after_the_signal() -> None:
     ids=range(7),
 )
 def test_system_has_recovered_when_every_actor_and_copy_is_back(now: dict[str, Any], killed_pid: int, why: str) -> None:
-    found = lacks(now, status(), 3, killed_pid)
+    found = recovery_problem(now, status(), 3, killed_pid)
     assert why in found
     assert bool(found) == bool(why)
 
@@ -97,7 +107,7 @@ def test_system_has_recovered_when_every_actor_and_copy_is_back(now: dict[str, A
 def test_partition_with_a_missing_copy_has_not_recovered() -> None:
     now = status()
     now["partitions"][1] |= {"copies": 2}
-    assert "2 of 3 copies" in lacks(now, status(), 3)
+    assert "2 of 3 copies" in recovery_problem(now, status(), 3)
 
 
 # ------------------------------------------------------------------ stalls, from (submit ms, ack ms, epoch)
@@ -117,11 +127,11 @@ def report(told: Told) -> SteadyReport:
 
 def kill(before: float, after: float | None = None, *partitions: int, epoch: int = 0) -> Fault:
     after = before if after is None else after
-    return Fault(Victim("it", 1, list(partitions) or [0], epoch), int(before * MS), int(after * MS))
+    return Fault(FaultTarget("it", 1, list(partitions) or [0], epoch), int(before * MS), int(after * MS))
 
 
-def of(told: Told, *faults: Fault, partitions: int = 1, paused: bool = False) -> Felt:
-    return felt(faults, report(told), np.arange(partitions), paused=paused)
+def of(told: Told, *faults: Fault, partitions: int = 1, paused: bool = False) -> FaultImpact:
+    return measure_impact(faults, report(told), np.arange(partitions), paused=paused)
 
 
 def test_stall_ends_with_the_first_ack_of_a_message_submitted_after_the_fault() -> None:

@@ -14,15 +14,15 @@ import pytest
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.bench import limits
 from trilogue.bench.load import driver as load
-from trilogue.bench.load.driver import Target, send_all, send_on
-from trilogue.bench.load.subprocesses import Worker
+from trilogue.bench.load.driver import LoadTarget, send_all, send_steadily
+from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.bench.load.workload import at_random, over_partitions
-from trilogue.bench.scenarios.redis_recipe import Job, send_until_killed
+from trilogue.bench.scenarios.redis_recipe import SenderJob, send_until_killed
 from trilogue.client import Ack, Message
 
 
 class FakeSystem:
-    """A fake `Target` and client that stores immediately and acks 1 ms later. Every tenth `post` raises `Overloaded`."""
+    """A fake `LoadTarget` and client that stores immediately and acks 1 ms later. Every tenth `post` raises `Overloaded`."""
 
     copies = 3
 
@@ -126,7 +126,7 @@ def test_paced_load_continues_through_a_stall_and_skips_sends_above_the_in_fligh
     system.is_full_at = 0
 
     async def hurt() -> Any:
-        work = asyncio.create_task(send_on(parent, system, over_partitions(2, 4, 32, seed=1), 2000, 300))
+        work = asyncio.create_task(send_steadily(parent, system, over_partitions(2, 4, 32, seed=1), 2000, 300))
         await asyncio.sleep(0.5)
         system.stands_still = True
         await asyncio.sleep(0.5)
@@ -144,8 +144,8 @@ def test_paced_load_continues_through_a_stall_and_skips_sends_above_the_in_fligh
 
 
 def test_subprocess_reports_its_progress_and_its_error() -> None:
-    job = Job("redis://127.0.0.1:1/0", 0, 32, 1, first=5, last=9)
-    with Worker(send_until_killed, job) as worker:
+    job = SenderJob("redis://127.0.0.1:1/0", 0, 32, 1, first=5, last=9)
+    with BenchSubprocess(send_until_killed, job) as worker:
         words = worker.words()
         assert next(words) == ("handed", 5)
         with pytest.raises(Unavailable, match=r"the benchmark's Redis failed: .*127\.0\.0\.1:1"):
@@ -153,7 +153,7 @@ def test_subprocess_reports_its_progress_and_its_error() -> None:
 
 
 def test_subprocess_that_exits_without_a_result_is_reported_with_its_exit_code() -> None:
-    with Worker(os._exit) as worker, pytest.raises(Unavailable, match="exit code 1"):  # type: ignore[arg-type]
+    with BenchSubprocess(os._exit) as worker, pytest.raises(Unavailable, match="exit code 1"):  # type: ignore[arg-type]
         list(worker.words())
 
 
@@ -171,5 +171,5 @@ def test_a_load_imports_neither_ray_nor_matplotlib_and_shows_no_token() -> None:
     modules = "trilogue.bench.scenarios.fanout, trilogue.bench.scenarios.bulk_reads, trilogue.bench.scenarios.redis_recipe"
     code = f"import sys, {modules}; sys.exit(any(name in sys.modules for name in ('ray', 'matplotlib')))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
-    assert "secret" not in repr(Target("127.0.0.1:1", "secret", 3, {}))
+    assert "secret" not in repr(LoadTarget("127.0.0.1:1", "secret", 3, {}))
     assert limits.FUTURES_MAX > 520_000, "`throughput` collects its acks after the timed span"

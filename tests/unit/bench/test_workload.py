@@ -14,7 +14,7 @@ import pytest
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.bench import limits
-from trilogue.bench.load.workload import at_random, in_rounds, over_partitions, read_conversation, said_by
+from trilogue.bench.load.workload import at_random, conversation_workload, in_rounds, over_partitions, read_conversation
 
 CONVERSATION = Path(__file__).parent.parent / "data" / "conversation.jsonl"
 GOOD = {"session": "room", "sender": "Amélie", "sent_at": 1, "text": "hello ☕"}
@@ -50,7 +50,7 @@ def test_conversation_workload_matches_the_file(tmp_path: Path) -> None:
     lines = read_conversation(CONVERSATION)
     assert any(not line.text for line in lines), "an empty text is a message, too"
     wanted = [(f"p/{line.session}", line.text.encode(), line.sender) for line in lines]
-    assert list(said_by(lines, "p/").items(0, len(lines))) == wanted
+    assert list(conversation_workload(lines, "p/").items(0, len(lines))) == wanted
     packed = tmp_path / "conversation.jsonl.gz"
     packed.write_bytes(gzip.compress(CONVERSATION.read_bytes()))
     assert read_conversation(packed) == lines

@@ -12,7 +12,7 @@ import pytest
 
 import fake_session_actor
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.client import (
     Client,
     ClientClosed,
@@ -51,7 +51,7 @@ async def test_posts_in_one_loop_iteration_form_one_submission() -> None:
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.post("room", b"%d" % k) for k in range(50)))
         assert [ack.seq for ack in acks] == list(range(2, 52))
-        assert [len(run[4]) for _, runs in actor.said(Say.SUBMIT) for run in runs] == [1, 50]
+        assert [len(run[4]) for _, runs in actor.said(MessageType.SUBMIT) for run in runs] == [1, 50]
 
 
 @in_loop
@@ -60,7 +60,7 @@ async def test_an_idle_client_sends_immediately_and_batches_the_following_sends(
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.send("room", b"%d" % k) for k in range(1, 51)))
         assert [ack.seq for ack in acks] == list(range(2, 52))
-        assert [len(run[4]) for _, runs in actor.said(Say.SUBMIT) for run in runs] == [1, 1, 49]
+        assert [len(run[4]) for _, runs in actor.said(MessageType.SUBMIT) for run in runs] == [1, 1, 49]
         assert actor.cluster.bodies("room") == [b"%d" % k for k in range(51)]
 
 
@@ -107,7 +107,7 @@ async def test_a_full_outbox_raises_overloaded_and_drain_waits_for_room() -> Non
         with pytest.raises(Overloaded, match="drain"):
             client.post("room", b"4")
         drained = asyncio.create_task(client.drain())
-        await until(lambda: actor.said(Say.SUBMIT), "a submission")
+        await until(lambda: actor.said(MessageType.SUBMIT), "a submission")
         assert not drained.done()
         actor.release()
         await drained
@@ -121,7 +121,7 @@ async def test_cancelling_a_send_only_stops_the_waiting() -> None:
     async with system() as (client, actor):
         actor.holding = True
         sending = asyncio.create_task(client.send("room", b"1"))
-        await until(lambda: actor.said(Say.SUBMIT), "a submission")
+        await until(lambda: actor.said(MessageType.SUBMIT), "a submission")
         sending.cancel()
         await asyncio.gather(sending, return_exceptions=True)
         later = client.post("room", b"2")
@@ -136,7 +136,7 @@ async def test_the_client_reconnects_without_losing_or_duplicating_messages_g4_g
         await client.send("room", b"0")
         actor.holding = True
         futures = [client.post("room", b"%d" % k) for k in range(1, 6)]
-        await until(lambda: len(actor.said(Say.SUBMIT)) == 2, "a submission")
+        await until(lambda: len(actor.said(MessageType.SUBMIT)) == 2, "a submission")
         actor.holding = False
         actor.hang_up()
         futures += [client.post("room", b"%d" % k) for k in range(6, 9)]
@@ -178,7 +178,7 @@ async def test_nothing_is_submitted_before_open_and_the_reason_is_reported() -> 
         actor.waiting_text = "store-2 is missing"
         future = client.post("room", b"1")
         await until(lambda: "store-2 is missing" in client.trouble, "the reason")
-        assert not actor.said(Say.SUBMIT)
+        assert not actor.said(MessageType.SUBMIT)
         actor.open()
         assert (await future).seq == 1
         assert client.trouble == ""
@@ -336,7 +336,12 @@ async def test_saved_raises_without_an_outbox_file() -> None:
 async def test_a_malformed_response_closes_only_that_connection() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
-        for nonsense in ([Say.ACKED, 1], [Say.ACKED, 1, 3, [["room"]]], [Say.REFUSED, "x", 5], [Say.OPEN, 0, None, 3, 1]):
+        for nonsense in (
+            [MessageType.ACKED, 1],
+            [MessageType.ACKED, 1, 3, [["room"]]],
+            [MessageType.REFUSED, "x", 5],
+            [MessageType.OPEN, 0, None, 3, 1],
+        ):
             connection = actor.submitter
             assert connection is not None
             connection.send(nonsense)

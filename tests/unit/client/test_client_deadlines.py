@@ -12,7 +12,7 @@ import pytest
 
 import fake_session_actor
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import Ack, Client, GivenUp, InvalidRange, SyncClient, TrilogueError, Unsent
 
 SOON_S = 0.02
@@ -56,7 +56,7 @@ async def test_a_message_that_was_stored_before_its_deadline_is_acked_late_g5_g8
     async with system() as (client, actor):
         actor.holding = True
         future = client.post("room", b"1", deadline_s=SOON_S)
-        await until(lambda: actor.said(Say.GIVE_UP), "the question what became of it")
+        await until(lambda: actor.said(MessageType.GIVE_UP), "the question what became of it")
         actor.release()
         ack = await future
         assert (ack.seq, ack.n) == (1, 1)
@@ -85,7 +85,7 @@ async def test_a_message_whose_submission_was_lost_is_settled_by_a_skip_g8() -> 
         await client.send("room", b"0")
         actor.silent = True
         future = client.post("room", b"1", deadline_s=SOON_S)
-        await until(lambda: actor.said(Say.GIVE_UP), "the question, into the silence")
+        await until(lambda: actor.said(MessageType.GIVE_UP), "the question, into the silence")
         actor.silent = False
         actor.hang_up()
         assert not (await fails(future)).may_be_stored
@@ -99,7 +99,7 @@ async def test_the_deadline_of_an_acked_message_has_no_effect() -> None:
         acks = await asyncio.gather(*(client.send("room", b"%d" % k, deadline_s=SOON_S) for k in range(20)))
         assert [ack.seq for ack in acks] == list(range(1, 21))
         await asyncio.sleep(2 * SOON_S)
-        assert not actor.said(Say.GIVE_UP)
+        assert not actor.said(MessageType.GIVE_UP)
 
 
 @in_loop
@@ -140,7 +140,7 @@ async def test_hundreds_of_expired_messages_do_not_reorder_the_others_g4() -> No
             assert not (await fails(future)).may_be_stored
         actor.open()
         assert [ack.seq for ack in await asyncio.gather(*kept, last)] == [2, 3, 4, 5]
-        assert len(actor.said(Say.GIVE_UP)) <= 10, "consecutive numbers are given up together"
+        assert len(actor.said(MessageType.GIVE_UP)) <= 10, "consecutive numbers are given up together"
 
 
 @pytest.mark.parametrize("deadline_s", [0, -1.0, float("nan"), float("inf")])
@@ -166,7 +166,7 @@ async def test_cancel_withdraws_only_messages_that_were_not_sent_g8() -> None:
         assert not client.cancel(acked)
         actor.holding = True
         sent = client.post("room", b"1")
-        await until(lambda: len(actor.said(Say.SUBMIT)) == 2, "its submission")
+        await until(lambda: len(actor.said(MessageType.SUBMIT)) == 2, "its submission")
         assert not client.cancel(sent)
         actor.wait("a store is missing")
         await until(lambda: client.trouble, "the reason")

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, opened, threaded_actor, until
-from outbox_harness import Bench, Caller, file_outbox
-from trilogue.actors.protocol.format.wire_messages import Say
+from outbox_harness import Caller, OutboxHarness, file_outbox
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES
 from trilogue.client import DEFAULT_LIMITS, Client, ConflictingKey, InvalidKey, Limits, OutboxDiskFull, Overloaded, SyncClient
-from trilogue.client.outbox.durable import Stored
+from trilogue.client.outbox.durable import OutboxContents
 from trilogue.client.outbox.outbox import MESSAGE_OVERHEAD_BYTES
 
 
@@ -56,7 +56,7 @@ async def test_after_lost_acks_only_a_repeated_key_is_reported_as_a_duplicate_g5
             client.post("room", b"pay", key="order-7"),
             client.post("room", b"1"),
         ]
-        await until(lambda: len(actor.said(Say.SUBMIT)) == 2, "the submission")
+        await until(lambda: len(actor.said(MessageType.SUBMIT)) == 2, "the submission")
         actor.holding = False
         actor.hang_up()
         assert [(ack.seq, ack.duplicate) for ack in await asyncio.gather(*futures)] == [(2, False), (2, True), (3, False)]
@@ -99,7 +99,7 @@ async def test_runs_without_keys_have_no_key_field_and_keyed_runs_are_bounded() 
         futures = [client.post("room", b"%d" % k, key=f"k{k}" if k % 2 else None) for k in range(400)]
         await asyncio.gather(*futures)
         await client.send("room", b"plain again")
-    runs: list[Any] = [run for message in actor.said(Say.SUBMIT) for run in message[1]]
+    runs: list[Any] = [run for message in actor.said(MessageType.SUBMIT) for run in message[1]]
     assert [len(runs[0]), len(runs[-1])] == [5, 5]
     assert all(len(run[4]) <= DEFAULT_LIMITS.keyed_run_messages_max for run in runs)
     assert all(len(run[5]) == len(run[4]) for run in runs[1:-1])
@@ -115,7 +115,7 @@ OVERHEAD = MESSAGE_OVERHEAD_BYTES
 @pytest.mark.parametrize("in_a_file", [False, True])
 def test_a_key_counts_against_the_outbox_byte_limit_until_its_message_is_settled(in_a_file: bool) -> None:
     outbox, commits = file_outbox(TIGHT) if in_a_file else (None, [])
-    bench = Bench(outbox, TIGHT)
+    bench = OutboxHarness(outbox, TIGHT)
 
     def hand_over(body: bytes, key: str | None = None) -> None:
         bench.outbox.hand_over("red", body, "ann", Caller(), now_us=1, key=key)
@@ -151,7 +151,7 @@ def test_key_bytes_are_released_on_refusal_and_counted_again_after_a_restart() -
     for _ in range(OUTBOX_DISK_TRIES):
         outbox.committed(OutboxDiskFull("no room"))
     assert outbox.bytes == taken
-    next_one, _ = file_outbox(stored=Stored("a" * 32, [], [(1, commits[0].runs)]))
+    next_one, _ = file_outbox(stored=OutboxContents("a" * 32, [], [(1, commits[0].runs)]))
     assert next_one.bytes == taken
 
 

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 import pytest
 
 from fake_session_actor import TOKEN, FakeSessionActor, in_loop, opened, threaded_actor
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import Client, ClientClosed, Message, SyncClient, Unsent
 
 Result = TypeVar("Result")
@@ -117,7 +117,7 @@ def test_a_message_that_arrives_during_an_interrupt_is_returned_by_the_next_call
             writer.send("room", b"first")
             reader.history("room")  # After this round trip, the delivery has reached the client's thread.
 
-        with Interrupter(lambda: actor.said(Say.SUBSCRIBE), arrives), pytest.raises(Interrupt):
+        with Interrupter(lambda: actor.said(MessageType.SUBSCRIBE), arrives), pytest.raises(Interrupt):
             next(messages)
         writer.send("room", b"second")
         assert [next(messages).body, next(messages).body] == [b"first", b"second"]
@@ -226,7 +226,10 @@ def test_a_signal_handler_can_post_during_another_post(actor: FakeSessionActor) 
             for k in itertools.count():
                 client.post(f"room-{k % 1000}", b"x")
 
-        with Interrupter(lambda: actor.said(Say.SUBMIT), lambda: client.post("room", b"last")), pytest.raises(Interrupt):
+        with (
+            Interrupter(lambda: actor.said(MessageType.SUBMIT), lambda: client.post("room", b"last")),
+            pytest.raises(Interrupt),
+        ):
             post_for_ever()
         client.flush()
     assert b"last" in actor.cluster.bodies("room")

@@ -9,15 +9,15 @@ import pytest
 
 from trilogue.actors.protocol.errors import InvalidSettings
 from trilogue.client import Client
-from trilogue.client.paths import users_directory, whole_path
+from trilogue.client.paths import absolute_data_path, users_directory
 from trilogue.cluster.config.settings import settings_of
 
 
 def test_relative_and_home_paths_become_absolute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert whole_path("data") == tmp_path / "data"
+    assert absolute_data_path("data") == tmp_path / "data"
     monkeypatch.setenv("HOME", "/home/ann")
-    assert whole_path("~/data") == Path("/home/ann/data")
+    assert absolute_data_path("~/data") == Path("/home/ann/data")
 
 
 def test_persistent_files_are_refused_inside_rays_copy_of_the_working_dir(
@@ -39,9 +39,9 @@ def test_a_removed_working_directory_matters_to_relative_paths_only(tmp_path: Pa
     gone.mkdir()
     monkeypatch.chdir(gone)
     gone.rmdir()
-    assert whole_path("/data") == Path("/data")
+    assert absolute_data_path("/data") == Path("/data")
     with pytest.raises(InvalidSettings, match="the working directory was removed"):
-        whole_path("data")
+        absolute_data_path("data")
     os.chdir(tmp_path)
 
 

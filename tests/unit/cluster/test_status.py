@@ -9,7 +9,7 @@ import pytest
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.commands.show import (
     clocks_in_words,
@@ -19,8 +19,8 @@ from trilogue.cluster.commands.show import (
     niceness_in_words,
     register_in_words,
 )
-from trilogue.cluster.locate import Known
-from trilogue.cluster.status import gather, has_become, healthy, margins, register_of
+from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.status import gather, healthy, is_change_complete, margins, register_of
 
 KEEPERS = ["store-1", "store-2", "store-3"]
 
@@ -109,9 +109,9 @@ def test_status_names_the_setting_to_change_when_the_actors_run_at_a_raised_nice
 
 def test_a_change_is_complete_when_the_new_stores_are_open_even_if_old_ones_are_missing() -> None:
     status = {"partitions": [partition()], "stores": [{"name": "store-5", "state": "open"}], "missing": ["store-2"]}
-    assert has_become(status, ["store-5"])
-    assert not has_become(status, ["store-5", "store-6"])
-    assert not has_become(status | {"partitions": [partition(state="waiting")]}, [])
+    assert is_change_complete(status, ["store-5"])
+    assert not is_change_complete(status, ["store-5", "store-6"])
+    assert not is_change_complete(status | {"partitions": [partition(state="waiting")]}, [])
 
 
 # ---------------------------------------------------------------------- the same status from any address
@@ -131,7 +131,7 @@ class Actor:
         return self.server.address
 
     def _answer(self, connection: Connection, message: list[Any]) -> None:
-        connection.reply(message[1], self.status if message[0] == Say.STATUS else self.route)
+        connection.reply(message[1], self.status if message[0] == MessageType.STATUS else self.route)
 
 
 def session(name: str, epoch: int) -> Actor:
@@ -153,14 +153,14 @@ def test_status_is_the_same_from_any_actor_including_a_store_that_missed_a_failo
         stale.route |= {"writers": {0: [1, at["session-0"]]}, "addresses": [at["session-0"], at["supervisor"]], "actors": at}
         new.route |= {"writers": {0: [2, at["session-1"]]}}
         supervisor.route |= {"writers": {0: [2, at["session-1"]]}, "addresses": [*at.values()]}
-        found = [await gather(Known([at[name]], "token", None)) for name in ("store-1", "supervisor")]
+        found = [await gather(LocatedSystem([at[name]], "token", None)) for name in ("store-1", "supervisor")]
         assert found[0] == found[1]
         assert (found[0]["partitions"][0]["actor"], found[0]["partitions"][0]["epoch"]) == ("session-1", 2)
         assert (found[0]["data"], found[0]["missing"], found[0]["retention"]["keep_s"]) == ("/data", [], 60)
 
         await supervisor.server.close()
         stale.route["addresses"] = [*at.values()]  # as if the Supervisor had sent the store these addresses
-        without = await gather(Known([at["store-1"]], "token", None))
+        without = await gather(LocatedSystem([at["store-1"]], "token", None))
         assert without["missing"] == ["supervisor"]
         assert without["retention"]["keep_s"] == 60, "a partition's owner knows the retention too"
 
@@ -173,7 +173,7 @@ def test_a_restarted_store_is_polled_until_it_knows_the_other_addresses() -> Non
         at = [await actor.start() for actor in (store, owner)]
         store.route["addresses"] = [at[0]]
         asyncio.get_running_loop().call_later(DEFAULT_LIMITS.supervisor_look_ms / 2000, store.route["addresses"].append, at[1])
-        assert (await gather(Known([at[0]], "token", None)))["partitions"][0]["actor"] == "session-0"
+        assert (await gather(LocatedSystem([at[0]], "token", None)))["partitions"][0]["actor"] == "session-0"
 
     asyncio.run(ask())
 

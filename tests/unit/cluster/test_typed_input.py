@@ -19,7 +19,7 @@ from trilogue.cluster import locate as asking
 from trilogue.cluster.commands import cli
 from trilogue.cluster.commands import session_commands as talk
 from trilogue.cluster.config.settings import settings_of, split_listen
-from trilogue.cluster.terminal import to_paste
+from trilogue.cluster.terminal import shell_command_line
 
 DAY = 86_400
 
@@ -212,7 +212,7 @@ def test_a_json_line_has_no_character_that_ends_a_line_or_controls_a_terminal(ca
 
 @pytest.mark.parametrize("word", ["café\n", "👩\u200d💻", "it's\t\\n", "\udcff\x85é"])
 def test_a_shell_parses_a_suggested_command_with_special_characters_correctly(word):
-    script = f'trilogue() {{ printf %s "$1"; }}; {to_paste(word)}'
+    script = f'trilogue() {{ printf %s "$1"; }}; {shell_command_line(word)}'
     assert subprocess.check_output(["bash", "-c", script]) == word.encode("utf-8", "surrogateescape")
 
 
@@ -220,7 +220,7 @@ def test_a_shell_parses_a_suggested_command_with_special_characters_correctly(wo
     ("data", "cause"), [(b"", "is empty"), (bytes((2 << 20) + 1), "more than 2,097,152 bytes")], ids=["empty", "large"]
 )
 def test_send_refuses_empty_or_oversized_standard_input(data, cause, monkeypatch, capsys):
-    monkeypatch.setattr(asking, "locate", lambda *_: asking.Known(["127.0.0.1:1"], "token", None))
+    monkeypatch.setattr(asking, "locate", lambda *_: asking.LocatedSystem(["127.0.0.1:1"], "token", None))
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
     assert cli.run(["send", "room", "-"]) == 2
     assert cause in capsys.readouterr().err

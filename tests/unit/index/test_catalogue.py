@@ -11,10 +11,10 @@ import pytest
 
 from indexed_log import FOR_EVER, SENDERS, SMALL, Log
 from trilogue.actors.index import disk_index as catalogue
-from trilogue.actors.index.disk_index import FILE, Catalogue, CatalogueDamaged, Segment, Segments, crc_of
-from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, DiskIndexWriter, Segment, crc_of
+from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.messages import Run, messages_of
-from trilogue.actors.protocol.sequencing.sequencer_events import Question
+from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 
 STEPS = [(k % 3, k % 2, 1 + k % 3) for k in range(40)]
 LOTS = 1 << 30
@@ -40,13 +40,13 @@ def written(log: Log, directory: Path, upto: int | None = None) -> None:
     keeper.close()
 
 
-def frames_read(log: Log, keeper: IndexKeeper) -> list[int]:
+def frames_read(log: Log, keeper: IndexManager) -> list[int]:
     reads = Reads(log)
     assert keeper.advance(0, len(log.frames), reads, FOR_EVER)
     for session, messages in log.messages.items():
         runs = keeper.of(0).runs(session, 0, 1000, LOTS, log.read)
         assert [message for run in runs for message in messages_of(run)] == messages
-        [[last_seq, last_n, *_]] = keeper.of(0).states([Question(session, [], [])], 64, LOTS)[2]
+        [[last_seq, last_n, *_]] = keeper.of(0).states([SessionStateQuery(session, [], [])], 64, LOTS)[2]
         assert (last_seq, last_n) == (len(messages), log.last_n(session))
     return reads.read
 
@@ -62,7 +62,7 @@ def test_crash_during_a_flush_leaves_the_index_unchanged(tmp_path: Path) -> None
     written(log, tmp_path, 10)
     keeper = log.keeper(tmp_path)
     index = log.index(keeper)
-    job = Segments(keeper.catalogue, SMALL).flush(0, index.leave())
+    job = DiskIndexWriter(keeper.catalogue, SMALL).flush(0, index.leave())
     next(job), next(job)
     keeper.close()
     again = log.keeper(tmp_path)
@@ -128,10 +128,10 @@ def test_corrupted_row_is_never_used(tmp_path: Path, change: str) -> None:
     index = log.index(log.keeper(tmp_path))
 
     def ask() -> None:
-        index.states([Question("s", [], [])], 64, LOTS)
+        index.states([SessionStateQuery("s", [], [])], 64, LOTS)
         index.runs("s", 0, 1000, LOTS, log.read)
 
-    with pytest.raises(CatalogueDamaged):
+    with pytest.raises(DiskIndexDamaged):
         ask()
 
 
@@ -142,8 +142,8 @@ def test_missing_last_part_is_detected_by_the_entries_that_follow(tmp_path: Path
         database.execute("DELETE FROM parts WHERE first_seq = (SELECT max(first_seq) FROM parts WHERE session = 's')")
     database.close()
     index = log.index(log.keeper(tmp_path))
-    with pytest.raises(CatalogueDamaged, match="hole"):
-        index.states([Question("s", [], [])], 64, LOTS)
+    with pytest.raises(DiskIndexDamaged, match="hole"):
+        index.states([SessionStateQuery("s", [], [])], 64, LOTS)
 
 
 def test_discarded_index_is_rebuilt_from_the_journal(tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ def test_on_a_full_disk_recent_entries_are_served_from_memory(tmp_path: Path) ->
     log = Log([(k % 3, k % 2, 1) for k in range(3000)])
     written(log, tmp_path, 10)
     now = 0.0
-    keeper = IndexKeeper(tmp_path, "mark", log.crc_at, SMALL, lambda: now)
+    keeper = IndexManager(tmp_path, "mark", log.crc_at, SMALL, lambda: now)
     log.index(keeper, 2000)
     database = keeper.catalogue.database
     (pages,) = database.execute("PRAGMA page_count").fetchone()
@@ -182,7 +182,7 @@ def test_on_a_full_disk_recent_entries_are_served_from_memory(tmp_path: Path) ->
 def test_memory_is_bounded_while_a_long_journal_is_read() -> None:
     log = Log([(k % 3, k % 2, 1) for k in range(3000)])
     limits = SMALL.__class__(index_recent_bytes_max=20_000, index_resting_bytes_max=20_000, index_merge_segments_max=2)
-    keeper = IndexKeeper(None, "mark", log.crc_at, limits)
+    keeper = IndexManager(None, "mark", log.crc_at, limits)
     largest = 0
 
     def frame(index: int) -> bytes:
@@ -208,7 +208,7 @@ def test_disk_space_of_merged_segments_is_freed(tmp_path: Path) -> None:
     database = keeper.catalogue.database
     pages, free = (database.execute(f"PRAGMA {what}").fetchone()[0] for what in ("page_count", "freelist_count"))
     assert free <= max(64, pages // 4)
-    [[last_seq, *_]] = keeper.of(0).states([Question("s", [], [])], 64, LOTS)[2]
+    [[last_seq, *_]] = keeper.of(0).states([SessionStateQuery("s", [], [])], 64, LOTS)[2]
     assert last_seq == len(log.messages["s"])
 
 
@@ -231,13 +231,13 @@ def test_no_query_scans_a_potentially_large_table(name: str) -> None:
     """Regression: SQLite reordered a join, so each page of a session scanned the trims of all other sessions."""
     query = QUERIES[name]
     arguments = [1] * max([int(number) for number in re.findall(r"[?](\d)", query)] or [query.count("?")])
-    plan = [row[3] for row in Catalogue.open(None, "m").database.execute(f"EXPLAIN QUERY PLAN {query}", arguments)]
+    plan = [row[3] for row in DiskIndex.open(None, "m").database.execute(f"EXPLAIN QUERY PLAN {query}", arguments)]
     assert [step for step in plan if step.startswith("SCAN") and step not in ("SCAN segments", "SCAN names")] == []
     assert not any("TEMP B-TREE FOR GROUP BY" in step for step in plan)
 
 
 def test_trimmed_sessions_are_listed_by_name_with_their_highest_trim() -> None:
-    catalogue = Catalogue.open(None, "m")
+    catalogue = DiskIndex.open(None, "m")
     rows = {1: ["a", "c", "e", "g"], 2: ["a", "b", "c"], 3: ["c", "f"], 4: ["d"]}
     for segment, names in rows.items():
         catalogue.segments.append(Segment(segment, int(segment == 4), 0, 10 * segment, 0, 0, 0))

@@ -10,9 +10,9 @@ from random import Random
 import pytest
 
 from indexed_log import FOR_EVER, SENDERS, SMALL, Log
-from trilogue.actors.index.manager import IndexKeeper
+from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.messages import RUN, Run
-from trilogue.actors.protocol.sequencing.sequencer_events import Question
+from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 
 NAMES = [f"s-{k}" for k in range(12)]
 
@@ -26,7 +26,7 @@ class Store:
         self.open()
 
     def open(self) -> None:
-        self.keeper = IndexKeeper(self._directory, "mark", lambda p, index: self.logs[p].crc_at(0, index), self._limits)
+        self.keeper = IndexManager(self._directory, "mark", lambda p, index: self.logs[p].crc_at(0, index), self._limits)
 
     def write(self, partition: int, names: list[str]) -> None:
         """Append one message to each of these sessions, and flush the index to disk."""
@@ -37,7 +37,7 @@ class Store:
         self.keeper.tidy(FOR_EVER, rest=True)
 
     def told(self, partition: int, names: list[str]) -> list[int]:
-        states = self.keeper.of(partition).states([Question(name, [], []) for name in names], 64, 1 << 30)[2]
+        states = self.keeper.of(partition).states([SessionStateQuery(name, [], []) for name in names], 64, 1 << 30)[2]
         return [state[0] for state in states]
 
 

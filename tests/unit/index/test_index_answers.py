@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from indexed_log import FOR_EVER, SENDERS, SESSIONS, SMALL, Log
 from trilogue.actors.index import partition
-from trilogue.actors.index.disk_index import CatalogueDamaged
+from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.protocol.format.wire_messages import Piece
+from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.messages import FLOOR, TRIM, Floor, Message, Run, Trim, messages_of
-from trilogue.actors.protocol.sequencing.sequencer_events import Question
-from trilogue.client.reading.bulk import page_in
+from trilogue.actors.protocol.messages import FLOOR, TRIM, LowWatermark, Message, Run, TrimRecord, messages_of
+from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.client.reading.bulk import parse_records_page
 
 LOTS = 1 << 30
 LOGS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1), st.integers(0, 5)), max_size=25).map(Log)
@@ -69,7 +69,7 @@ def test_records_of_a_range_are_the_runs_that_overlap_it(
 ) -> None:
     index = index_of(log, cuts)
     for inside in (False, True):
-        pieces = [Piece(session, after, after + count, inside) for session, after, count in asked]
+        pieces = [HistoryRange(session, after, after + count, inside) for session, after, count in asked]
         expected = [
             run
             for session, after, last, _ in pieces
@@ -77,17 +77,19 @@ def test_records_of_a_range_are_the_runs_that_overlap_it(
             if after < run.first_seq <= last
             or (inside and run.first_seq <= after < last and run.first_seq + len(run.bodies) > after + 1)
         ]
-        assert page_in(index.records(pieces, lambda size: True, log.read))[::2] == (expected, None)
-        found = page_in(index.records(pieces, lambda size: False, log.read)).runs
+        assert parse_records_page(index.records(pieces, lambda size: True, log.read))[::2] == (expected, None)
+        found = parse_records_page(index.records(pieces, lambda size: False, log.read)).runs
         assert found == expected[:1], "a page that has no room has one run"
 
 
 def test_a_record_of_another_session_is_never_returned() -> None:
     log = Log([(0, 0, 3), (1, 0, 3)])
     read = list[bytes]()
-    log.index().records([Piece("t", 0, 9, True)], lambda size: True, lambda *place: read.append(log.read(*place)) or read[0])
-    with pytest.raises(CatalogueDamaged, match="another record"):
-        log.index().records([Piece("s", 0, 9, True)], lambda size: True, lambda *_: read[0])
+    log.index().records(
+        [HistoryRange("t", 0, 9, True)], lambda size: True, lambda *place: read.append(log.read(*place)) or read[0]
+    )
+    with pytest.raises(DiskIndexDamaged, match="another record"):
+        log.index().records([HistoryRange("s", 0, 9, True)], lambda size: True, lambda *_: read[0])
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.integers(1, 40), st.integers(0, 40), st.booleans())
@@ -98,14 +100,16 @@ def test_records_stop_at_trimmed_messages_and_report_the_first_remaining_seq(
     assert isinstance(whole, list)
     last_seq, floor = len(log.messages[session]), min(before, len(log.frames))
     if by_floor and floor:
-        log.append([Floor(FLOOR, floor, 9)])
+        log.append([LowWatermark(FLOOR, floor, 9)])
     else:
-        log.append([Trim(TRIM, session, min(before, last_seq + 1), 9)])
+        log.append([TrimRecord(TRIM, session, min(before, last_seq + 1), 9)])
     index = index_of(log, cuts)
     first = index.first_available(session)
     [listed] = [item for item in index.sessions("", 99, lambda size: True)[0] if item[0] == session] or [[session, first, 0]]
     assert listed == [session, first, last_seq]
-    page = page_in(index.records([Piece(session, after, max(after, last_seq), True)], lambda size: True, log.read))
+    page = parse_records_page(
+        index.records([HistoryRange(session, after, max(after, last_seq), True)], lambda size: True, log.read)
+    )
     wanted = [run for run in whole if after + 1 < run.first_seq + len(run.bodies)] if after < last_seq else []
     if wanted and max(wanted[0].first_seq, after + 1) < first:
         assert (page.runs, page.gone) == ([], (session, first))
@@ -153,7 +157,7 @@ def test_states_are_returned_in_request_order_one_page_at_a_time(
     index = index_of(log, cuts)
     found: list[Any] = []
     while len(found) < len(names):
-        asked = [Question(name, [SENDERS[1]], []) for name in names[len(found) :]]
+        asked = [SessionStateQuery(name, [SENDERS[1]], []) for name in names[len(found) :]]
         _, upto, page, _ = index.states(asked, senders_max, bytes_max)
         assert upto == len(log.frames)
         assert page, "at least one is told"
@@ -173,7 +177,7 @@ def test_keys_map_to_their_newest_message_and_are_complete_for_a_session_with_fe
     wanted = ["k3", "k6", "often", "never"]
     before, partition.KEYS_WHOLE = partition.KEYS_WHOLE, few
     try:
-        [[*_, keys, whole]] = index.states([Question(session, [], wanted)], 64, LOTS)[2]
+        [[*_, keys, whole]] = index.states([SessionStateQuery(session, [], wanted)], 64, LOTS)[2]
     finally:
         partition.KEYS_WHOLE = before
     told = {key: tuple(value) for key, value in keys.items()}
@@ -191,7 +195,7 @@ def test_merge_drops_only_expired_keys(last_at_us: int, kept: bool) -> None:
         keeper.of(0).recent.last_stored_at_us = 1000 * SMALL.key_honoured_ms + last_at_us
         keeper.tidy(FOR_EVER, rest=True)
     assert max(segment.level for segment in keeper.catalogue.segments) > 0, "they were merged"
-    [[*_, keys, _]] = keeper.of(0).states([Question("s", [], ["k3"])], 64, LOTS)[2]
+    [[*_, keys, _]] = keeper.of(0).states([SessionStateQuery("s", [], ["k3"])], 64, LOTS)[2]
     assert ("k3" in keys) == kept
 
 
@@ -230,7 +234,7 @@ def test_last_number_of_one_of_many_senders_is_found_in_any_part_of_the_index_G5
             keeper.tidy(FOR_EVER, rest=True)
         elif upto == 3:
             index.leave()
-        [[_, found, whole, *_]] = index.states([Question("s", [SENDERS[1], "unknown"], [])], 1, LOTS)[2]
+        [[_, found, whole, *_]] = index.states([SessionStateQuery("s", [SENDERS[1], "unknown"], [])], 1, LOTS)[2]
         assert (found, whole) == ({SENDERS[1]: last_n}, upto == 1)
 
 

@@ -14,10 +14,17 @@ from trilogue.actors.journal import IncarnationRaised, Journal, open_identity
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.storage.partition_state import PartitionState
-from trilogue.actors.protocol.storage.store_state import AppendAsked, FenceAsked, FillAsked, JoinAsked, Tell, WriteFrame
+from trilogue.actors.protocol.storage.store_state import (
+    AppendRequestEvent,
+    BackfillRequestEvent,
+    FenceRequestEvent,
+    JoinRequestEvent,
+    RespondEffect,
+    WriteFrame,
+)
 from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.contents import StoreContents
-from trilogue.actors.store.frame_positions import FramePlaces
+from trilogue.actors.store.frame_positions import FramePositions
 
 LOG_ID, LENGTH, PARTITIONS = 7, 16, 2
 
@@ -82,8 +89,8 @@ class Opened:
         self._waiting: list[Any] = []
 
     @property
-    def places(self) -> dict[int, FramePlaces]:
-        return {partition: self.contents.places.get(partition) or FramePlaces() for partition in range(PARTITIONS)}
+    def places(self) -> dict[int, FramePositions]:
+        return {partition: self.contents.places.get(partition) or FramePositions() for partition in range(PARTITIONS)}
 
     def summarise(self) -> None:
         """Summarise every other closed segment, like a store that is partway through that work."""
@@ -96,7 +103,7 @@ class Opened:
 
     def decide(self, event: Any) -> None:
         for effect in self.state.handle(event):
-            if not isinstance(effect, Tell):
+            if not isinstance(effect, RespondEffect):
                 self._waiting.append(effect)
 
     def flush(self) -> None:
@@ -110,16 +117,20 @@ class Opened:
         who = (partition, epochs[partition], f"w{epochs[partition]}")
         if kind == "take over":
             epochs[partition] += 1
-            self.decide(FenceAsked(None, 1, partition, epochs[partition], f"w{epochs[partition]}", "a"))
+            self.decide(FenceRequestEvent(None, 1, partition, epochs[partition], f"w{epochs[partition]}", "a"))
             self.step(("append", partition, branch, state.last_index - max(state.committed_upto, 3), 3), epochs)
         elif kind == "join":
             first, intervals = rest
-            self.decide(JoinAsked(None, 1, *who, "a", state.joins + 1, first, crc_before(frames, first), intervals))
+            self.decide(JoinRequestEvent(None, 1, *who, "a", state.joins + 1, first, crc_before(frames, first), intervals))
         else:
             for index in self._indexes(state, kind, rest):
                 if 1 <= index <= LENGTH and (kind != "append" or self._is_legal(state, decode_frame(frames[index - 1], 1000))):
                     asked = [frames[index - 1]]
-                    self.decide(AppendAsked(None, *who, asked) if kind == "append" else FillAsked(None, 1, *who, asked))
+                    self.decide(
+                        AppendRequestEvent(None, *who, asked)
+                        if kind == "append"
+                        else BackfillRequestEvent(None, 1, *who, asked)
+                    )
 
     @staticmethod
     def _indexes(state: PartitionState, kind: str, rest: list[int]) -> list[int]:
@@ -152,7 +163,7 @@ def play(place: Place, steps: list[tuple[Any, ...]]) -> None:
     opened = Opened(place)
     epochs = [10] * PARTITIONS
     for partition in range(PARTITIONS):
-        opened.decide(FenceAsked(None, 1, partition, 10, "w10", "a"))
+        opened.decide(FenceRequestEvent(None, 1, partition, 10, "w10", "a"))
     for step in [*steps, ("reopen",)]:
         if step[0] != "reopen":
             opened.step(step, epochs)

@@ -11,7 +11,14 @@ import pytest
 from trilogue.actors.journal import FilesMedium, Journal, open_identity
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.storage.store_state import AppendAsked, FenceAsked, FillAsked, JoinAsked, Tell, WriteFrame
+from trilogue.actors.protocol.storage.store_state import (
+    AppendRequestEvent,
+    BackfillRequestEvent,
+    FenceRequestEvent,
+    JoinRequestEvent,
+    RespondEffect,
+    WriteFrame,
+)
 from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.contents import StoreContents
 
@@ -43,15 +50,15 @@ def test_backfilled_store_is_replayed_in_a_few_batches(tmp_path: Path, summarise
         crcs.append(crc)
     journal, held, _ = opened(tmp_path, summaries=False)
     for event in (
-        FenceAsked(None, 1, *WRITER, ""),
-        AppendAsked(None, *WRITER, frames[:200]),
-        JoinAsked(None, 1, *WRITER, "", 1, 401, crcs[400], []),
-        AppendAsked(None, *WRITER, frames[400:500]),
-        FillAsked(None, 1, *WRITER, frames[300:400]),
-        AppendAsked(None, *WRITER, frames[500:]),
-        FillAsked(None, 1, *WRITER, frames[:300]),
+        FenceRequestEvent(None, 1, *WRITER, ""),
+        AppendRequestEvent(None, *WRITER, frames[:200]),
+        JoinRequestEvent(None, 1, *WRITER, "", 1, 401, crcs[400], []),
+        AppendRequestEvent(None, *WRITER, frames[400:500]),
+        BackfillRequestEvent(None, 1, *WRITER, frames[300:400]),
+        AppendRequestEvent(None, *WRITER, frames[500:]),
+        BackfillRequestEvent(None, 1, *WRITER, frames[:300]),
     ):
-        writes = [effect for effect in held.state.handle(event) if not isinstance(effect, Tell)]
+        writes = [effect for effect in held.state.handle(event) if not isinstance(effect, RespondEffect)]
         held.stored(writes, journal.append([one.frame if isinstance(one, WriteFrame) else record_of(one) for one in writes]))
     if summarised:
         journal.close_segment(1)

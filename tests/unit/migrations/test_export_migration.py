@@ -19,9 +19,9 @@ from pyarrow import dataset, fs
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, UsageError, WrongCluster
 from trilogue.cluster.admin.verify.export_comparison import compare
-from trilogue.cluster.export.exporting import Chosen, export
-from trilogue.cluster.export.target import Target
-from trilogue.cluster.locate import Known
+from trilogue.cluster.export.exporting import ExportSelection, export
+from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.locate import LocatedSystem
 
 MANIFEST = "partition=00000/_trilogue.parquet"
 JSON_MANIFEST = "_trilogue/manifest.json"
@@ -47,7 +47,7 @@ def any_file_system(request, monkeypatch):
     """An object store has neither locks nor unnamed files."""
     if request.param == "object store":
         system = fs.SubTreeFileSystem("/", fs.LocalFileSystem())
-        monkeypatch.setattr(Target, "open", lambda where: Target(system, where.lstrip("/"), where))
+        monkeypatch.setattr(ExportTarget, "open", lambda where: ExportTarget(system, where.lstrip("/"), where))
 
 
 @contextlib.asynccontextmanager
@@ -56,13 +56,13 @@ async def system():
     for session, seq, body in ALL_ROWS:
         actor.cluster.sessions.setdefault(session, []).append((f"ann/{'0' * 32}", seq, body))
     try:
-        yield Known([await actor.start()], TOKEN, None)
+        yield LocatedSystem([await actor.start()], TOKEN, None)
     finally:
         await actor.server.close()
 
 
 async def continue_export(known, folder, progress=lambda _: None):
-    return await export(known, str(folder), Chosen([], None, 0), progress)
+    return await export(known, str(folder), ExportSelection([], None, 0), progress)
 
 
 def contents(folder):
@@ -114,8 +114,8 @@ async def test_json_export_is_continued_and_all_files_have_one_schema(old, any_f
 @in_loop
 async def test_parquet_manifest_of_format_1_is_verified_and_continued(old):
     async with system() as known:
-        await export(known, str(old), Chosen(["b"], None, 0), lambda _: None)
-        Target.open(str(old)).write(MANIFEST, json.dumps(stored_manifest(old) | {"trilogue_export": 1}).encode())
+        await export(known, str(old), ExportSelection(["b"], None, 0), lambda _: None)
+        ExportTarget.open(str(old)).write(MANIFEST, json.dumps(stored_manifest(old) | {"trilogue_export": 1}).encode())
         before = contents(old)
         assert (await compare(known, str(old), NoBars()))["ok"]
         assert contents(old) == before
@@ -157,12 +157,12 @@ async def test_migration_that_is_killed_at_any_file_operation_is_continued(old, 
         if not snapshots or contents(old) != snapshots[-1][0]:
             snapshots.append((contents(old), shutil.copytree(old, old.with_name(f"killed-{next(numbers)}"))))
 
-    target = Target.open(str(old))
+    target = ExportTarget.open(str(old))
     target.system = SnapshotFileSystem(target.system, snapshot)
     async with system() as known:
         with monkeypatch.context() as patch:
-            patch.setattr(Target, "open", lambda _: target)
-            await export(known, str(old), Chosen(["b"], None, 0), lambda _: None)
+            patch.setattr(ExportTarget, "open", lambda _: target)
+            await export(known, str(old), ExportSelection(["b"], None, 0), lambda _: None)
         assert any((folder / MANIFEST).exists() and (folder / JSON_MANIFEST).exists() for _, folder in snapshots)
         for _, folder in snapshots:
             report = await compare(known, str(folder), NoBars())
@@ -175,7 +175,7 @@ async def test_migration_that_is_killed_at_any_file_operation_is_continued(old, 
 async def test_earlier_release_may_continue_an_export_whose_migration_was_interrupted(old):
     first = old.with_name("first")
     async with system() as known:
-        await export(known, str(first), Chosen(["ü"], None, 0), lambda _: None)
+        await export(known, str(first), ExportSelection(["ü"], None, 0), lambda _: None)
         shutil.copytree(old, first, dirs_exist_ok=True)
         assert (await continue_export(known, first))["messages"] == 4
         await assert_complete(known, first)

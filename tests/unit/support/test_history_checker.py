@@ -12,19 +12,19 @@ import pytest
 import history_checker
 from history_checker import (
     Acked,
+    EnqueuedMessage,
     Ensembles,
     Fault,
     Frame,
-    HandedOver,
     History,
     Holding,
     Kind,
     Read,
     Reading,
     Register,
-    Said,
+    ReplicaRange,
     StoreContents,
-    judge,
+    check_history,
     load,
     mark_of,
     summary,
@@ -63,7 +63,7 @@ class GoodRun:
 
     def hand_over(self, k: int, sender_id: str, at_ns: int) -> None:
         sender = sender_id[:-33]
-        self.history.handed.append(HandedOver(self.mark(k), f"{sender}.db", "room", sender, at_ns))
+        self.history.handed.append(EnqueuedMessage(self.mark(k), f"{sender}.db", "room", sender, at_ns))
 
     def ack(self, k: int, at_ns: int) -> Acked:
         return Acked(self.mark(k), at_ns, *self.places[k], copies=3)
@@ -97,7 +97,7 @@ class GoodRun:
         for first, digits in ranges:
             numbers = [int(digit) if digit != "x" else 3 for digit in digits]
             identities = [("a store before it" if digit == "x" else f"id of store-{digit}", 1) for digit in digits]
-            said.append(Said(first, {f"store-{k}": identity for k, identity in zip(numbers, identities, strict=True)}))
+            said.append(ReplicaRange(first, {f"store-{k}": identity for k, identity in zip(numbers, identities, strict=True)}))
         self.register = Register(1, {}, {0: Ensembles(epoch, tuple(said))}, [])
 
     def on_every_store(self, index: int, records: list[Any]) -> None:
@@ -107,7 +107,7 @@ class GoodRun:
             chain[index - 1] = chain[index - 1]._replace(records=records)
 
     def kinds(self) -> set[Kind]:
-        return {one.kind for one in judge(self.history, self.stores, register=self.register)}
+        return {one.kind for one in check_history(self.history, self.stores, register=self.register)}
 
 
 @pytest.fixture
@@ -121,7 +121,7 @@ def record(sender_id: str, n: int, seq: int, *bodies: bytes) -> list[Any]:
 
 
 def test_a_good_history_has_no_anomaly(run: GoodRun) -> None:
-    assert judge(run.history, run.stores) == []
+    assert check_history(run.history, run.stores) == []
 
 
 def test_an_unacked_message_may_or_may_not_be_stored(run: GoodRun) -> None:
@@ -411,7 +411,7 @@ def test_a_message_covered_by_a_logged_trim_may_be_compacted_and_counts_as_store
 ) -> None:
     run.append_to_all(trim)
     give_up(run, 1, 2, 3, stores=stores)
-    assert judge(run.history, run.stores) == []
+    assert check_history(run.history, run.stores) == []
 
 
 @pytest.mark.parametrize("trim", [[], [TRIM_BELOW_4], [FLOOR_AT_3], [[5, "another room", 99, 9]]])
@@ -499,7 +499,7 @@ def test_the_summary_counts_anomalies_and_shows_the_first_few(run: GoodRun) -> N
     for store in run.stores:
         store.partitions[0] = Holding()
     run.history.readings = []
-    text = summary(judge(run.history, run.stores), each_max=2)
+    text = summary(check_history(run.history, run.stores), each_max=2)
     assert text.splitlines()[0] == "6 × lost"
     assert len(text.splitlines()) == 3
     assert summary([]) == ""
@@ -689,7 +689,7 @@ def test_an_event_of_unknown_kind_is_refused(tmp_path: Path) -> None:
 def test_two_messages_with_the_same_mark_are_a_recorder_error(run: GoodRun) -> None:
     run.history.handed.append(run.history.handed[0])
     with pytest.raises(ValueError, match="the same mark"):
-        judge(run.history, run.stores)
+        check_history(run.history, run.stores)
 
 
 def test_the_checker_shares_no_code_with_the_product() -> None:

@@ -12,12 +12,12 @@ from history_checker import Holding, Kind, read_register, read_store, truth_of
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.journal import FenceRecord, FilesMedium, FillRecord, JoinRecord, Journal, open_identity, try_lock
 from trilogue.actors.journal.records import SEGMENT_FORMAT, HeadRecord, control_bytes, encode_control
-from trilogue.actors.protocol.format.compacted_frame import compact_frame, placed
+from trilogue.actors.protocol.format.compacted_frame import compact_frame, encode_at_location
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.messages import TRIM, pack_records
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range, encode_record
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, encode_record
 from trilogue.actors.store.acceptor import Acceptor
 from trimmed_store import Store, filled
 
@@ -317,9 +317,9 @@ def test_a_compacted_frame_at_the_wrong_offset_is_damage(tmp_path: Path) -> None
     writer = Writer()
     thin = compact_frame(writer.frame(0, run_of(1, 1, bytes(500))), lambda item: True, 0)
     at = control_bytes(HEAD)
-    lie_down(tmp_path, [placed(thin, 1, at)])
+    lie_down(tmp_path, [encode_at_location(thin, 1, at)])
     assert len(held(tmp_path).chain) == 1
-    lie_down(tmp_path, [placed(thin, 1, at + 8)])
+    lie_down(tmp_path, [encode_at_location(thin, 1, at + 8)])
     contents = read_store(tmp_path)
     assert f"belongs in segment 1 at byte {at + 8}" in contents.torn
     assert contents.partitions == {}
@@ -328,7 +328,7 @@ def test_a_compacted_frame_at_the_wrong_offset_is_damage(tmp_path: Path) -> None
 # ---------------------------------------------------------------------- the register
 
 
-MEMBERS = tuple(Member(f"store-{k}", f"{k}" * 32, 1) for k in (1, 2, 3))
+MEMBERS = tuple(Replica(f"store-{k}", f"{k}" * 32, 1) for k in (1, 2, 3))
 ACCEPTORS = {f"store-{k}": f"acceptor {k}" for k in (1, 2, 3)}
 
 
@@ -340,11 +340,11 @@ def found(tmp_path: Path, votes: dict[int, list[tuple[int, str, int, PartitionRe
         acceptor = Acceptor.open(directory, cluster="c" * 32, fresh_acceptor=f"acceptor {k}", limits=LIMITS)
 
         async def vote(acceptor: Acceptor = acceptor, accepted: Any = accepted) -> None:
-            await acceptor.answer(Say.FOUND, [1, ACCEPTORS])
+            await acceptor.answer(MessageType.FOUND, [1, ACCEPTORS])
             for n, key, version, record in accepted:
                 data = encode_record(record) if record is not None else b""
-                await acceptor.answer(Say.PREPARE, [1, key, n, "p"])
-                await acceptor.answer(Say.ACCEPT, [1, key, n, "p", [version, data, False]])
+                await acceptor.answer(MessageType.PREPARE, [1, key, n, "p"])
+                await acceptor.answer(MessageType.ACCEPT, [1, key, n, "p", [version, data, False]])
 
         asyncio.run(vote())
         acceptor.close()

@@ -22,7 +22,7 @@ from trilogue.actors.net.connection import FRAMING, MAGIC, Connection, Refused, 
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 
 TOKEN = "the token"
@@ -157,12 +157,12 @@ def test_handshake_and_messages_survive_any_split_of_the_bytes(piece: int) -> No
         acceptor, connector = pair(piece)
         assert connector.connection.peer_info == {"name": "store-1"}
         assert connector.connection.version == acceptor.connection.version == VERSION
-        connector.connection.send([Say.PING, 1])
-        connector.connection.send([Say.SUBMIT, [["s", b"x" * 300]]])
-        acceptor.connection.send([Say.OPEN, 0, 1])
+        connector.connection.send([MessageType.PING, 1])
+        connector.connection.send([MessageType.SUBMIT, [["s", b"x" * 300]]])
+        acceptor.connection.send([MessageType.OPEN, 0, 1])
         flow(acceptor, connector, piece)
-        assert acceptor.heard == [[Say.PING, 1], [Say.SUBMIT, [["s", b"x" * 300]]]]
-        assert connector.heard == [[Say.OPEN, 0, 1]]
+        assert acceptor.heard == [[MessageType.PING, 1], [MessageType.SUBMIT, [["s", b"x" * 300]]]]
+        assert connector.heard == [[MessageType.OPEN, 0, 1]]
         assert acceptor.reason is None
 
     check()
@@ -171,12 +171,12 @@ def test_handshake_and_messages_survive_any_split_of_the_bytes(piece: int) -> No
 def test_frames_split_at_every_byte_boundary_arrive_whole() -> None:
     @in_loop
     def check() -> None:
-        data = pack([Say.PING, 1]) + pack([Say.WAITING, 0, "why"]) + pack([Say.PING, 2])
+        data = pack([MessageType.PING, 1]) + pack([MessageType.WAITING, 0, "why"]) + pack([MessageType.PING, 2])
         for at in range(len(data) + 1):
             acceptor, _ = pair()
             acceptor.feed(data[:at])
             acceptor.feed(data[at:])
-            assert acceptor.heard == [[Say.PING, 1], [Say.WAITING, 0, "why"], [Say.PING, 2]]
+            assert acceptor.heard == [[MessageType.PING, 1], [MessageType.WAITING, 0, "why"], [MessageType.PING, 2]]
 
     check()
 
@@ -188,8 +188,8 @@ def test_buffered_frames_are_handled_in_order_in_bounded_batches_while_reading_i
     async def check() -> None:
         acceptor, _ = pair()
         heard, pipe = acceptor.heard, acceptor.pipe
-        sent = [[Say.PING, number, b"x" * size] for number in range(300)]
-        acceptor.feed(b"".join(map(pack, sent)) + pack([Say.PING, 300])[:-1])
+        sent = [[MessageType.PING, number, b"x" * size] for number in range(300)]
+        acceptor.feed(b"".join(map(pack, sent)) + pack([MessageType.PING, 300])[:-1])
         turns = [len(heard)]
         while len(heard) < len(sent):
             assert not pipe.reading
@@ -200,8 +200,8 @@ def test_buffered_frames_are_handled_in_order_in_bounded_batches_while_reading_i
         assert heard == sent
         await asyncio.sleep(0)
         assert pipe.reading
-        acceptor.feed(pack([Say.PING, 300])[-1:])
-        assert heard[-1] == [Say.PING, 300]
+        acceptor.feed(pack([MessageType.PING, 300])[-1:])
+        assert heard[-1] == [MessageType.PING, 300]
 
     run(check())
 
@@ -210,12 +210,12 @@ def test_end_turn_pauses_reading_even_if_the_next_frame_is_incomplete() -> None:
     async def check() -> None:
         acceptor, connector = End({"name": "session-0"}, on_message=Connection.end_turn), End(None)
         flow(acceptor, connector)
-        acceptor.feed(pack([Say.PING, 1]) + pack([Say.PING, 2])[:-1])
+        acceptor.feed(pack([MessageType.PING, 1]) + pack([MessageType.PING, 2])[:-1])
         assert not acceptor.pipe.reading
         await asyncio.sleep(0)
         assert acceptor.pipe.reading
-        acceptor.feed(pack([Say.PING, 2])[-1:])
-        assert (acceptor.heard, acceptor.pipe.reading) == ([[Say.PING, 1], [Say.PING, 2]], True)
+        acceptor.feed(pack([MessageType.PING, 2])[-1:])
+        assert (acceptor.heard, acceptor.pipe.reading) == ([[MessageType.PING, 1], [MessageType.PING, 2]], True)
 
     run(check())
 
@@ -224,7 +224,7 @@ def test_paused_connection_stays_paused_after_its_buffered_frames_are_handled() 
     async def check() -> None:
         acceptor, _ = pair()
         acceptor.connection.pause_reading()
-        acceptor.feed(b"".join(pack([Say.PING, number]) for number in range(300)))
+        acceptor.feed(b"".join(pack([MessageType.PING, number]) for number in range(300)))
         await until(lambda: len(acceptor.heard) == 300)
         await asyncio.sleep(0)
         assert not acceptor.pipe.reading
@@ -321,10 +321,10 @@ def test_malformed_frame_closes_only_its_own_connection_with_a_reason(name: str,
         assert acceptor.reason is not None
         assert re.search(reason, acceptor.reason)
         said = msgpack.unpackb(bytes(acceptor.pipe.written).rpartition(struct.pack("<HBB", MAGIC, FRAMING, 0))[2][8:])
-        assert said == [Say.GOODBYE, acceptor.reason]
-        other_side.connection.send([Say.PING, 3])
+        assert said == [MessageType.GOODBYE, acceptor.reason]
+        other_side.connection.send([MessageType.PING, 3])
         flow(other, other_side)
-        assert other.heard == [[Say.PING, 3]]
+        assert other.heard == [[MessageType.PING, 3]]
         assert connector.heard == acceptor.heard == []
 
     check()
@@ -350,8 +350,8 @@ def test_close_reason_reaches_the_peer() -> None:
         [b"TRLG", VERSION, bytes(32), bytes(32)],
         [b"TRLG", VERSION, bytes(32)],
         [b"TRLG", VERSION, bytes(32), "proof"],
-        [Say.PING, 1],
-        [Say.REPLY, 1, 0, None],
+        [MessageType.PING, 1],
+        [MessageType.REPLY, 1, 0, None],
     ],
 )
 def test_no_message_is_delivered_from_an_unauthenticated_peer(answer: list[Any]) -> None:
@@ -359,7 +359,7 @@ def test_no_message_is_delivered_from_an_unauthenticated_peer(answer: list[Any])
     def check() -> None:
         acceptor = End({})
         acceptor.feed(pack(answer))
-        acceptor.feed(pack([Say.PING, 1]))
+        acceptor.feed(pack([MessageType.PING, 1]))
         assert acceptor.connection.closed
         assert acceptor.heard == []
 
@@ -373,10 +373,10 @@ def test_frame_size_limit_is_small_before_the_handshake_and_wire_bytes_max_after
         stranger.feed(struct.pack("<HBBII", MAGIC, FRAMING, 0, SMALL.handshake_bytes_max + 1, 0))
         assert stranger.reason == "a frame of 4097 bytes: 4096 at most"
         acceptor, connector = pair()
-        connector.connection.send([Say.WAITING, b"x" * (SMALL.wire_bytes_max - 10)])
+        connector.connection.send([MessageType.WAITING, b"x" * (SMALL.wire_bytes_max - 10)])
         flow(acceptor, connector)
         assert len(acceptor.heard) == 1
-        connector.connection.send([Say.WAITING, b"x" * SMALL.wire_bytes_max])
+        connector.connection.send([MessageType.WAITING, b"x" * SMALL.wire_bytes_max])
         flow(acceptor, connector)
         assert acceptor.reason is not None
         assert "at most" in acceptor.reason
@@ -396,7 +396,10 @@ def test_random_bytes_are_delivered_or_close_the_connection_but_never_raise(piec
     check()
 
 
-@pytest.mark.parametrize("reply", [[Say.REPLY], [Say.REPLY, 1, 0], [Say.REPLY, "1", 0, None], [Say.REPLY, 1, None, None]])
+@pytest.mark.parametrize(
+    "reply",
+    [[MessageType.REPLY], [MessageType.REPLY, 1, 0], [MessageType.REPLY, "1", 0, None], [MessageType.REPLY, 1, None, None]],
+)
 def test_malformed_reply_closes_the_connection(reply: list[Any]) -> None:
     @in_loop
     def check() -> None:
@@ -414,8 +417,8 @@ def test_nothing_is_sent_or_delivered_after_close() -> None:
         acceptor, connector = pair()
         acceptor.connection.close("enough")
         acceptor.connection.close("again")
-        acceptor.connection.send([Say.PING, 1])
-        acceptor.feed(pack([Say.PING, 1]))
+        acceptor.connection.send([MessageType.PING, 1])
+        acceptor.feed(pack([MessageType.PING, 1]))
         assert (acceptor.reason, acceptor.heard) == ("enough", [])
         flow(acceptor, connector)
         assert connector.heard == []
@@ -467,7 +470,7 @@ def test_refused_request_leaves_no_reference_cycle() -> None:
 
     async def check() -> None:
         (acceptor, connector), question = pair(), Question(["s"])
-        asking = asyncio.ensure_future(connector.connection.request(Say.HEADS, question))
+        asking = asyncio.ensure_future(connector.connection.request(MessageType.HEADS, question))
         await asyncio.sleep(0)
         acceptor.connection.refuse(1, Code.UNAVAILABLE, "ask again")
         flow(acceptor, connector)
@@ -490,9 +493,9 @@ def test_first_request_is_sent_immediately_and_later_requests_and_responses_are_
         connector = End(None)
         flow(acceptor, connector)
         acceptor.pipe.writes = connector.pipe.writes = 0
-        asked = [asyncio.ensure_future(connector.connection.request(Say.PING)) for _ in range(10)]
+        asked = [asyncio.ensure_future(connector.connection.request(MessageType.PING)) for _ in range(10)]
         await asyncio.sleep(0)
-        assert connector.pipe.written == pack([Say.PING, 1])
+        assert connector.pipe.written == pack([MessageType.PING, 1])
         await asyncio.sleep(0)
         flow(acceptor, connector)
         assert await asyncio.gather(*asked) == [[number] for number in range(1, 11)]
@@ -506,12 +509,12 @@ def test_batched_requests_are_flushed_in_order_by_send_close_or_the_size_limit(e
     async def check() -> None:
         _, connector = pair()
         body = b"x" * (40 * KIB if ending == "many" else 1)
-        asked = [asyncio.ensure_future(connector.connection.request(Say.PING, body)) for _ in range(3)]
+        asked = [asyncio.ensure_future(connector.connection.request(MessageType.PING, body)) for _ in range(3)]
         await asyncio.sleep(0)
-        wanted = b"".join(pack([Say.PING, number, body]) for number in (1, 2, 3))
+        wanted = b"".join(pack([MessageType.PING, number, body]) for number in (1, 2, 3))
         if ending == "send":
-            connector.connection.send([Say.UNSUBSCRIBE, 1])
-            wanted += pack([Say.UNSUBSCRIBE, 1])
+            connector.connection.send([MessageType.UNSUBSCRIBE, 1])
+            wanted += pack([MessageType.UNSUBSCRIBE, 1])
         elif ending == "close":
             connector.connection.close()
         assert connector.pipe.written == wanted
@@ -524,12 +527,12 @@ def test_batched_requests_are_flushed_in_order_by_send_close_or_the_size_limit(e
 def test_responses_are_matched_to_requests_in_any_order() -> None:
     async def check() -> None:
         acceptor, connector = pair()
-        first = asyncio.ensure_future(connector.connection.request(Say.HEADS, ["s"]))
-        second = asyncio.ensure_future(connector.connection.request(Say.PING))
+        first = asyncio.ensure_future(connector.connection.request(MessageType.HEADS, ["s"]))
+        second = asyncio.ensure_future(connector.connection.request(MessageType.PING))
         await asyncio.sleep(0)
         await asyncio.sleep(0)  # the second request is sent at the end of the loop iteration
         flow(acceptor, connector)
-        assert acceptor.heard == [[Say.HEADS, 1, ["s"]], [Say.PING, 2]]
+        assert acceptor.heard == [[MessageType.HEADS, 1, ["s"]], [MessageType.PING, 2]]
         acceptor.connection.reply(2, "pong")
         acceptor.connection.refuse(1, Code.NOT_HERE, "ask WHERE")
         acceptor.connection.reply(77, "nobody asked")
@@ -546,13 +549,13 @@ def test_responses_are_matched_to_requests_in_any_order() -> None:
 def test_lost_connection_fails_its_requests_G8() -> None:
     async def check() -> None:
         _, connector = pair()
-        waiting = asyncio.ensure_future(connector.connection.request(Say.PING))
+        waiting = asyncio.ensure_future(connector.connection.request(MessageType.PING))
         await asyncio.sleep(0)
         connector.connection.connection_lost(OSError("reset"))
         with pytest.raises(Unavailable, match="lost: reset"):
             await waiting
         with pytest.raises(Unavailable, match="is closed"):
-            await connector.connection.request(Say.PING)
+            await connector.connection.request(MessageType.PING)
 
     run(check())
 
@@ -562,7 +565,7 @@ def test_request_without_a_response_times_out_and_a_late_response_is_ignored_G8(
         acceptor, connector = End({}, limits=IMPATIENT), End(None, limits=IMPATIENT)
         flow(acceptor, connector)
         with pytest.raises(Unavailable, match="did not answer PING in time"):
-            await connector.connection.request(Say.PING)
+            await connector.connection.request(MessageType.PING)
         flow(acceptor, connector)
         acceptor.connection.reply(1, "late")
         flow(acceptor, connector)
@@ -602,9 +605,9 @@ def test_client_and_server_connect_over_a_socket() -> None:
             connection = await dial(one.address)
             assert connection.peer_info == {"name": "x"}
             assert connection.peer == one.address
-            connection.send([Say.PING, 5])
+            connection.send([MessageType.PING, 5])
             await until(lambda: heard)
-            assert heard[0][1] == [Say.PING, 5]
+            assert heard[0][1] == [MessageType.PING, 5]
             assert heard[0][0] in one.connections
             connection.close("bye")
             await until(lambda: ended)
@@ -669,11 +672,11 @@ def test_reader_that_stops_reading_applies_back_pressure_to_the_writer() -> None
     async def check() -> None:
         async with server() as (one, heard, _):
             connection = await dial(one.address)
-            connection.send([Say.PING, 0])
+            connection.send([MessageType.PING, 0])
             await until(lambda: heard)
             peer = heard[0][0]
             peer.pause_reading()
-            block = pack([Say.WAITING, 0, b"x" * (1 << 20)])
+            block = pack([MessageType.WAITING, 0, b"x" * (1 << 20)])
             sent = 0
             while connection.writable:
                 connection.send_packed(block)
@@ -697,7 +700,7 @@ def test_malformed_frame_over_a_socket_closes_only_that_connection() -> None:
             await until(lambda: lost)
             assert "fails its CRC" in lost[0]
             assert ended == ["a frame fails its CRC"]
-            good.send([Say.PING, 1])
+            good.send([MessageType.PING, 1])
             await until(lambda: heard)
             good.close()
 

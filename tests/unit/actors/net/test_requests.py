@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.net.requests import Ask, first_answer
+from trilogue.actors.net.requests import Ask, first_response
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code
 
@@ -35,7 +35,7 @@ class Stores:
         return ask
 
     def question(self, *names: str, patience_s: float = FOR_EVER_S) -> asyncio.Task[str]:
-        return asyncio.ensure_future(first_answer(map(self.store, names), patience_s))
+        return asyncio.ensure_future(first_response(map(self.store, names), patience_s))
 
 
 async def turns() -> None:

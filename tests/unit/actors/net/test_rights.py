@@ -11,7 +11,7 @@ import pytest
 
 from in_process_system import PARTITIONS, TOKEN, System, in_system
 from trilogue.actors.net.connection import Connection, connect
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.client import Client, Forbidden, InvalidRange, NotAuthorized, Rights, Unavailable, UsageError, new_token
@@ -73,22 +73,22 @@ async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition_g8
     await system.client.heads([session])
     heard, run = list[Any](), [session, f"{sender}/{'0' * 32}", 1, [5], [b"forged"]]
     connection = await dial(writer_of(system, session), token_of(write=["*room", "$trilogue/*"]), heard)
-    connection.send([Say.SUBMIT, [run]])
-    connection.send([Say.GIVE_UP, [run[:3]]])
+    connection.send([MessageType.SUBMIT, [run]])
+    connection.send([MessageType.GIVE_UP, [run[:3]]])
     with pytest.raises(Forbidden):
-        await connection.request(Say.WRITE, [run])
-    assert [message[2][0][4] for message in heard if message[0] == Say.REFUSED] == [Code.FORBIDDEN] * 2
+        await connection.request(MessageType.WRITE, [run])
+    assert [message[2][0][4] for message in heard if message[0] == MessageType.REFUSED] == [Code.FORBIDDEN] * 2
     assert await system.bodies(session) == []
 
 
 @in_system
 async def test_a_read_token_can_do_nothing_else_on_any_port(system: System) -> None:
-    others = [say for say in Say if say.name not in {*READS, "REPLY", "GOODBYE", "SUBMIT", "GIVE_UP"}]
+    others = [say for say in MessageType if say.name not in {*READS, "REPLY", "GOODBYE", "SUBMIT", "GIVE_UP"}]
     for address in (system.store_address, *system.known.addresses):
         connection = await dial(address, token_of(read=["*"]))
         for request in (
-            *([say] for say in others), [Say.WHERE, {"store-1": "evil:1"}], [Say.TRIM, "room", 1],
-            [Say.HISTORY, "$trilogue/commits/a", 0, 1], [Say.RECORDS, 0, 1, [["$trilogue/commits/a", 0, 1, True]]],
+            *([say] for say in others), [MessageType.WHERE, {"store-1": "evil:1"}], [MessageType.TRIM, "room", 1],
+            [MessageType.HISTORY, "$trilogue/commits/a", 0, 1], [MessageType.RECORDS, 0, 1, [["$trilogue/commits/a", 0, 1, True]]],
         ):  # fmt: skip
             with pytest.raises(Forbidden):
                 await connection.request(*request)
@@ -98,18 +98,18 @@ async def test_a_read_token_can_do_nothing_else_on_any_port(system: System) -> N
 async def test_a_reader_cannot_make_a_store_treat_frames_as_committed_g7(system: System) -> None:
     await system.client.send("room", b"a")
     partition = partition_of("room", PARTITIONS)
-    held = (await ask(system.store_address, TOKEN, Say.STATUS))["partitions"][partition]
+    held = (await ask(system.store_address, TOKEN, MessageType.STATUS))["partitions"][partition]
     assert held["committed_upto"] < held["last_index"], "the store has not heard of the commit yet"
     asked = partition, held["last_index"], [["room", 0, 1, True]]
     with pytest.raises(Unavailable, match="has not heard yet"):
-        await ask(system.store_address, token_of(read=["*"]), Say.RECORDS, *asked)
+        await ask(system.store_address, token_of(read=["*"]), MessageType.RECORDS, *asked)
     await asyncio.sleep(5)
     async with client_of(system, read=["*"]) as eve:
         assert len(await eve.table("room")) == 1
 
 
 @pytest.mark.parametrize(
-    "message", [[Say.GIVE_UP, [["room", f"eve/{'0' * 32}", True]]], [Say.PING, 1, {msgpack.Timestamp(1): 1}]]
+    "message", [[MessageType.GIVE_UP, [["room", f"eve/{'0' * 32}", True]]], [MessageType.PING, 1, {msgpack.Timestamp(1): 1}]]
 )
 @in_system
 async def test_message_that_would_poison_the_log_or_hang_the_parser_closes_the_connection(
@@ -127,7 +127,7 @@ async def test_a_small_retry_of_large_messages_is_answered_in_parts_that_fit_the
     for n in range(1, 11):
         ack = await system.client.write("room", bytes(MIB), n=n, sender="eve")
     retry = ["room", ack.sender_id, 1, [5] * 10, [b""] * 10]
-    *_, [[code, _, _]] = await ask(writer_of(system, "room"), token_of(write=["*"]), Say.WRITE, [retry])
+    *_, [[code, _, _]] = await ask(writer_of(system, "room"), token_of(write=["*"]), MessageType.WRITE, [retry])
     assert code == Code.CONFLICTING_RETRY
 
 
@@ -159,7 +159,7 @@ async def test_rate_limits_delay_only_their_principal_and_persist_across_connect
     async def seconds_for_fifty_reads(token: str) -> float:
         began_s = clock()
         for _ in range(50):
-            await ask(writer_of(system, "room"), token, Say.HISTORY, "room", 0, 1)
+            await ask(writer_of(system, "room"), token, MessageType.HISTORY, "room", 0, 1)
         return clock() - began_s
 
     slow_s, other_s = await asyncio.gather(*map(seconds_for_fifty_reads, (token_of(read=["*"], **bound), TOKEN)))
@@ -189,8 +189,8 @@ async def test_a_client_that_stops_reading_gets_backpressure_and_later_receives_
     address = writer_of(system, "room")
     deaf = await dial(address, token_of(read=["*"], bytes_per_s=1 << 40))
     deaf.pause_reading()
-    answers = asyncio.gather(*(deaf.request(Say.HISTORY, "room", 0, 1, timeout_ms=60_000) for _ in range(100)))
+    answers = asyncio.gather(*(deaf.request(MessageType.HISTORY, "room", 0, 1, timeout_ms=60_000) for _ in range(100)))
     await asyncio.sleep(5)
-    assert (await ask(address, TOKEN, Say.STATUS))["counts"]["bytes_out"] < 8 * MIB
+    assert (await ask(address, TOKEN, MessageType.STATUS))["counts"]["bytes_out"] < 8 * MIB
     deaf.resume_reading()
     assert len(await answers) == 100

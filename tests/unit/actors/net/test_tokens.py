@@ -16,7 +16,7 @@ from trilogue.actors.net.connection import Connection, connect, split_address
 from trilogue.actors.net.server import Server
 from trilogue.actors.net.tls import Tls, check_actors_files
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
 from trilogue.client import NotAuthorized, ProtocolError, Rights, new_token
 from trilogue.cluster.admin.certs import issue
@@ -59,7 +59,7 @@ def certs(tmp_path: Path) -> dict[str, str]:
 async def test_messages_of_any_size_pass_through_tls(certs: dict[str, str], mutual: bool, client: str) -> None:
     connection = await dial(await echo(Trust("t", tls=certs["system"], mutual=mutual)), Trust("t", tls=certs[client]))
     bodies = [bytes([size % 251]) * size for size in (0, 1, 16_384, 3 * MIB, 5)]
-    assert await asyncio.gather(*(connection.request(Say.PING, body) for body in bodies)) == [[body] for body in bodies]
+    assert await asyncio.gather(*(connection.request(MessageType.PING, body) for body in bodies)) == [[body] for body in bodies]
 
 
 def test_tls_hides_data_and_detects_tampering_with_byte_by_byte_delivery(certs: dict[str, str]) -> None:
@@ -114,7 +114,7 @@ async def test_renewed_certificates_apply_immediately_and_a_partial_renewal_is_i
     for name, believer in (("tls.key", "client"), ("tls.crt", "foreign")):
         Path(shutil.copy(Path(certs["foreign"], name), certs["empty"])).replace(Path(certs["system"], name))
         await dial(server, Trust("t", tls=certs[believer]))
-    assert await before.request(Say.PING) == []
+    assert await before.request(MessageType.PING) == []
 
 
 @in_loop
@@ -156,7 +156,7 @@ async def test_a_connection_outlives_its_token_only_with_a_new_one_of_the_same_r
 async def test_idle_unauthenticated_connections_do_not_block_authenticated_peers() -> None:
     server = await echo("t", Limits(strangers_max=4, connections_max=2))
     strangers = [await asyncio.open_connection(*split_address(server.address)) for _ in range(20)]
-    assert await (await dial(server, "t")).request(Say.PING) == []
+    assert await (await dial(server, "t")).request(MessageType.PING) == []
     assert (server.status()["strangers"], server.counts.turned_away) == (3, 17)
     for _, writer in strangers:
         writer.close()

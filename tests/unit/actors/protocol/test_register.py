@@ -11,42 +11,42 @@ from hypothesis import strategies as st
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.register.proposal import (
-    AskAccept,
-    AskPrepare,
-    CompareAndSet,
-    Failed,
-    Found,
-    Lacking,
-    NotInForce,
+    AcceptorFailedEvent,
+    FetchVoterSetEffect,
     Proposal,
-    Read,
+    ProposalDoneEffect,
+    RegisterCompareAndSet,
+    RegisterRead,
     Restore,
-    Set,
-    Settled,
-    TryAgain,
-    Voted,
+    RetryRoundEffect,
+    SendAcceptEffect,
+    SendPrepareEffect,
+    ValueFound,
+    ValueWritten,
+    VersionConflict,
+    VoteEvent,
 )
 from trilogue.actors.protocol.register.voter_set import (
     CHARTER_KEY,
     ERA,
-    Charter,
-    Charters,
-    charter_from,
-    decode_charter,
-    encode_charter,
+    KnownVoterSets,
+    VoterSet,
+    decode_voter_set,
+    encode_voter_set,
     following,
     founders_of,
     is_first,
-    is_given_up,
+    is_retired_era,
+    is_voter,
     rescued,
-    takes_part,
+    voter_set_from,
 )
 from trilogue.actors.protocol.register.votes import (
     EMPTY,
     NO_BALLOT,
+    AcceptorCell,
     Ballot,
     Ballots,
-    Cell,
     Value,
     Vote,
     accept,
@@ -59,8 +59,8 @@ from trilogue.actors.protocol.register.votes import (
 )
 
 A, B, C, D = "abcd"
-FIRST = Charter(1, {A: "id a", B: "id b", C: "id c"})
-SECOND = Charter(2, {A: "id a", B: "id b", D: "id d"})
+FIRST = VoterSet(1, {A: "id a", B: "id b", C: "id c"})
+SECOND = VoterSet(2, {A: "id a", B: "id b", D: "id d"})
 ONE, TWO = Ballot(1, "p"), Ballot(2, "q")
 X1, Y1 = Value(1, b"x", False), Value(1, b"y", False)
 ballots = st.builds(Ballot, st.integers(1, 5), st.sampled_from("pqr"))
@@ -70,35 +70,35 @@ ballots = st.builds(Ballot, st.integers(1, 5), st.sampled_from("pqr"))
 
 
 def test_promise_is_stored_and_reports_the_accepted_value() -> None:
-    kept, vote = prepare(Cell(ONE, ONE, X1), TWO)
-    assert (kept, vote) == (Cell(TWO, ONE, X1), Vote(True, TWO, ONE, X1))
+    kept, vote = prepare(AcceptorCell(ONE, ONE, X1), TWO)
+    assert (kept, vote) == (AcceptorCell(TWO, ONE, X1), Vote(True, TWO, ONE, X1))
 
 
 @pytest.mark.parametrize("ballot", [ONE, TWO])
 def test_equal_or_lower_ballot_is_not_promised(ballot: Ballot) -> None:
-    kept, vote = prepare(Cell(TWO, ONE, X1), ballot)
+    kept, vote = prepare(AcceptorCell(TWO, ONE, X1), ballot)
     assert (kept, vote) == (None, Vote(False, TWO, ONE, X1))
 
 
 def test_prepare_without_a_ballot_changes_nothing() -> None:
     assert prepare(EMPTY, NO_BALLOT) == (None, Vote(False, NO_BALLOT, NO_BALLOT, None))
-    assert prepare(Cell(TWO, ONE, X1), NO_BALLOT) == (None, Vote(False, TWO, ONE, X1))
+    assert prepare(AcceptorCell(TWO, ONE, X1), NO_BALLOT) == (None, Vote(False, TWO, ONE, X1))
 
 
 def test_value_is_accepted_unless_a_higher_ballot_was_promised() -> None:
-    assert accept(Cell(ONE, NO_BALLOT, None), ONE, X1)[0] == Cell(ONE, ONE, X1)
-    assert accept(EMPTY, ONE, X1)[0] == Cell(ONE, ONE, X1)
-    assert accept(Cell(TWO, NO_BALLOT, None), ONE, X1) == (None, Vote(False, TWO, NO_BALLOT, None))
+    assert accept(AcceptorCell(ONE, NO_BALLOT, None), ONE, X1)[0] == AcceptorCell(ONE, ONE, X1)
+    assert accept(EMPTY, ONE, X1)[0] == AcceptorCell(ONE, ONE, X1)
+    assert accept(AcceptorCell(TWO, NO_BALLOT, None), ONE, X1) == (None, Vote(False, TWO, NO_BALLOT, None))
     assert not accept(EMPTY, NO_BALLOT, X1)[1].ok
 
 
 def test_repeated_accept_succeeds_without_a_write() -> None:
-    assert accept(Cell(ONE, ONE, X1), ONE, X1) == (None, Vote(True, ONE, ONE, X1))
+    assert accept(AcceptorCell(ONE, ONE, X1), ONE, X1) == (None, Vote(True, ONE, ONE, X1))
 
 
 def test_two_values_under_one_ballot_break_an_invariant() -> None:
     with pytest.raises(InvariantBroken, match="two values"):
-        accept(Cell(ONE, ONE, X1), ONE, Y1)
+        accept(AcceptorCell(ONE, ONE, X1), ONE, Y1)
 
 
 @given(st.lists(st.tuples(st.booleans(), ballots)))
@@ -178,7 +178,7 @@ def test_register_key_must_be_a_short_string(key: Any) -> None:
 
 
 def test_voter_set_round_trips() -> None:
-    assert decode_charter(encode_charter(FIRST)) == FIRST
+    assert decode_voter_set(encode_voter_set(FIRST)) == FIRST
 
 
 @pytest.mark.parametrize(
@@ -187,27 +187,27 @@ def test_voter_set_round_trips() -> None:
 )
 def test_malformed_voter_set_is_refused(number: Any, acceptors: Any) -> None:
     with pytest.raises(ProtocolError):
-        charter_from(number, acceptors)
+        voter_set_from(number, acceptors)
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x91\x01"])
 def test_bytes_that_are_not_a_voter_set_are_refused(data: bytes) -> None:
     with pytest.raises(ProtocolError):
-        decode_charter(data)
+        decode_voter_set(data)
 
 
 def test_wiped_directory_under_an_old_name_does_not_vote() -> None:
-    assert takes_part(FIRST, "id a")
-    assert not takes_part(FIRST, "id of a, emptied")
-    assert not takes_part(None, "id a")
+    assert is_voter(FIRST, "id a")
+    assert not is_voter(FIRST, "id of a, emptied")
+    assert not is_voter(None, "id a")
 
 
 def test_known_voter_set_is_never_replaced_by_another_with_its_number() -> None:
-    charters = Charters()
+    charters = KnownVoterSets()
     assert charters.newest is None
     assert charters.learn(SECOND)
     assert charters.learn(FIRST)
-    assert not charters.learn(Charter(1, {D: "id d"}))
+    assert not charters.learn(VoterSet(1, {D: "id d"}))
     assert (charters.get(1), charters.newest, charters.get(3)) == (FIRST, SECOND, None)
 
 
@@ -227,12 +227,12 @@ def test_first_three_stores_are_the_initial_voters() -> None:
 
 def test_rescue_starts_the_next_era_and_retires_all_earlier_voter_sets() -> None:
     first = rescued(7, {A: "id a"})
-    assert first == Charter(ERA, {A: "id a"})
+    assert first == VoterSet(ERA, {A: "id a"})
     assert rescued(ERA + 3, {A: "id a"}).number == 2 * ERA
     assert [number for number in (1, 2, 7, ERA, ERA + 1, 2 * ERA) if is_first(number)] == [1, ERA, 2 * ERA]
-    assert [number for number in (1, 7, ERA - 1, ERA, ERA + 1) if is_given_up(number, first)] == [1, 7, ERA - 1]
-    assert not is_given_up(1, SECOND)
-    assert not is_given_up(1, None)
+    assert [number for number in (1, 7, ERA - 1, ERA, ERA + 1) if is_retired_era(number, first)] == [1, 7, ERA - 1]
+    assert not is_retired_era(1, SECOND)
+    assert not is_retired_era(1, None)
 
 
 # ---------------------------------------------------------------------- a proposer
@@ -241,11 +241,11 @@ def test_rescue_starts_the_next_era_and_retires_all_earlier_voter_sets() -> None
 class Talk:
     """Drives one operation, with its acceptors' cells and its outstanding requests."""
 
-    def __init__(self, operation: Any, *known: Charter, key: str = "k", pinned: int = 0, **cells: Cell) -> None:
-        self.charters = Charters()
+    def __init__(self, operation: Any, *known: VoterSet, key: str = "k", pinned: int = 0, **cells: AcceptorCell) -> None:
+        self.charters = KnownVoterSets()
         for charter in known or (FIRST,):
             self.charters.learn(charter)
-        self.cells: dict[tuple[int, str, str], Cell] = {(1, "k", name): cell for name, cell in cells.items()}
+        self.cells: dict[tuple[int, str, str], AcceptorCell] = {(1, "k", name): cell for name, cell in cells.items()}
         self.machine = Proposal(key, operation, self.charters, Ballots("p"), pinned)
         self.asks: list[Any] = []
         self.outcome: Any = None
@@ -258,21 +258,21 @@ class Talk:
 
     def _take(self, effects: list[Any]) -> None:
         for effect in effects:
-            if isinstance(effect, Settled):
+            if isinstance(effect, ProposalDoneEffect):
                 self.outcome = effect.outcome
-            elif isinstance(effect, TryAgain | Lacking):
+            elif isinstance(effect, RetryRoundEffect | FetchVoterSetEffect):
                 self.again = effect
             else:
                 self.asks.append(effect)
 
-    def asked(self, name: str) -> Voted:
+    def asked(self, name: str) -> VoteEvent:
         """Let the acceptor process the latest request, update its cell, and return its response."""
         ask = self.asks[-1]
         at = (ask.charter.number, ask.key, name)
         cell = self.cells.get(at, EMPTY)
-        kept, vote = prepare(cell, ask.ballot) if isinstance(ask, AskPrepare) else accept(cell, ask.ballot, ask.value)
+        kept, vote = prepare(cell, ask.ballot) if isinstance(ask, SendPrepareEffect) else accept(cell, ask.ballot, ask.value)
         self.cells[at] = kept or cell
-        return Voted(ask.ask, name, vote)
+        return VoteEvent(ask.ask, name, vote)
 
     def hear(self, *names: str) -> Talk:
         """Deliver these acceptors' responses in order, until the operation sends a new request."""
@@ -284,7 +284,7 @@ class Talk:
 
     def miss(self, *names: str) -> Talk:
         for name in names:
-            self._take(self.machine.handle(Failed(self.asks[-1].ask, name)))
+            self._take(self.machine.handle(AcceptorFailedEvent(self.asks[-1].ask, name)))
         return self
 
     def rounds(self, *names: str) -> Any:
@@ -302,115 +302,115 @@ class Talk:
         raise AssertionError("no outcome in 30 rounds")
 
 
-def held(value: Value, ballot: Ballot = ONE) -> Cell:
-    return Cell(ballot, ballot, value)
+def held(value: Value, ballot: Ballot = ONE) -> AcceptorCell:
+    return AcceptorCell(ballot, ballot, value)
 
 
 def test_compare_and_set_needs_a_majority_in_both_phases_G11() -> None:
-    talk = Talk(CompareAndSet(0, b"x"))
-    assert talk.rounds(A, B) == Set(1)
-    assert [type(ask) for ask in talk.asks] == [AskPrepare, AskAccept]
+    talk = Talk(RegisterCompareAndSet(0, b"x"))
+    assert talk.rounds(A, B) == ValueWritten(1)
+    assert [type(ask) for ask in talk.asks] == [SendPrepareEffect, SendAcceptEffect]
     assert talk.cells[1, "k", A].value == X1
 
 
 def test_one_vote_of_three_is_not_an_outcome() -> None:
-    talk = Talk(CompareAndSet(0, b"x")).start().hear(A, B).hear(A)
+    talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).hear(A)
     assert talk.outcome is None
     assert talk.hear(A).outcome is None  # A repeated vote counts once.
 
 
 def test_value_with_the_highest_ballot_is_adopted_first() -> None:
-    talk = Talk(CompareAndSet(0, b"z"), a=held(Y1, TWO), b=held(X1))
-    assert talk.rounds(A, B) == NotInForce(1, b"y", False)
+    talk = Talk(RegisterCompareAndSet(0, b"z"), a=held(Y1, TWO), b=held(X1))
+    assert talk.rounds(A, B) == VersionConflict(1, b"y", False)
     assert talk.cells[1, "k", B].value == Y1
 
 
 def test_compare_and_set_on_the_current_version_succeeds() -> None:
-    assert Talk(CompareAndSet(1, b"z"), a=held(X1), b=held(X1)).rounds(A, B) == Set(2)
+    assert Talk(RegisterCompareAndSet(1, b"z"), a=held(X1), b=held(X1)).rounds(A, B) == ValueWritten(2)
 
 
 def test_compare_and_set_that_finds_its_own_data_has_succeeded() -> None:
-    assert Talk(CompareAndSet(0, b"x"), a=held(X1), b=held(X1)).rounds(A, B) == Set(1)
-    assert Talk(CompareAndSet(0, b"x"), a=held(X1)).rounds(A, B) == Set(1)
+    assert Talk(RegisterCompareAndSet(0, b"x"), a=held(X1), b=held(X1)).rounds(A, B) == ValueWritten(1)
+    assert Talk(RegisterCompareAndSet(0, b"x"), a=held(X1)).rounds(A, B) == ValueWritten(1)
 
 
 def test_same_data_at_another_version_is_not_a_success() -> None:
-    talk = Talk(CompareAndSet(0, b"x"), a=held(Value(7, b"x", False)), b=held(Value(7, b"x", False)))
-    assert talk.rounds(A, B) == NotInForce(7, b"x", False)
+    talk = Talk(RegisterCompareAndSet(0, b"x"), a=held(Value(7, b"x", False)), b=held(Value(7, b"x", False)))
+    assert talk.rounds(A, B) == VersionConflict(7, b"x", False)
 
 
 def test_timeout_causes_another_round_and_is_never_an_outcome() -> None:
-    talk = Talk(CompareAndSet(0, b"x")).start().hear(A, B).miss(A, B)
+    talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).miss(A, B)
     assert talk.outcome is None
-    assert talk.again == TryAgain(False)
-    assert talk.rounds(B, C) == Set(1)
+    assert talk.again == RetryRoundEffect(False)
+    assert talk.rounds(B, C) == ValueWritten(1)
 
 
 def test_one_failed_acceptor_of_three_does_not_block_the_operation() -> None:
-    talk = Talk(CompareAndSet(0, b"x")).start().miss(C).hear(A, B).miss(C).hear(A, B)
-    assert talk.outcome == Set(1)
+    talk = Talk(RegisterCompareAndSet(0, b"x")).start().miss(C).hear(A, B).miss(C).hear(A, B)
+    assert talk.outcome == ValueWritten(1)
 
 
 def test_retry_that_finds_another_version_reports_that_it_had_proposed_its_data() -> None:
-    talk = Talk(CompareAndSet(0, b"x")).start().hear(A, B).miss(A, B)
+    talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).miss(A, B)
     for name in (A, B, C):
         talk.cells[1, "k", name] = held(Y1, Ballot(5, "q"))
-    assert talk.rounds(A, B) == NotInForce(1, b"y", True)
+    assert talk.rounds(A, B) == VersionConflict(1, b"y", True)
 
 
 def test_conflict_is_followed_by_a_higher_ballot() -> None:
-    talk = Talk(CompareAndSet(0, b"x")).start()
+    talk = Talk(RegisterCompareAndSet(0, b"x")).start()
     for name in (A, B, C):
-        talk.cells[1, "k", name] = Cell(Ballot(40, "q"), NO_BALLOT, None)
+        talk.cells[1, "k", name] = AcceptorCell(Ballot(40, "q"), NO_BALLOT, None)
     talk.hear(A, B)
-    assert talk.again == TryAgain(True)
+    assert talk.again == RetryRoundEffect(True)
     assert talk.start().asks[-1].ballot.n > 40
 
 
 def test_response_to_an_earlier_round_is_ignored() -> None:
-    talk = Talk(CompareAndSet(0, b"x")).start()
+    talk = Talk(RegisterCompareAndSet(0, b"x")).start()
     late = talk.asked(A)
     talk.start().hear(B)
     assert talk.machine.handle(late) == []
-    assert talk.machine.handle(Failed(late.ask, C)) == []
-    assert talk.machine.handle(Voted(talk.asks[-1].ask, "stranger", late.vote)) == []
+    assert talk.machine.handle(AcceptorFailedEvent(late.ask, C)) == []
+    assert talk.machine.handle(VoteEvent(talk.asks[-1].ask, "stranger", late.vote)) == []
 
 
 def test_vote_counts_even_if_the_same_acceptor_later_fails() -> None:
-    talk = Talk(CompareAndSet(0, b"x")).start().hear(A, B).hear(A).miss(A, C)
+    talk = Talk(RegisterCompareAndSet(0, b"x")).start().hear(A, B).hear(A).miss(A, C)
     assert talk.again is None
-    assert talk.hear(B).outcome == Set(1)
+    assert talk.hear(B).outcome == ValueWritten(1)
 
 
 # ---------------------------------------------------------------------- reading
 
 
 def test_reading_a_value_that_a_majority_holds_writes_nothing() -> None:
-    talk = Talk(Read(), a=held(X1), b=held(X1))
-    assert talk.rounds(A, B) == Found(1, b"x")
+    talk = Talk(RegisterRead(), a=held(X1), b=held(X1))
+    assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert [ask.ballot for ask in talk.asks] == [NO_BALLOT]
 
 
 def test_reading_an_absent_key_reports_it_as_absent() -> None:
-    assert Talk(Read()).rounds(A, B) == Found(0, None)
+    assert Talk(RegisterRead()).rounds(A, B) == ValueFound(0, None)
 
 
 def test_reading_a_value_that_one_of_two_acceptors_holds_commits_it_first_G2() -> None:
-    talk = Talk(Read(), a=held(X1))
-    assert talk.rounds(A, B) == Found(1, b"x")
+    talk = Talk(RegisterRead(), a=held(X1))
+    assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert talk.cells[1, "k", B].value == X1
 
 
 def test_same_value_under_two_different_ballots_is_not_yet_committed() -> None:
-    talk = Talk(Read(), a=held(X1, TWO), b=held(X1))
-    assert talk.rounds(A, B) == Found(1, b"x")
-    assert isinstance(talk.asks[-1], AskAccept)
+    talk = Talk(RegisterRead(), a=held(X1, TWO), b=held(X1))
+    assert talk.rounds(A, B) == ValueFound(1, b"x")
+    assert isinstance(talk.asks[-1], SendAcceptEffect)
 
 
 # ---------------------------------------------------------------------- changes of voter set
 
 MOVED = Value(1, b"x", True)
-NEXT = held(Value(1, encode_charter(SECOND), False))
+NEXT = held(Value(1, encode_voter_set(SECOND), False))
 
 
 def decided(talk: Talk) -> Talk:
@@ -421,88 +421,88 @@ def decided(talk: Talk) -> Talk:
 
 
 def test_moved_key_is_followed_to_the_successor_voter_set() -> None:
-    talk = decided(Talk(CompareAndSet(1, b"z"), a=held(MOVED), b=held(MOVED)))
-    assert talk.rounds(A, B) == Set(2)
+    talk = decided(Talk(RegisterCompareAndSet(1, b"z"), a=held(MOVED), b=held(MOVED)))
+    assert talk.rounds(A, B) == ValueWritten(2)
     assert talk.charters.newest == SECOND
     assert talk.cells[2, "k", A].value == Value(2, b"z", False)
     assert talk.cells[1, "k", A].value == MOVED
 
 
 def test_moved_mark_on_one_acceptor_is_committed_before_it_is_followed() -> None:
-    talk = decided(Talk(Read(), a=held(MOVED)))
-    assert talk.rounds(A, B) == Found(1, b"x")
+    talk = decided(Talk(RegisterRead(), a=held(MOVED)))
+    assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert talk.cells[1, "k", B].value == MOVED
 
 
 def test_key_that_is_empty_under_the_new_voter_set_is_first_marked_moved_under_the_old() -> None:
-    talk = Talk(Read(), FIRST, SECOND, a=held(X1), b=held(X1))
-    assert talk.rounds(A, B) == Found(1, b"x")
+    talk = Talk(RegisterRead(), FIRST, SECOND, a=held(X1), b=held(X1))
+    assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert talk.cells[1, "k", A].value == MOVED
     assert talk.cells[2, "k", A].value == X1
 
 
 def test_absent_key_is_also_marked_moved() -> None:
-    talk = Talk(CompareAndSet(0, b"x"), FIRST, SECOND)
-    assert talk.rounds(A, B) == Set(1)
+    talk = Talk(RegisterCompareAndSet(0, b"x"), FIRST, SECOND)
+    assert talk.rounds(A, B) == ValueWritten(1)
     assert talk.cells[1, "k", B].value == Value(0, b"", True)
     assert talk.cells[2, "k", A].value == X1
 
 
 def test_key_moves_through_all_intermediate_voter_sets() -> None:
-    third = Charter(3, {A: "id a", B: "id b", "e": "id e"})
-    talk = Talk(Read(), FIRST, SECOND, third, a=held(X1), b=held(X1))
-    assert talk.rounds(A, B) == Found(1, b"x")
+    third = VoterSet(3, {A: "id a", B: "id b", "e": "id e"})
+    talk = Talk(RegisterRead(), FIRST, SECOND, third, a=held(X1), b=held(X1))
+    assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert [talk.cells[number, "k", A].value for number in (1, 2, 3)] == [MOVED, MOVED, X1]
 
 
 def test_key_with_a_value_under_the_new_voter_set_is_not_looked_up_under_the_old() -> None:
-    talk = Talk(Read(), FIRST, SECOND)
+    talk = Talk(RegisterRead(), FIRST, SECOND)
     talk.cells[2, "k", A] = talk.cells[2, "k", B] = held(Y1)
-    assert talk.rounds(A, B) == Found(1, b"y")
+    assert talk.rounds(A, B) == ValueFound(1, b"y")
     assert {ask.charter.number for ask in talk.asks} == {2}
 
 
 def test_unknown_earlier_voter_set_is_requested() -> None:
-    talk = Talk(Read(), SECOND).start().hear(A, B)
-    assert talk.again == Lacking(1)
+    talk = Talk(RegisterRead(), SECOND).start().hear(A, B)
+    assert talk.again == FetchVoterSetEffect(1)
     talk.charters.learn(FIRST)
-    assert talk.rounds(A, B) == Found(0, None)
+    assert talk.rounds(A, B) == ValueFound(0, None)
 
 
 def test_next_round_switches_to_a_newer_voter_set() -> None:
-    talk = Talk(CompareAndSet(0, b"x")).start().miss(A, B)
+    talk = Talk(RegisterCompareAndSet(0, b"x")).start().miss(A, B)
     talk.charters.learn(SECOND)
     talk.cells[2, "k", A] = talk.cells[2, "k", B] = held(Value(0, b"", False))
-    assert talk.rounds(A, B) == Set(1)
+    assert talk.rounds(A, B) == ValueWritten(1)
     assert talk.asks[-1].charter.number == 2
     assert (1, "k", A) not in talk.cells
 
 
 def test_successor_voter_set_is_written_once_and_never_moves() -> None:
-    ours = CompareAndSet(0, encode_charter(SECOND))
-    assert decided(Talk(ours, key=CHARTER_KEY, pinned=1)).rounds(A, B) == Set(1)
-    other = CompareAndSet(0, encode_charter(SECOND._replace(acceptors={C: "id c"})))
+    ours = RegisterCompareAndSet(0, encode_voter_set(SECOND))
+    assert decided(Talk(ours, key=CHARTER_KEY, pinned=1)).rounds(A, B) == ValueWritten(1)
+    other = RegisterCompareAndSet(0, encode_voter_set(SECOND._replace(acceptors={C: "id c"})))
     found = decided(Talk(other, key=CHARTER_KEY, pinned=1)).rounds(A, B)
-    assert found == NotInForce(1, encode_charter(SECOND), False)
+    assert found == VersionConflict(1, encode_voter_set(SECOND), False)
 
 
 def test_round_that_fails_during_the_lookup_of_the_next_voter_set_is_retried() -> None:
-    talk = decided(Talk(Read(), a=held(MOVED), b=held(MOVED))).start().hear(A, B)
+    talk = decided(Talk(RegisterRead(), a=held(MOVED), b=held(MOVED))).start().hear(A, B)
     assert talk.asks[-1].key == CHARTER_KEY
     talk.miss(A, B)
-    assert talk.again == TryAgain(False)
-    assert talk.rounds(A, B) == Found(1, b"x")
+    assert talk.again == RetryRoundEffect(False)
+    assert talk.rounds(A, B) == ValueFound(1, b"x")
 
 
 def test_only_operations_on_the_next_voter_set_are_pinned() -> None:
     with pytest.raises(InvariantBroken):
-        Talk(Read(), key="k", pinned=1)
+        Talk(RegisterRead(), key="k", pinned=1)
     with pytest.raises(InvariantBroken):
-        Talk(Read(), key=CHARTER_KEY)
+        Talk(RegisterRead(), key=CHARTER_KEY)
 
 
 def test_finished_operation_cannot_be_restarted() -> None:
-    talk = Talk(Read())
+    talk = Talk(RegisterRead())
     talk.rounds(A, B)
     with pytest.raises(InvariantBroken):
         talk.start()
@@ -514,25 +514,28 @@ SAVED = rescued(1, {A: "id a", B: "id b", C: "id c"})
 X9 = Value(9, b"x", False)
 
 
-@pytest.mark.parametrize("operation", [Read(), CompareAndSet(0, b"y")])
+@pytest.mark.parametrize("operation", [RegisterRead(), RegisterCompareAndSet(0, b"y")])
 def test_key_that_is_not_restored_yet_causes_a_retry_and_is_never_reported_absent_G8(operation: Any) -> None:
     talk = Talk(operation, FIRST, SAVED, a=held(X1), b=held(X1)).start().hear(A, B)
-    assert talk.again == TryAgain(False)
+    assert talk.again == RetryRoundEffect(False)
     assert talk.outcome is None
     assert (1, "k", A) not in {(ask.charter.number, ask.key, A) for ask in talk.asks}
     talk.cells[SAVED.number, "k", A] = talk.cells[SAVED.number, "k", B] = held(X9)
-    assert talk.rounds(A, B) == (Found(9, b"x") if operation == Read() else NotInForce(9, b"x", False))
+    assert talk.rounds(A, B) == (ValueFound(9, b"x") if operation == RegisterRead() else VersionConflict(9, b"x", False))
 
 
 def test_restored_value_has_the_version_given_by_the_rescue_and_is_not_overwritten() -> None:
     talk = Talk(Restore(9, b"x"), FIRST, SAVED)
-    assert talk.rounds(A, B) == Set(9)
+    assert talk.rounds(A, B) == ValueWritten(9)
     assert talk.cells[SAVED.number, "k", A].value == X9
     for operation, outcome in [
-        (Restore(9, b"x"), Set(9)),
-        (Restore(9, b"y"), NotInForce(9, b"x", False)),
-        (CompareAndSet(1, b"y"), NotInForce(9, b"x", False)),  # a proposer that knows a version from before the rescue
-        (CompareAndSet(9, b"y"), Set(10)),
+        (Restore(9, b"x"), ValueWritten(9)),
+        (Restore(9, b"y"), VersionConflict(9, b"x", False)),
+        (
+            RegisterCompareAndSet(1, b"y"),
+            VersionConflict(9, b"x", False),
+        ),  # a proposer that knows a version from before the rescue
+        (RegisterCompareAndSet(9, b"y"), ValueWritten(10)),
     ]:
         later = Talk(operation, FIRST, SAVED)
         later.cells = dict(talk.cells)
@@ -541,6 +544,6 @@ def test_restored_value_has_the_version_given_by_the_rescue_and_is_not_overwritt
 
 def test_key_is_restored_even_if_the_voter_set_has_changed_since_the_rescue() -> None:
     talk = Talk(Restore(9, b"x"), SAVED, following(SAVED, {A: "id a", B: "id b", D: "id d"}))
-    assert talk.rounds(A, B) == Set(9)
+    assert talk.rounds(A, B) == ValueWritten(9)
     assert talk.cells[SAVED.number, "k", A].value == X9._replace(moved=True)
     assert talk.cells[SAVED.number + 1, "k", A].value == X9

@@ -17,19 +17,19 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, lost_frame
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import GONE, pack_records
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
-from trilogue.actors.protocol.sequencing.sequencer_events import Question
-from trilogue.actors.protocol.storage.store_state import JoinAsked
-from trilogue.actors.replication.store_requests import StoreRequests, WriterOrder
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
+from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.actors.protocol.storage.store_state import JoinRequestEvent
+from trilogue.actors.replication.store_requests import StoreRequests, WriterIdentity
 from trilogue.actors.store.actor import record_of
 from trilogue.actors.store.reader import StoreReader
 from trimmed_store import ANN, FILLER, LOG_ID, SMALL, Store, filled, run, seqs
 
 FRAMES = 60
-MEMBERS = tuple(Member(f"store-{name}", name, 1) for name in "abc")
+MEMBERS = tuple(Replica(f"store-{name}", name, 1) for name in "abc")
 HEADER, PAYLOAD = 20, 100
 """Offsets within a frame at which to corrupt the header and the payload."""
 
@@ -41,10 +41,10 @@ class Peer:
         self.store = store
         self._reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
 
-    async def request(self, say: Say, *items: Any) -> Any:
-        if say == Say.LACKS:
+    async def request(self, say: MessageType, *items: Any) -> Any:
+        if say == MessageType.LACKS:
             return self.store.held.state.lacks(0)
-        if say == Say.FILL:
+        if say == MessageType.FILL:
             return self.store.fill(*items[3])
         try:
             return self._reader.reading(say, list(items))()
@@ -70,7 +70,7 @@ class Stores:
         links: Any = SimpleNamespace(by_key=self.peers, members=[])
         owner: Any = SimpleNamespace(is_current=lambda _: True)
         register: Any = None
-        self.errands = StoreRequests(WriterOrder(machine, 0, FILLER[1], ""), SMALL, links, register, owner)
+        self.errands = StoreRequests(WriterIdentity(machine, 0, FILLER[1], ""), SMALL, links, register, owner)
         self._links = links
 
     def hit(self, name: str, index: int, at: int) -> None:
@@ -152,8 +152,8 @@ def test_backfill_pauses_for_commits_unless_reads_are_blocked_and_always_finishe
     stores.start("abc")
     stores.log.whole, fills_s, request = whole, [], stores.peers["a"].request
 
-    async def slow_request(say: Say, *items: Any) -> Any:
-        if say == Say.FILL:
+    async def slow_request(say: MessageType, *items: Any) -> Any:
+        if say == MessageType.FILL:
             fills_s.append(asyncio.get_running_loop().time())  # the loop's time is virtual
             await asyncio.sleep(step_s)
             stores.log.committed += commits
@@ -172,7 +172,7 @@ def test_small_frames_are_copied_in_few_writes_even_when_large_frames_precede_th
     for _ in range(272):
         source.append()
     frames = [source.frame(index) for index in range(1, 313)]
-    join = JoinAsked(None, 1, 0, *FILLER, "", 1, 313, source.held.crc_at(0, 312), [])
+    join = JoinRequestEvent(None, 1, 0, *FILLER, "", 1, 313, source.held.crc_at(0, 312), [])
     write, _ = target.held.state.handle(join)
     target.held.stored([write], target.journal.append([record_of(write)]))
     writes, fill = [], target.fill
@@ -180,7 +180,7 @@ def test_small_frames_are_copied_in_few_writes_even_when_large_frames_precede_th
     attempt: Any = SimpleNamespace(epoch=FILLER[0], log=None)
     links: Any = SimpleNamespace(by_key={"a": Peer(source), "b": Peer(target)})
     owner: Any = SimpleNamespace(is_current=lambda _: True)
-    requests = StoreRequests(WriterOrder(attempt, 0, FILLER[1], ""), limits, links, None, owner)
+    requests = StoreRequests(WriterIdentity(attempt, 0, FILLER[1], ""), limits, links, None, owner)
     assert asyncio.run(requests.refill("b", 1, ["a"])) == 1
     assert writes[:5] == [16, 64, 64, 64, 64]
     assert [target.frame(index) for index in range(1, 313)] == frames
@@ -206,7 +206,7 @@ def test_frame_lost_on_all_stores_is_reported_to_readers_and_its_seqs_are_never_
         assert store.runs("t", 16) == store.runs("t", 18) == 21
         assert seqs(store.runs("t", 20)) == [*range(21, 121)]
         assert store.originals("t", 17, 24) == {n: n for n in range(17, 25)}, "a retry gets the seq that it had"
-        [[last_seq, last_n, *_]] = store.indexes.of(0).states([Question("t", [], [])], 64, 1 << 20)[2]
+        [[last_seq, last_n, *_]] = store.indexes.of(0).states([SessionStateQuery("t", [], [])], 64, 1 << 20)[2]
         assert (last_seq, last_n) == (120, {ANN: 120})
 
 

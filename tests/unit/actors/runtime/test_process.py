@@ -17,7 +17,7 @@ def test_garbage_collection_is_deferred_only_while_the_process_is_busy(monkeypat
     monkeypatch.setattr(gc, "set_threshold", thresholds.append)
 
     async def check() -> None:
-        putting_off = asyncio.create_task(process.put_off_collections())
+        putting_off = asyncio.create_task(process.defer_collections())
         while len(thresholds) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         putting_off.cancel()

@@ -9,7 +9,12 @@ import pytest
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.sequencer_events import LookedUp, LookUp, Question, Told
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    LookupEffect,
+    LookupResultEvent,
+    SessionStateQuery,
+    StoredSessionState,
+)
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import lookups
@@ -17,7 +22,7 @@ from trilogue.actors.session.lookups import Lookups
 
 ALICE = "alice/" + "0" * 32
 LIMITS = Limits(turn_states_max=2)
-ORDER = LookUp(5, [Question("s", [ALICE], []), Question("t", [], []), Question("u", [], [])])
+ORDER = LookupEffect(5, [SessionStateQuery("s", [ALICE], []), SessionStateQuery("t", [], []), SessionStateQuery("u", [], [])])
 
 
 class Stores:
@@ -49,8 +54,8 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return ended
 
 
-def look_up(stores: Stores, *orders: LookUp) -> list[LookedUp]:
-    told: list[LookedUp] = []
+def look_up(stores: Stores, *orders: LookupEffect) -> list[LookupResultEvent]:
+    told: list[LookupResultEvent] = []
 
     async def until_over() -> None:
         one = Lookups(cast(ReplicatedLog, stores), LIMITS, told.append, lambda: 7)
@@ -67,8 +72,10 @@ def test_partial_response_triggers_a_request_for_the_remaining_sessions() -> Non
         [1, 5, [[7, {ALICE: 3}, False, {}, False], [0, {}, True, {}, True]], []], [1, 9, [[2, {}, True, {}, True]], []]
     )
     assert look_up(stores) == [
-        LookedUp(ORDER.asked[:2], [Told(7, {ALICE: 3}, False), Told(0, {}, True, {}, True)], 7),
-        LookedUp(ORDER.asked[2:], [Told(2, {}, True, {}, True)], 7),
+        LookupResultEvent(
+            ORDER.asked[:2], [StoredSessionState(7, {ALICE: 3}, False), StoredSessionState(0, {}, True, {}, True)], 7
+        ),
+        LookupResultEvent(ORDER.asked[2:], [StoredSessionState(2, {}, True, {}, True)], 7),
     ]
     assert stores.asked == [[3, 5, [("s", [ALICE], []), ("t", [], []), ("u", [], [])]], [3, 5, [("u", [], [])]]]
 
@@ -77,7 +84,9 @@ def test_sessions_are_queried_in_name_order_and_reported_in_request_order() -> N
     s, t, u = ORDER.asked
     states = [[seq, {}, True, {}, True] for seq in range(3)]
     told = look_up(
-        Stores(Unavailable("later"), [1, 5, states[:1], []], [1, 5, states[1:], []]), LookUp(5, [u, t]), LookUp(5, [s])
+        Stores(Unavailable("later"), [1, 5, states[:1], []], [1, 5, states[1:], []]),
+        LookupEffect(5, [u, t]),
+        LookupEffect(5, [s]),
     )
     assert [(event.asked, [one.last_seq for one in event.told]) for event in told] == [([u, t], [2, 1]), ([s], [0])]
 
@@ -90,7 +99,7 @@ def test_large_result_is_reported_over_several_loop_iterations() -> None:
 def test_lookup_is_retried_and_eventually_reported_as_failed_G8() -> None:
     states = [[0, {}, True, {}, True]] * 3
     assert look_up(Stores(*[Unavailable("no store")] * 5, [1, 5, states, []]))[0].told is not None
-    assert look_up(Stores(*[Unavailable("no store")] * 100)) == [LookedUp(ORDER.asked, None, 7)]
+    assert look_up(Stores(*[Unavailable("no store")] * 100)) == [LookupResultEvent(ORDER.asked, None, 7)]
 
 
 def test_writer_exits_when_a_store_has_commits_of_another_writer_G9(hurry: list[str]) -> None:

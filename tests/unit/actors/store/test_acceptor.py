@@ -13,7 +13,7 @@ import pytest
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError, WrongCluster
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import ERA
 from trilogue.actors.runtime.sqlite import open_sqlite
@@ -90,29 +90,29 @@ def one(tmp_path: Path) -> Iterator[Opened]:
 @pytest.fixture
 def founded(one: Opened) -> Opened:
     one.open()
-    one.ask(Say.FOUND, 1, CHARTER)
+    one.ask(MessageType.FOUND, 1, CHARTER)
     return one
 
 
 def test_new_acceptor_reports_its_id_and_no_voter_set(one: Opened) -> None:
     assert one.open().id == "me"
-    assert one.ask(Say.CHARTER) == ["me", 0, {}]
-    assert one.ask(Say.CHARTER, 3) == ["me", 0, {}]
+    assert one.ask(MessageType.CHARTER) == ["me", 0, {}]
+    assert one.ask(MessageType.CHARTER, 3) == ["me", 0, {}]
 
 
 def test_promise_survives_a_crash_between_prepare_and_accept_G11(founded: Opened) -> None:
-    assert founded.ask(Say.PREPARE, 1, "k", 5, "p") == [True, [5, "p"], [0, ""], None]
+    assert founded.ask(MessageType.PREPARE, 1, "k", 5, "p") == [True, [5, "p"], [0, ""], None]
     founded.crash()
     assert founded.open("another").id == "me"
-    assert founded.ask(Say.ACCEPT, 1, "k", 4, "q", VALUE) == [False, [5, "p"]]
-    assert founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE) == [True, [5, "p"]]
+    assert founded.ask(MessageType.ACCEPT, 1, "k", 4, "q", VALUE) == [False, [5, "p"]]
+    assert founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE) == [True, [5, "p"]]
 
 
 def test_accepted_value_survives_a_crash_G2(founded: Opened) -> None:
-    founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE)
+    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
     founded.crash()
     founded.open()
-    assert founded.ask(Say.PREPARE, 1, "k", 6, "q") == [True, [6, "q"], [5, "p"], VALUE]
+    assert founded.ask(MessageType.PREPARE, 1, "k", 6, "q") == [True, [6, "q"], [5, "p"], VALUE]
 
 
 def test_queued_requests_are_refused_on_close_G8(founded: Opened) -> None:
@@ -120,7 +120,7 @@ def test_queued_requests_are_refused_on_close_G8(founded: Opened) -> None:
     assert acceptor is not None
 
     async def close_while_asked() -> Any:
-        asked = asyncio.create_task(acceptor.answer(Say.CHARTER, []))
+        asked = asyncio.create_task(acceptor.answer(MessageType.CHARTER, []))
         await asyncio.sleep(0)
         acceptor.close()
         return await asyncio.gather(asked, return_exceptions=True)
@@ -131,11 +131,11 @@ def test_queued_requests_are_refused_on_close_G8(founded: Opened) -> None:
 
 
 def test_voter_sets_survive_a_crash(founded: Opened) -> None:
-    founded.ask(Say.FOUND, 2, {"store-1": "me"})
+    founded.ask(MessageType.FOUND, 2, {"store-1": "me"})
     founded.crash()
     founded.open()
-    assert founded.ask(Say.CHARTER) == ["me", 2, {"store-1": "me"}]
-    assert founded.ask(Say.CHARTER, 1) == ["me", 1, CHARTER]
+    assert founded.ask(MessageType.CHARTER) == ["me", 2, {"store-1": "me"}]
+    assert founded.ask(MessageType.CHARTER, 1) == ["me", 1, CHARTER]
     assert founded.acceptor is not None
     assert founded.acceptor.status() == {"acceptor": "me", "charter": 2, "acceptors": ["store-1"], "member": True}
 
@@ -145,41 +145,41 @@ def test_wiped_directory_yields_a_new_acceptor_that_does_not_vote(founded: Opene
     for path in founded.directory.iterdir():
         path.unlink()
     assert founded.open("another").id == "another"
-    founded.ask(Say.FOUND, 1, CHARTER)
+    founded.ask(MessageType.FOUND, 1, CHARTER)
     with pytest.raises(Refused) as refused:
-        founded.ask(Say.PREPARE, 1, "k", 1, "p")
+        founded.ask(MessageType.PREPARE, 1, "k", 1, "p")
     assert refused.value.code == Code.CANNOT_TELL
 
 
 def test_vote_in_an_unknown_voter_set_is_refused(founded: Opened) -> None:
-    for asked in ((Say.PREPARE, 2, "k", 1, "p"), (Say.ACCEPT, 2, "k", 1, "p", VALUE)):
+    for asked in ((MessageType.PREPARE, 2, "k", 1, "p"), (MessageType.ACCEPT, 2, "k", 1, "p", VALUE)):
         with pytest.raises(Refused) as refused:
             founded.ask(*asked)
         assert refused.value.code == Code.CANNOT_TELL
 
 
 def test_different_voter_set_with_a_known_number_is_refused(founded: Opened) -> None:
-    assert founded.ask(Say.FOUND, 1, CHARTER) is None
+    assert founded.ask(MessageType.FOUND, 1, CHARTER) is None
     with pytest.raises(Refused, match="founded by other"):
-        founded.ask(Say.FOUND, 1, {"store-1": "me"})
-    assert founded.ask(Say.CHARTER) == ["me", 1, CHARTER]
+        founded.ask(MessageType.FOUND, 1, {"store-1": "me"})
+    assert founded.ask(MessageType.CHARTER) == ["me", 1, CHARTER]
 
 
 def test_after_a_rescue_old_voter_sets_get_no_votes_but_accepted_values_are_reported_G9(
     founded: Opened,
 ) -> None:
-    founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE)
-    answers = founded.ask((Say.FOUND, ERA, {"store-1": "me"}), (Say.PREPARE, 1, "k", 6, "p"))
+    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
+    answers = founded.ask((MessageType.FOUND, ERA, {"store-1": "me"}), (MessageType.PREPARE, 1, "k", 6, "p"))
     assert answers[0] is None
     assert isinstance(answers[1], Refused)
     founded.crash()
     founded.open()
-    for asked in ((Say.PREPARE, 1, "k", 7, "p"), (Say.ACCEPT, 1, "k", 7, "p", VALUE)):
+    for asked in ((MessageType.PREPARE, 1, "k", 7, "p"), (MessageType.ACCEPT, 1, "k", 7, "p", VALUE)):
         with pytest.raises(Refused) as refused:
             founded.ask(*asked)
         assert refused.value.code == Code.DEPOSED
-    assert founded.ask(Say.PREPARE, 1, "k", 0, "") == [False, [5, "p"], [5, "p"], VALUE]
-    assert founded.ask(Say.PREPARE, ERA, "k", 1, "p")[0]
+    assert founded.ask(MessageType.PREPARE, 1, "k", 0, "") == [False, [5, "p"], [5, "p"], VALUE]
+    assert founded.ask(MessageType.PREPARE, ERA, "k", 1, "p")[0]
 
 
 def test_queued_requests_run_in_order_in_one_transaction(one: Opened, databases: list[sqlite3.Connection]) -> None:
@@ -187,8 +187,8 @@ def test_queued_requests_run_in_order_in_one_transaction(one: Opened, databases:
     begun: list[str] = []
     databases[0].set_trace_callback(lambda text: begun.append(text) if text.startswith(("BEGIN", "COMMIT")) else None)
     answers = one.ask(
-        (Say.FOUND, 1, CHARTER), (Say.FOUND, 1, {"a": "b"}), (Say.PREPARE, 1, "k", 1, "p"), (Say.PREPARE, 1, "k", 2, "q"),
-        (Say.ACCEPT, 1, "k", 1, "p", VALUE), (Say.PREPARE, 2, "k", 1, "p"),
+        (MessageType.FOUND, 1, CHARTER), (MessageType.FOUND, 1, {"a": "b"}), (MessageType.PREPARE, 1, "k", 1, "p"), (MessageType.PREPARE, 1, "k", 2, "q"),
+        (MessageType.ACCEPT, 1, "k", 1, "p", VALUE), (MessageType.PREPARE, 2, "k", 1, "p"),
     )  # fmt: skip
     assert begun == ["BEGIN IMMEDIATE", "COMMIT"]
     assert answers[0] is None
@@ -201,21 +201,21 @@ def test_full_disk_refuses_requests_and_stores_nothing(databases: list[sqlite3.C
     (pages,) = databases[0].execute("PRAGMA page_count").fetchone()
     databases[0].execute(f"PRAGMA max_page_count = {pages}")
     big = [1, bytes(DEFAULT_LIMITS.register_data_bytes_max), False]
-    answers = founded.ask((Say.PREPARE, 1, "k", 1, "p"), (Say.ACCEPT, 1, "k", 1, "p", big))
+    answers = founded.ask((MessageType.PREPARE, 1, "k", 1, "p"), (MessageType.ACCEPT, 1, "k", 1, "p", big))
     assert [answer.code for answer in answers] == [Code.FULL, Code.FULL]
-    assert founded.ask(Say.PREPARE, 1, "k", 0, "") == [False, [0, ""], [0, ""], None]
+    assert founded.ask(MessageType.PREPARE, 1, "k", 0, "") == [False, [0, ""], [0, ""], None]
 
 
 @pytest.mark.parametrize(
     ("say", "arguments"),
     [
-        (Say.PING, []), (Say.CHARTER, ["x"]), (Say.FOUND, [0, {"a": "b"}]), (Say.FOUND, [1, []]), (Say.PREPARE, [1, "k", 1]),
-        (Say.PREPARE, [1, "", 1, "p"]), (Say.PREPARE, [1, "k", -1, "p"]), (Say.ACCEPT, [1, "k", 1, "p", None]),
-        (Say.ACCEPT, [1, "k", 1, "p", [1, bytes(DEFAULT_LIMITS.register_data_bytes_max + 1), False]]),
-        (Say.PREPARE, [2**64, "k", 1, "p"]), (Say.CHARTER, [2**64]), (Say.PREPARE, [True, "k", 1, "p"]),
+        (MessageType.PING, []), (MessageType.CHARTER, ["x"]), (MessageType.FOUND, [0, {"a": "b"}]), (MessageType.FOUND, [1, []]), (MessageType.PREPARE, [1, "k", 1]),
+        (MessageType.PREPARE, [1, "", 1, "p"]), (MessageType.PREPARE, [1, "k", -1, "p"]), (MessageType.ACCEPT, [1, "k", 1, "p", None]),
+        (MessageType.ACCEPT, [1, "k", 1, "p", [1, bytes(DEFAULT_LIMITS.register_data_bytes_max + 1), False]]),
+        (MessageType.PREPARE, [2**64, "k", 1, "p"]), (MessageType.CHARTER, [2**64]), (MessageType.PREPARE, [True, "k", 1, "p"]),
     ],
 )  # fmt: skip
-def test_malformed_request_is_refused_immediately(founded: Opened, say: Say, arguments: list[Any]) -> None:
+def test_malformed_request_is_refused_immediately(founded: Opened, say: MessageType, arguments: list[Any]) -> None:
     with pytest.raises(ProtocolError):
         founded.ask(say, *arguments)
 
@@ -260,7 +260,7 @@ def test_register_of_another_cluster_is_refused(founded: Opened) -> None:
     ],
 )
 def test_damaged_row_is_found_when_the_file_is_opened(founded: Opened, statement: str) -> None:
-    founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE)
+    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
     founded.close()
     alter(founded, statement)
     with pytest.raises(Corrupt, match="other voters of the metadata quorum still have its data"):
@@ -269,7 +269,7 @@ def test_damaged_row_is_found_when_the_file_is_opened(founded: Opened, statement
 
 @pytest.mark.parametrize("at", [0, 20, 100, 4096, 8192])
 def test_acceptor_with_an_overwritten_file_never_votes(founded: Opened, at: int) -> None:
-    founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE)
+    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
     founded.close()
     path = founded.directory / FILE
     data = bytearray(path.read_bytes())
@@ -280,11 +280,11 @@ def test_acceptor_with_an_overwritten_file_never_votes(founded: Opened, at: int)
 
 
 def test_row_damaged_after_opening_stops_all_voting(founded: Opened) -> None:
-    founded.ask(Say.ACCEPT, 1, "k", 5, "p", VALUE)
+    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
     alter(founded, "UPDATE cells SET crc = crc + 1")
     for key in ("k", "other"):
         with pytest.raises(Corrupt):
-            founded.ask(Say.PREPARE, 1, key, 9, "p")
+            founded.ask(MessageType.PREPARE, 1, key, 9, "p")
 
 
 def test_failure_to_create_the_file_is_reported(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from trilogue.actors.journal import Position
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store import reader as reader_module
-from trilogue.actors.store.frame_positions import FramePlaces
+from trilogue.actors.store.frame_positions import FramePositions
 from trilogue.actors.store.pacing import Pacing, Slice
 from trilogue.actors.store.reader import StoreReader
 from trimmed_store import SMALL, Store, filled, run
@@ -73,7 +73,7 @@ def test_frames_for_another_store_are_read_together(tmp_path: Path, monkeypatch:
     frames, reads, read = [store.frame(index) for index in range(1, 11)], [], store.medium.read
     monkeypatch.setattr(store.medium, "read", lambda *place: reads.append(place) or read(*place))
     reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
-    assert reader.reading(Say.FRAMES, [0, 1, 10])() == frames
+    assert reader.reading(MessageType.FRAMES, [0, 1, 10])() == frames
     assert len(reads) == 1
     store.close()
 
@@ -89,7 +89,7 @@ def test_frames_for_another_store_are_read_together(tmp_path: Path, monkeypatch:
     ],
 )
 def test_one_read_covers_frames_that_lie_close_together(offsets: list[int], together: int) -> None:
-    places = FramePlaces()
+    places = FramePositions()
     for index, offset in enumerate(offsets, 1):
         places.take(index, Position(1, offset, 80))
     places.take(4, Position(2, 240, 80))

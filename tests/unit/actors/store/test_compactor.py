@@ -11,8 +11,8 @@ import pytest
 
 from trilogue.actors.journal import JournalBroken, compaction
 from trilogue.actors.journal.media import files
-from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, items_of, placed
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.compacted_frame import encode_at_location, header_of, is_compacted, items_of
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.messages import FLOOR, KEYED, RUN, TRIM
 from trilogue.actors.store import compactor as module
 from trilogue.actors.store.reader import StoreReader
@@ -300,7 +300,7 @@ def test_a_corrupted_frame_is_backfilled_and_its_segment_is_repaired_G2(store: S
     whole = store.frame(1)
     store.append((TRIM, "s", 401, 9))
     store.thin()
-    frame = whole if given == "whole" else placed(store.frame(1), 9, 12_344)
+    frame = whole if given == "whole" else encode_at_location(store.frame(1), 9, 12_344)
     lies_bad(store, 1)
     assert store.fill(frame) == [1, 0, 0]
     store.thin()
@@ -398,7 +398,7 @@ def test_an_idle_partition_gets_no_further_low_watermark(store: Store) -> None:
     reader = StoreReader(store.journal, store.held, store.indexes, lambda *_: None, SMALL)
 
     def old(before_us: int, keep_bytes: int = 1 << 40) -> int:
-        found = reader.reading(Say.OLD, [0, store.places.last_index, before_us, keep_bytes])()
+        found = reader.reading(MessageType.OLD, [0, store.places.last_index, before_us, keep_bytes])()
         assert isinstance(found, int)
         return found
 

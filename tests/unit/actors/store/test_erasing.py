@@ -8,15 +8,22 @@ import pytest
 
 from trilogue.actors.index.disk_index import FILE, remove
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
-from trilogue.actors.protocol.format.wire_messages import Piece
+from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.messages import EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
-from trilogue.actors.protocol.sequencing.duplicates import answers_of
-from trilogue.actors.protocol.sequencing.mutations import APPEND, Outcome, Relay
+from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
+from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.actors.protocol.sequencing.sequencer_events import Acked, Decided, LookedUp, Question, Retry, Told
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionJudge
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    AckedEffect,
+    LookupResultEvent,
+    MutationDecidedEffect,
+    Retry,
+    SessionStateQuery,
+    StoredSessionState,
+)
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import ANN, Store, run
 
 BODIES = [b"one", b"secret", b"three"]
@@ -38,7 +45,7 @@ def compact(store: Store) -> bytes:
 
 
 def problems(store: Store) -> list[str]:
-    judge = PartitionJudge(0, 1, {"a": 1}, None, MIB, findings := Findings())
+    judge = PartitionChecker(0, 1, {"a": 1}, None, MIB, findings := Findings())
     judge.take("a", [*map(store.frame, range(1, store.places.last_index + 1))])
     return [one.kind for one in findings.problems]
 
@@ -68,8 +75,8 @@ def test_erasure_removes_all_bodies_from_the_files_and_keeps_deduplication_by_re
         read = [(one.body, one.edit) for found in store.runs("s", 0) for one in messages_of(found)]
         assert read == [(b"one", ""), (b"", "erased"), (b"new", "replaced")]
         originals = store.indexes.of(0).recall("s", ANN, 1, 3, store.read)
-        assert answers_of(Retry(0, "s", ANN, 1, BODIES), originals) == [Acked(0, [("s", ANN, 1, 3, 1, True)])]
-        [state] = store.indexes.of(0).states([Question("s", [], ["key"])], 9, MIB)[2]
+        assert resolve_retry(Retry(0, "s", ANN, 1, BODIES), originals) == [AckedEffect(0, [("s", ANN, 1, 3, 1, True)])]
+        [state] = store.indexes.of(0).states([SessionStateQuery("s", [], ["key"])], 9, MIB)[2]
         assert (state[3]["key"][2], state[5]) == (digest_of(b"secret"), Properties("text/plain", revision=3))
         assert (store.journal.damage, problems(store)) == ([], [])
         store = restarted(store)
@@ -91,7 +98,7 @@ def test_a_body_restored_by_a_backfill_is_erased_again_exactly_once(tmp_path: Pa
     store = Store(tmp_path)
     whole = store.frame(store.append((RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES)))
     edit(store, 1, 2, None)
-    assert b"secret" not in store.indexes.of(0).records([Piece("s", 2, 3, True)], bool, store.read)[0]
+    assert b"secret" not in store.indexes.of(0).records([HistoryRange("s", 2, 3, True)], bool, store.read)[0]
     compact(store)
     store.found_bad(0, 1, "")
     store.fill(whole)
@@ -119,10 +126,18 @@ def test_verify_finds_a_message_after_the_end_a_missing_revision_and_a_jump_of_a
 
 def test_the_records_of_a_mutation_share_one_frame_and_no_response_depends_on_uncommitted_data_g1_g8() -> None:
     sequencer = Sequencer(0, 1, Limits(frame_bytes_target=1))
-    last = Relay("s", APPEND, producer_id_of("ann", "p", 0), 1, body=b"bye", closes=True)
+    last = Mutation("s", APPEND, producer_id_of("ann", "p", 0), 1, body=b"bye", closes=True)
     [look_up] = sequencer.relay("first", last, 5)
-    assert sequencer.handle(LookedUp(look_up.asked, [Told(7, {}, True)], 5)) == []
-    assert sequencer.relay("second", last._replace(n=2), 5) == sequencer.relay("reader", Relay("s"), 5) == []
+    assert sequencer.handle(LookupResultEvent(look_up.asked, [StoredSessionState(7, {}, True)], 5)) == []
+    assert sequencer.relay("second", last._replace(n=2), 5) == sequencer.relay("reader", Mutation("s"), 5) == []
     assert [record[0] for record in sequencer.cut_frame(1)] == [RUN, REVISED]
-    answers = [(one.source, one.answer.outcome, one.answer.head) for one in sequencer.committed(1) if isinstance(one, Decided)]
-    assert answers == [("first", Outcome.DONE, 8), ("second", Outcome.CLOSED, 8), ("reader", Outcome.DONE, 8)]
+    answers = [
+        (one.source, one.answer.outcome, one.answer.head)
+        for one in sequencer.committed(1)
+        if isinstance(one, MutationDecidedEffect)
+    ]
+    assert answers == [
+        ("first", MutationOutcome.DONE, 8),
+        ("second", MutationOutcome.CLOSED, 8),
+        ("reader", MutationOutcome.DONE, 8),
+    ]

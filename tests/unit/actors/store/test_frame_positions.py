@@ -8,15 +8,15 @@ from random import Random
 import pytest
 
 from trilogue.actors.journal import Position
-from trilogue.actors.store.frame_positions import _MOVED_AT_ONCE, FramePlaces
+from trilogue.actors.store.frame_positions import _MOVED_AT_ONCE, FramePositions
 
 FRAMES = 3 * _MOVED_AT_ONCE + 10
 Moved = tuple[int, int, int, int]
 
 
-def places(base: int = 1) -> FramePlaces:
+def places(base: int = 1) -> FramePositions:
     """Return consecutive 80-byte frames in segment 1. The frames below `base` are backfilled."""
-    made = FramePlaces()
+    made = FramePositions()
     if base > 1:
         made.join(base, [], base)
     made.take_run(base, 1, array("Q", [80 * k for k in range(base, FRAMES + 1)]), array("I", [80] * (FRAMES + 1 - base)))
@@ -26,7 +26,7 @@ def places(base: int = 1) -> FramePlaces:
     return made
 
 
-def move(made: FramePlaces, moves: list[Moved]) -> list[Position | None]:
+def move(made: FramePositions, moves: list[Moved]) -> list[Position | None]:
     for ready in list(made.prepare(1, moves)):
         made.move(ready)
     return [made.at(index) for index in range(1, FRAMES + 1)]

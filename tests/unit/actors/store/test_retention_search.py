@@ -11,8 +11,8 @@ import pytest
 
 from trilogue.actors.protocol.messages import FLOOR, TRIM
 from trilogue.actors.store import retention_search as expired
-from trilogue.actors.store.frame_positions import _SUMMED_AT_ONCE, FramePlaces
-from trilogue.actors.store.retention_search import Expired
+from trilogue.actors.store.frame_positions import _SUMMED_AT_ONCE, FramePositions
+from trilogue.actors.store.retention_search import RetentionSearch
 from trimmed_store import FOR_EVER, SMALL, Store, filled, run
 
 FRAMES = 3 * _SUMMED_AT_ONCE + 100
@@ -25,7 +25,7 @@ class Looking:
 
     def __init__(self, store: Store) -> None:
         self.store, self.read = store, list[int]()
-        self.expired = Expired(store.places, self._frame, SMALL.frame_bytes_max)
+        self.expired = RetentionSearch(store.places, self._frame, SMALL.frame_bytes_max)
 
     def _frame(self, index: int) -> bytes:
         self.read.append(index)
@@ -50,8 +50,8 @@ def looking(tmp_path: Path) -> Looking:
     return Looking(store)
 
 
-def places_of(sizes: list[int]) -> FramePlaces:
-    places = FramePlaces()
+def places_of(sizes: list[int]) -> FramePositions:
+    places = FramePositions()
     places.take_run(1, 1, array("Q", [8 * k for k in range(len(sizes))]), array("I", sizes))
     return places
 
@@ -99,7 +99,7 @@ def test_position_lookup_is_not_blocked_while_a_long_log_is_searched() -> None:
 
 
 def test_a_log_that_cannot_exceed_the_size_limit_is_not_searched(looking: Looking, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(FramePlaces, "before_last")
+    monkeypatch.delattr(FramePositions, "before_last")
     assert looking.look(1) == 0
 
 

@@ -15,7 +15,7 @@ from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
-from trilogue.actors.store.scrubber import BATCH_BYTES, FRAME_COST_BYTES, FramesOnDisk, Round, Scrubber, Target
+from trilogue.actors.store.scrubber import BATCH_BYTES, FRAME_COST_BYTES, FramesOnDisk, Round, Scrubber, ScrubTarget
 
 LOG_ID = 7
 LIMITS = replace(DEFAULT_LIMITS, scrub_bytes_per_s=100 * KIB, scrub_round_ms=1)
@@ -24,17 +24,17 @@ LIMITS = replace(DEFAULT_LIMITS, scrub_bytes_per_s=100 * KIB, scrub_round_ms=1)
 class Stored:
     """A fake `CommittedFrames` with synthetic frames or the frames of a real journal."""
 
-    def __init__(self, targets: Sequence[Target]) -> None:
+    def __init__(self, targets: Sequence[ScrubTarget]) -> None:
         self.targets = {(target.key.partition, target.key.frame_index): target for target in targets}
 
     def partitions(self) -> Sequence[int]:
         return list({partition for partition, _ in self.targets})
 
-    def following(self, partition: int, frame_index: int) -> Target | None:
+    def following(self, partition: int, frame_index: int) -> ScrubTarget | None:
         after = sorted(index for p, index in self.targets if p == partition and index > frame_index)
         return self.targets[partition, after[0]] if after else None
 
-    def stored(self, partition: int, frame_index: int) -> Target | None:
+    def stored(self, partition: int, frame_index: int) -> ScrubTarget | None:
         return self.targets.get((partition, frame_index))
 
     def place_of(self, key: FrameKey) -> Position | None:
@@ -43,10 +43,10 @@ class Stored:
 
 def made_up(*frames: tuple[int, int, int]) -> Stored:
     """Return synthetic frames, each given as (partition, index, size)."""
-    return Stored([Target(FrameKey(p, index, 1), Position(1, 0, size)) for p, index, size in frames])
+    return Stored([ScrubTarget(FrameKey(p, index, 1), Position(1, 0, size)) for p, index, size in frames])
 
 
-def keys(targets: Sequence[Target]) -> list[tuple[int, int]]:
+def keys(targets: Sequence[ScrubTarget]) -> list[tuple[int, int]]:
     return [target.key[:2] for target in targets]
 
 
@@ -145,7 +145,7 @@ class Store:
         self.journal = Journal.open(medium, identity, lambda _: None)
         self.frames: list[bytes] = []
         self.bad: list[tuple[int, int, str]] = []
-        self.targets: list[Target] = []
+        self.targets: list[ScrubTarget] = []
         crc = 0
         for index in range(1, 6):
             frame, crc = encode_frame(
@@ -154,7 +154,7 @@ class Store:
             )  # fmt: skip
             (position,) = self.journal.append([frame])
             self.frames.append(frame)
-            self.targets.append(Target(FrameKey(0, index, crc), position))
+            self.targets.append(ScrubTarget(FrameKey(0, index, crc), position))
         self.catalogue = Stored(self.targets)
         self.scrubber = Scrubber(self.journal, self.catalogue, lambda *found: self.bad.append(found), LIMITS)
 

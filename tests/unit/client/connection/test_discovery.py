@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from trilogue.client import Client, NotAuthorized, Unavailable, UsageError
-from trilogue.client.connection.discovery import Found, find, run_file
+from trilogue.client.connection.discovery import DiscoveredSystem, find, run_file
 
 
 @pytest.fixture(autouse=True)
@@ -54,19 +54,19 @@ def pretend_ray(monkeypatch: pytest.MonkeyPatch, where: Any) -> None:
     monkeypatch.setitem(sys.modules, "ray", types.SimpleNamespace(is_initialized=lambda: True, get_actor=get_actor))
 
 
-def found(address: str | None = None, token: str | None = None) -> Found:
+def found(address: str | None = None, token: str | None = None) -> DiscoveredSystem:
     return asyncio.run(find(address, token))
 
 
 def test_arguments_override_the_environment_then_ray_then_the_run_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     write_run_file(tmp_path, ["run:1"])
-    assert found() == Found(["run:1"], "token of the run file", str(run_file()))
+    assert found() == DiscoveredSystem(["run:1"], "token of the run file", str(run_file()))
     pretend_ray(monkeypatch, {"addresses": ["ray:1"], "token": "token of the Supervisor"})
-    assert found() == Found(["ray:1"], "token of the Supervisor", "the Supervisor")
+    assert found() == DiscoveredSystem(["ray:1"], "token of the Supervisor", "the Supervisor")
     write_environment(monkeypatch, tmp_path)
-    assert found() == Found(["env:1", "env:2"], "token of the environment", "TRILOGUE_ADDRESS")
-    assert found("arg:1", "own token") == Found(["arg:1"], "own token", "address=")
-    assert found("arg:1") == Found(["arg:1"], "token of the environment", "address=")
+    assert found() == DiscoveredSystem(["env:1", "env:2"], "token of the environment", "TRILOGUE_ADDRESS")
+    assert found("arg:1", "own token") == DiscoveredSystem(["arg:1"], "own token", "address=")
+    assert found("arg:1") == DiscoveredSystem(["arg:1"], "token of the environment", "address=")
 
 
 def test_trilogue_name_selects_the_ray_namespace(monkeypatch: pytest.MonkeyPatch) -> None:

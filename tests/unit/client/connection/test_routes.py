@@ -9,26 +9,26 @@ from contextlib import asynccontextmanager
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import WHERE_AT_ONCE
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import DEFAULT_LIMITS, NotAuthorized, ProtocolError, Unavailable
-from trilogue.client.connection.discovery import Found
+from trilogue.client.connection.discovery import DiscoveredSystem
 from trilogue.client.connection.routes import Routes
 
 
-async def nowhere() -> Found:
+async def nowhere() -> DiscoveredSystem:
     raise Unavailable("nothing is named")
 
 
-Find = Callable[[], Awaitable[Found]]
+Find = Callable[[], Awaitable[DiscoveredSystem]]
 
 
 @asynccontextmanager
 async def routes_to(*addresses: str, find: Find = nowhere, token: str = TOKEN) -> AsyncIterator[Routes]:
     """Yield a routing table that starts with these addresses."""
     tasks = Tasks(lambda name, error: None)
-    routes = Routes(Found(list(addresses), token, "a test"), find, DEFAULT_LIMITS, tasks)
+    routes = Routes(DiscoveredSystem(list(addresses), token, "a test"), find, DEFAULT_LIMITS, tasks)
     try:
         yield routes
     finally:
@@ -143,7 +143,7 @@ async def test_request_connections_are_reused_and_closed_when_idle() -> None:
         await routes.refresh()
         [first] = actor.server.connections
         await asyncio.gather(routes.refresh(), routes.refresh())
-        assert len(actor.said(Say.WHERE)) == 2, "concurrent look-ups share a request"
+        assert len(actor.said(MessageType.WHERE)) == 2, "concurrent look-ups share a request"
         assert actor.server.connections == {first}
         await until(lambda: not actor.server.connections, "the end of the connection")
         await routes.refresh()
@@ -170,8 +170,8 @@ async def test_discovery_runs_again_when_no_known_address_responds() -> None:
         address = actor.server.address
         actor.cluster.writers[0] = (1, address)
 
-        async def elsewhere() -> Found:
-            return Found([address], TOKEN, "the run file")
+        async def elsewhere() -> DiscoveredSystem:
+            return DiscoveredSystem([address], TOKEN, "the run file")
 
         async with routes_to("127.0.0.1:1", find=elsewhere, token="an old token") as routes:
             await routes.refresh()

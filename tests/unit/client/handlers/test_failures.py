@@ -17,7 +17,7 @@ from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import SessionParked, TerminalError, UsageError
 from trilogue.client.handlers import operating
-from trilogue.client.handlers.commits import Commit, commit_of
+from trilogue.client.handlers.commits import HandlerCommit, commit_of
 from trilogue.client.handlers.patterns import covers
 from trilogue.cluster import App, Context, DeadLetter, Event, RetryPolicy
 
@@ -193,7 +193,7 @@ async def test_failed_messages_and_timers_become_dead_letters_and_the_session_co
 def test_a_commit_without_the_newer_fields_loads() -> None:
     commit = commit_of(msgpack.packb([3, b"", {}, 0, {}, "", [], 0, {}, ["why", 1, 4, "", [], False]]))
     assert (commit.cursor, commit.needs_operator, commit.claim) == (3, True, None)
-    assert Commit._fields.index("parked") == 9
+    assert HandlerCommit._fields.index("parked") == 9
 
 
 # ---------------------------------------------------------------------- hung calls and deaths

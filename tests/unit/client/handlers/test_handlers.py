@@ -17,8 +17,8 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import InvalidRange, SessionParked, Unavailable, UsageError
 from trilogue.client.handlers import operating
-from trilogue.client.handlers.access import Access
-from trilogue.client.handlers.commits import Names
+from trilogue.client.handlers.access import PartitionAccess
+from trilogue.client.handlers.commits import GroupSessionNames
 from trilogue.client.handlers.states import StateCodec
 from trilogue.client.reading.tables import tables_of
 from trilogue.cluster import App, Context, Event
@@ -45,7 +45,7 @@ async def handled(system: System, app: App, *bodies: bytes, session: str = "s") 
 
 
 def commits_of(session: str) -> str:
-    return Names("g", partition_of(session, PARTITIONS), PARTITIONS).commits(session)
+    return GroupSessionNames("g", partition_of(session, PARTITIONS), PARTITIONS).commits(session)
 
 
 def now() -> float:
@@ -115,10 +115,10 @@ async def test_sessions_with_unusual_names_are_handled_and_listings_omit_commit_
 
 @in_system
 async def test_a_late_worker_reads_thousands_of_cold_sessions_in_a_few_requests(system: System) -> None:
-    sessions, reads, read = [f"s{k}" for k in range(2_000)], [], Access.read
+    sessions, reads, read = [f"s{k}" for k in range(2_000)], [], PartitionAccess.read
     app = app_of(lambda event, ctx: ctx.state.update(count=ctx.state.get("count", 0) + 1))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Access, "read", lambda self, spans: reads.append(spans) or read(self, spans))
+        patch.setattr(PartitionAccess, "read", lambda self, spans: reads.append(spans) or read(self, spans))
         for _ in range(2):
             await asyncio.gather(*(system.client.post(session, b"") for session in sessions))
             async with system.working(app):
@@ -133,9 +133,9 @@ async def test_an_idle_group_writes_nothing(system: System) -> None:
     async with system.working(app := app_of()):
         await handled(system, app, b"")
         await asyncio.sleep(3)
-        before = await Access(system.client, 0).committed()
+        before = await PartitionAccess(system.client, 0).committed()
         await asyncio.sleep(12)
-        assert await Access(system.client, 0).committed() <= before + 2, "except for a periodic checkpoint"
+        assert await PartitionAccess(system.client, 0).committed() <= before + 2, "except for a periodic checkpoint"
 
 
 @in_system
@@ -323,7 +323,7 @@ async def test_messages_trimmed_before_they_were_handled_park_the_session(system
 
 @in_system
 async def test_a_send_whose_number_is_already_taken_parks_its_session(system: System) -> None:
-    await Access(system.client, 0).writes.write("out", "@g/s", 1, b"of another past", f"{1:032x}")
+    await PartitionAccess(system.client, 0).writes.write("out", "@g/s", 1, b"of another past", f"{1:032x}")
     async with system.working(app := app_of()):
         await handled(system, app, b"a")
         with pytest.raises(SessionParked, match="'out' refuses"):

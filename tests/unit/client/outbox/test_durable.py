@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from outbox_harness import LIMITS, Bench, file_outbox, seqs
+from outbox_harness import LIMITS, OutboxHarness, file_outbox, seqs
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
     GivenUp,
@@ -17,16 +17,16 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES, Limits
-from trilogue.client.outbox.durable import Commit, FileOutbox, GivenUpNumbers, Stored
-from trilogue.client.outbox.outbox import Deadlines, Lane
+from trilogue.client.outbox.durable import FileOutbox, GivenUpNumbers, OutboxCommit, OutboxContents
+from trilogue.client.outbox.outbox import Deadlines, SenderQueue
 
 
 def test_a_conflict_for_a_message_of_a_previous_process_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    stored = Stored("a" * 32, [], [(1, [["red", "ann", "a" * 32, 1, [1, 1], [b"old", b"older"]]])])
+    stored = OutboxContents("a" * 32, [], [(1, [["red", "ann", "a" * 32, 1, [1, 1], [b"old", b"older"]]])])
     ids = itertools.count(1)
     outbox = FileOutbox(LIMITS, lambda: f"{next(ids):032x}", lambda: None, lambda commit: None, lambda: None)
     outbox.restore("a.db", stored)
-    bench = Bench(outbox)
+    bench = OutboxHarness(outbox)
     assert bench.submitted() == [(f"ann/{'a' * 32}", 1, [b"old", b"older"])]
     bench.refuse(1, 1, Code.CONFLICTING_RETRY, 1)
     bench.ack(2, 1, 5)
@@ -37,11 +37,11 @@ def test_a_conflict_for_a_message_of_a_previous_process_is_reported(caplog: pyte
 
 def test_a_renumbered_queue_is_committed_whole_with_the_end_of_its_old_numbering_g10() -> None:
     limits = Limits(outbox_commit_bytes_max=30, in_flight_messages_max=1)
-    commits: list[Commit] = []
+    commits: list[OutboxCommit] = []
     ids = itertools.count(1)
     outbox = FileOutbox(limits, lambda: f"{next(ids):032x}", lambda: None, commits.append, lambda: None)
-    outbox.restore("a.db", Stored("a" * 32, [], []))
-    bench = Bench(outbox, limits)
+    outbox.restore("a.db", OutboxContents("a" * 32, [], []))
+    bench = OutboxHarness(outbox, limits)
     callers = bench.post(b"1" * 20, b"2" * 20, b"3" * 20)
     while len(commits) < 3:
         outbox.committed(None)
@@ -63,7 +63,7 @@ def test_a_renumbered_queue_is_committed_whole_with_the_end_of_its_old_numbering
 def test_all_renumbered_queues_go_into_one_commit_g10() -> None:
     limits = Limits(outbox_commit_bytes_max=30, in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
-    bench = Bench(outbox, limits)
+    bench = OutboxHarness(outbox, limits)
     for sender in ("ann", "bob"):
         bench.post(b"1" * 20, b"2" * 20, sender=sender)
     while len(commits) < 4:
@@ -80,7 +80,7 @@ def test_all_renumbered_queues_go_into_one_commit_g10() -> None:
 def test_a_commit_in_flight_during_renumbering_does_not_count_as_saving_the_queue() -> None:
     limits = Limits(in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
-    bench = Bench(outbox, limits)
+    bench = OutboxHarness(outbox, limits)
     bench.post(b"1")
     outbox.committed(None)
     bench.submitted()
@@ -95,7 +95,7 @@ def test_a_commit_in_flight_during_renumbering_does_not_count_as_saving_the_queu
 
 def test_a_batch_stays_in_the_file_until_all_its_messages_are_settled_g10() -> None:
     outbox, commits = file_outbox()
-    bench = Bench(outbox)
+    bench = OutboxHarness(outbox)
     bench.post(b"1", b"2")
     outbox.committed(None)
     bench.submitted()
@@ -110,8 +110,8 @@ def test_a_batch_stays_in_the_file_until_all_its_messages_are_settled_g10() -> N
 
 def test_settled_messages_in_a_restored_batch_are_not_resent_and_get_deleted() -> None:
     runs = [["red", sender, "a" * 32, 1, [1, 1], [b"1", b"2"]] for sender in ("ann", "bob")]
-    outbox, commits = file_outbox(stored=Stored("a" * 32, [("red", "ann", "a" * 32, 3, 0)], [(1, runs)]))
-    bench = Bench(outbox)
+    outbox, commits = file_outbox(stored=OutboxContents("a" * 32, [("red", "ann", "a" * 32, 3, 0)], [(1, runs)]))
+    bench = OutboxHarness(outbox)
     assert bench.submitted() == [(f"bob/{'a' * 32}", 1, [b"1", b"2"])]
     bench.ack(1, 2, 3, lane=outbox.lanes[("red", "bob")])
     outbox.tidy()
@@ -119,10 +119,10 @@ def test_settled_messages_in_a_restored_batch_are_not_resent_and_get_deleted() -
 
 
 def test_a_disk_failure_fails_unsaved_messages_and_still_sends_saved_ones() -> None:
-    commits: list[Commit] = []
+    commits: list[OutboxCommit] = []
     outbox = FileOutbox(LIMITS, lambda: "a" * 32, lambda: None, commits.append, lambda: None)
-    outbox.restore("a.db", Stored("a" * 32, [], []))
-    bench = Bench(outbox)
+    outbox.restore("a.db", OutboxContents("a" * 32, [], []))
+    bench = OutboxHarness(outbox)
     saved = bench.post(b"saved")
     heard: list[Any] = []
     outbox.committed(None)
@@ -143,7 +143,7 @@ FULL = OutboxDiskFull("the disk is full")
 
 def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space_G10() -> None:
     outbox, commits = file_outbox()
-    bench, troubles = Bench(outbox), list[str]()
+    bench, troubles = OutboxHarness(outbox), list[str]()
     outbox.on_trouble = lambda: troubles.append(outbox.trouble)
     first = bench.post(b"1")
     outbox.committed(FULL)
@@ -163,7 +163,7 @@ def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space_G10() -> 
 
 def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbers_G8() -> None:
     outbox, commits = file_outbox()
-    bench, deadlines = Bench(outbox), Deadlines(outbox)
+    bench, deadlines = OutboxHarness(outbox), Deadlines(outbox)
     saved = bench.post(b"saved")
     outbox.committed(None)
     refused = bench.post(b"refused")
@@ -191,7 +191,7 @@ def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbe
 def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers_G10() -> None:
     limits = Limits(in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
-    bench = Bench(outbox, limits)
+    bench = OutboxHarness(outbox, limits)
     callers = bench.post(b"1", b"2")
     outbox.committed(None)
     bench.submitted()
@@ -208,7 +208,7 @@ def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers_G10
 
 def test_cancel_does_not_wait_for_a_full_disk_and_is_committed_with_its_message_G8() -> None:
     outbox, commits = file_outbox()
-    bench, deadlines = Bench(outbox), Deadlines(outbox)
+    bench, deadlines = OutboxHarness(outbox), Deadlines(outbox)
     [under_way] = bench.post(b"1")
     [behind] = bench.post(b"2")
     outbox.committed(FULL)
@@ -223,8 +223,8 @@ def test_cancel_does_not_wait_for_a_full_disk_and_is_committed_with_its_message_
 def test_after_a_lost_wal_new_messages_get_a_new_outbox_id_G5(caplog: pytest.LogCaptureFixture) -> None:
     runs = [["red", "ann", "a" * 32, 4, [1], [b"old"]]]
     rows = [("red", "ann", "a" * 32, 4, 0), ("red", "bob", "a" * 32, 9, 0)]
-    outbox, _ = file_outbox(stored=Stored("a" * 32, rows, [(1, runs)], log_is_lost=True))
-    bench = Bench(outbox)
+    outbox, _ = file_outbox(stored=OutboxContents("a" * 32, rows, [(1, runs)], log_is_lost=True))
+    bench = OutboxHarness(outbox)
     bench.post(b"new")
     bench.post(b"new", sender="bob")
     outbox.committed(None)
@@ -240,10 +240,10 @@ def test_after_a_lost_wal_new_messages_get_a_new_outbox_id_G5(caplog: pytest.Log
 
 
 def test_saved_waits_only_for_messages_posted_before_the_call() -> None:
-    commits: list[Commit] = []
+    commits: list[OutboxCommit] = []
     outbox = FileOutbox(LIMITS, lambda: "a" * 32, lambda: None, commits.append, lambda: None)
-    outbox.restore("a.db", Stored("a" * 32, [], []))
-    bench = Bench(outbox)
+    outbox.restore("a.db", OutboxContents("a" * 32, [], []))
+    bench = OutboxHarness(outbox)
     heard: list[Any] = []
     outbox.when_saved(lambda error: heard.append("nothing to wait for"))
     bench.post(b"1")
@@ -260,7 +260,7 @@ def test_a_file_with_a_gap_in_its_numbers_is_refused() -> None:
     outbox = FileOutbox(LIMITS, lambda: "a" * 32, lambda: None, lambda commit: None, lambda: None)
     runs = [["red", "ann", "a" * 32, n, [1], [b"x"]] for n in (1, 3)]
     with pytest.raises(OutboxUnusable, match="lacks number 2"):
-        outbox.restore("a.db", Stored("a" * 32, [], [(1, runs)]))
+        outbox.restore("a.db", OutboxContents("a" * 32, [], [(1, runs)]))
 
 
 # ---------------------------------------------------------------------- numbers that were given up
@@ -268,8 +268,8 @@ def test_a_file_with_a_gap_in_its_numbers_is_refused() -> None:
 ID, OTHER = "0" * 32, "1" * 32
 
 
-def lane_of(messages: int, saved: int) -> Lane:
-    lane = Lane("room", "ann", ID)
+def lane_of(messages: int, saved: int) -> SenderQueue:
+    lane = SenderQueue("room", "ann", ID)
     lane.bodies = [b"x"] * messages
     lane.saved = saved
     return lane

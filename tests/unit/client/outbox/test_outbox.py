@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_harness import FIRST_ID, Bench, seqs
+from outbox_harness import FIRST_ID, OutboxHarness, seqs
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
     InvalidSender,
@@ -18,7 +18,7 @@ from trilogue.actors.protocol.messages import Ack
 
 
 def test_an_ack_has_the_seq_sender_id_copies_and_epoch() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     callers = bench.post(b"1", b"2")
     bench.submitted()
     bench.ack(1, 2, 41)
@@ -27,7 +27,7 @@ def test_an_ack_has_the_seq_sender_id_copies_and_epoch() -> None:
 
 
 def test_unacked_messages_are_resubmitted_after_1_3_5_and_5_seconds() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     bench.post(b"1")
     assert len(bench.submitted(now=100.0)) == 1
     times: list[float] = []
@@ -43,7 +43,7 @@ def test_unacked_messages_are_resubmitted_after_1_3_5_and_5_seconds() -> None:
 
 
 def test_an_ack_resets_the_retry_backoff_and_new_messages_do_not() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     bench.post(b"1", b"2")
     bench.submitted(now=0.0)
     bench.flow.retry(1.0)
@@ -59,7 +59,7 @@ def test_an_ack_resets_the_retry_backoff_and_new_messages_do_not() -> None:
 
 def test_a_retry_is_postponed_while_earlier_submissions_are_being_acked() -> None:
     """The SessionActor is busy but making progress."""
-    bench = Bench()
+    bench = OutboxHarness()
     early, late = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in (("ann", 0.0), ("bob", 0.5)))
     bench.flow.acked(1.2, 1, 3, [["red", early, 1, 1, 1, False]])
     assert bench.flow.retry(1.9) == 2.2, "a second after the last answer"
@@ -70,7 +70,7 @@ def test_a_retry_is_postponed_while_earlier_submissions_are_being_acked() -> Non
 
 def test_an_ack_for_a_later_submission_does_not_postpone_a_retry() -> None:
     """The first ack was probably lost, since a later submission has been acked."""
-    bench = Bench()
+    bench = OutboxHarness()
     early, late = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in (("ann", 0.0), ("bob", 0.5)))
     bench.flow.acked(0.9, 1, 3, [["red", late, 1, 1, 2, False]])
     bench.flow.retry(1.0)
@@ -79,7 +79,7 @@ def test_an_ack_for_a_later_submission_does_not_postpone_a_retry() -> None:
 
 def test_acks_of_earlier_submissions_postpone_a_retry_even_if_later_ones_overtake() -> None:
     """Ann and Bob wait for a look-up, and Cat does not. Retries from thousands of senders like Bob would add to the wait."""
-    bench, moments = Bench(), {"ann": 0.0, "bob": 0.1, "cat": 0.2}
+    bench, moments = OutboxHarness(), {"ann": 0.0, "bob": 0.1, "cat": 0.2}
     ann, bob, cat = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in moments.items())
     bench.flow.acked(0.3, 1, 3, [["red", cat, 1, 1, 1, False]])
     bench.flow.acked(0.9, 1, 3, [["red", ann, 1, 1, 2, False]])
@@ -93,7 +93,7 @@ def test_acks_of_earlier_submissions_postpone_a_retry_even_if_later_ones_overtak
 
 
 def test_a_submission_has_a_bounded_number_of_runs() -> None:
-    bench = Bench(limits=Limits(turn_runs_max=2))
+    bench = OutboxHarness(limits=Limits(turn_runs_max=2))
     for sender in "abcde":
         bench.post(b"1", sender=sender)
     taken = [bench.flow.take(0.0) for _ in range(4)]
@@ -101,7 +101,7 @@ def test_a_submission_has_a_bounded_number_of_runs() -> None:
 
 
 def test_after_open_the_client_resubmits_from_the_lowest_unacked_number_g4() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     bench.post(b"1", b"2", b"3")
     bench.submitted()
     bench.ack(1, 1, 1)
@@ -113,7 +113,7 @@ def test_after_open_the_client_resubmits_from_the_lowest_unacked_number_g4() -> 
 
 
 def test_acks_and_open_messages_of_an_older_epoch_are_ignored_g9() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     callers = bench.post(b"1")
     bench.flow.opened(5)
     bench.submitted()
@@ -124,7 +124,7 @@ def test_acks_and_open_messages_of_an_older_epoch_are_ignored_g9() -> None:
 
 
 def test_a_buffered_out_of_order_ack_is_dropped_when_the_epoch_changes_g9() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     callers = bench.post(b"1", b"2")
     bench.submitted()
     bench.ack(2, 1, 2)
@@ -137,7 +137,7 @@ def test_a_buffered_out_of_order_ack_is_dropped_when_the_epoch_changes_g9() -> N
 
 
 def test_reordered_and_duplicated_acks_resolve_each_message_once_g5() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     callers = bench.post(b"1", b"2", b"3", b"4")
     bench.submitted()
     bench.ack(3, 1, 30)
@@ -150,7 +150,7 @@ def test_reordered_and_duplicated_acks_resolve_each_message_once_g5() -> None:
 
 
 def test_acks_for_later_messages_do_not_postpone_the_retry_of_the_first_g5_g11() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     bench.post(b"1", b"2", b"3", b"4")
     bench.submitted(now=0.0)
     bench.ack(2, 1, 2, now=0.9)
@@ -159,7 +159,7 @@ def test_acks_for_later_messages_do_not_postpone_the_retry_of_the_first_g5_g11()
 
 
 def test_an_ack_for_an_unsubmitted_number_raises_protocol_error() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     bench.post(b"1")
     bench.submitted()
     with pytest.raises(ProtocolError, match="never submitted"):
@@ -167,7 +167,7 @@ def test_an_ack_for_an_unsubmitted_number_raises_protocol_error() -> None:
 
 
 def test_repeated_out_of_order_refusals_for_one_gap_cause_one_resubmission() -> None:
-    bench = Bench(limits=Limits(run_messages_max=1))
+    bench = OutboxHarness(limits=Limits(run_messages_max=1))
     bench.post(b"1", b"2", b"3", b"4")
     assert [n for _, n, _ in bench.submitted()] == [1, 2, 3, 4]
     bench.refuse(3, 1, Code.OUT_OF_ORDER, 2)
@@ -181,7 +181,7 @@ def test_repeated_out_of_order_refusals_for_one_gap_cause_one_resubmission() -> 
 
 @pytest.mark.parametrize("code", [Code.OVERLOADED, Code.UNAVAILABLE, Code.FULL, Code.CORRUPT, 9])
 def test_a_transient_refusal_waits_for_the_retry_backoff(code: int) -> None:
-    bench = Bench(limits=Limits(run_messages_max=1))
+    bench = OutboxHarness(limits=Limits(run_messages_max=1))
     callers = bench.post(b"1", b"2", b"3")
     bench.submitted(now=0.0)
     assert bench.refuse(2, 1, code, now=0.5) is False
@@ -196,14 +196,14 @@ def test_a_transient_refusal_waits_for_the_retry_backoff(code: int) -> None:
 
 @pytest.mark.parametrize("code", [Code.NOT_HERE, Code.DEPOSED])
 def test_a_partition_that_moved_is_looked_up(code: int) -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     bench.post(b"1")
     bench.submitted()
     assert bench.refuse(1, 1, code) is True
 
 
 def test_a_message_refused_as_too_large_is_skipped_and_the_next_one_is_stored() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     callers = bench.post(b"1", b"two", b"3")
     bench.submitted()
     bench.refuse(2, 1, Code.MESSAGE_TOO_LARGE, 2)
@@ -217,7 +217,7 @@ def test_a_message_refused_as_too_large_is_skipped_and_the_next_one_is_stored() 
 
 
 def test_a_permanently_refused_message_is_never_resubmitted() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     bench.post(b"1", b"two", b"3")
     bench.submitted()
     bench.refuse(2, 1, Code.MESSAGE_TOO_LARGE, 2)
@@ -228,7 +228,7 @@ def test_a_permanently_refused_message_is_never_resubmitted() -> None:
 
 
 def test_a_given_up_message_that_turns_out_to_be_stored_is_acked_g8() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     callers = bench.post(b"one")
     bench.submitted()
     bench.refuse(1, 1, Code.MESSAGE_TOO_LARGE, 1)
@@ -238,7 +238,7 @@ def test_a_given_up_message_that_turns_out_to_be_stored_is_acked_g8() -> None:
 
 
 def test_a_refused_sender_name_stops_only_that_senders_queue() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     callers = bench.post(b"1", b"2")
     others = bench.post(b"1", sender="bob")
     bench.submitted()
@@ -250,7 +250,7 @@ def test_a_refused_sender_name_stops_only_that_senders_queue() -> None:
 
 
 def test_a_server_that_expects_an_acked_number_is_proof_of_loss() -> None:
-    bench = Bench()
+    bench = OutboxHarness()
     callers = bench.post(b"1", b"2", b"3")
     bench.submitted()
     bench.ack(1, 2, 1)
@@ -262,7 +262,7 @@ def test_a_server_that_expects_an_acked_number_is_proof_of_loss() -> None:
 
 
 def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id_g5() -> None:
-    bench = Bench(limits=Limits(in_flight_messages_max=2))
+    bench = OutboxHarness(limits=Limits(in_flight_messages_max=2))
     callers = bench.post(b"1", b"2", b"3", b"4")
     assert bench.submitted() == [(f"ann/{FIRST_ID}", 1, [b"1", b"2"])]
     bench.refuse(1, 1, Code.CONFLICTING_RETRY, 1)
@@ -280,7 +280,7 @@ def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id_g5(
 
 
 def test_excess_idle_sender_queues_are_evicted_and_their_numbering_is_never_continued() -> None:
-    bench = Bench(limits=Limits(in_flight_messages_max=2, outbox_messages_max=2, lanes_max=3))
+    bench = OutboxHarness(limits=Limits(in_flight_messages_max=2, outbox_messages_max=2, lanes_max=3))
     waiting = bench.post(b"1", session="blue")
     bench.post(b"1")
     bench.submitted()

@@ -5,10 +5,10 @@ from functools import partial
 
 import fake_session_actor
 from fake_session_actor import in_loop, until
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.actors.protocol.sequencing.sequencer_events import LookedUp, Told
+from trilogue.actors.protocol.sequencing.sequencer_events import LookupResultEvent, StoredSessionState
 from trilogue.client.outbox.submit_pacing import Pacer
 
 system = partial(fake_session_actor.system, sender="ann")
@@ -16,7 +16,7 @@ system = partial(fake_session_actor.system, sender="ann")
 
 def sizes(actor):
     """Return the number of messages in each submission."""
-    return [sum(len(run[4]) for run in runs) for _, runs in actor.said(Say.SUBMIT)]
+    return [sum(len(run[4]) for run in runs) for _, runs in actor.said(MessageType.SUBMIT)]
 
 
 @in_loop
@@ -75,7 +75,7 @@ def test_only_a_full_frame_is_due_while_another_is_in_flight():
     sequencer, sender = Sequencer(0, 1, DEFAULT_LIMITS), f"ann/{0:032x}"
     assert not sequencer.is_frame_due(0)
     [look_up] = sequencer.submit("client", [["room", sender, 1, [0], [b"small"]]], 1)
-    sequencer.handle(LookedUp(look_up.asked, [Told(0, {}, True)], 1))
+    sequencer.handle(LookupResultEvent(look_up.asked, [StoredSessionState(0, {}, True)], 1))
     assert (sequencer.is_frame_due(0), sequencer.is_frame_due(1)) == (True, False)
     sequencer.submit("client", [["room", sender, 2, [0], [bytes(DEFAULT_LIMITS.frame_bytes_target)]]], 1)
     assert sequencer.is_frame_due(1)

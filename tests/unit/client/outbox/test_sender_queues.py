@@ -16,8 +16,8 @@ from trilogue.actors.protocol.errors import GivenUp, MessageTooLarge, OutboxDisk
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack
-from trilogue.client.outbox.durable import Commit, FileOutbox, Stored
-from trilogue.client.outbox.outbox import Deadlines, Lane, Outbox
+from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents
+from trilogue.client.outbox.outbox import Deadlines, Outbox, SenderQueue
 
 SMALL = Limits(
     body_bytes_max=400, run_messages_max=3, submit_bytes_max=1000, in_flight_messages_max=8, in_flight_bytes_max=2000,
@@ -153,7 +153,7 @@ class MemoryMachine(RuleBasedStateMachine):
         """Model `Client.send`, whose message is submitted immediately if a memory outbox is otherwise empty."""
         self.hand_over(lane, b"%05d" % next(self.bodies) + b"x" * (size - 5), awaited=True)
 
-    def submit_now(self, lane: Lane) -> bool:
+    def submit_now(self, lane: SenderQueue) -> bool:
         run = self.flow.take_alone(lane, self.now)
         if run is not None:
             self.to_server.append(("submit", [[*run[:3], list(run[3]), list(run[4])]]))  # Copy, as packing would.
@@ -355,7 +355,7 @@ class Disk:
         self.batches: dict[int, list[Any]] = {}
         self.given_up: set[tuple[str, str, str, int]] = set()
 
-    def apply(self, commit: Commit) -> None:
+    def apply(self, commit: OutboxCommit) -> None:
         if commit.batch_id:
             assert commit.batch_id not in self.batches
             self.batches[commit.batch_id] = [[*run[:4], list(run[4]), list(run[5]), *map(list, run[6:])] for run in commit.runs]
@@ -370,9 +370,9 @@ class Disk:
             self.lanes = {name: row for name, row in self.lanes.items() if not row[1]}
         self.outbox_id = commit.outbox_id or self.outbox_id
 
-    def stored(self) -> Stored:
+    def stored(self) -> OutboxContents:
         rows = [(*name, *row) for name, row in self.lanes.items()]
-        return Stored(self.outbox_id, rows, sorted(self.batches.items()), tuple(self.given_up))
+        return OutboxContents(self.outbox_id, rows, sorted(self.batches.items()), tuple(self.given_up))
 
 
 class FileMachine(MemoryMachine):
@@ -380,7 +380,7 @@ class FileMachine(MemoryMachine):
 
     def __init__(self) -> None:
         self.disk = Disk("f" * 32)
-        self.commits: list[Commit] = []
+        self.commits: list[OutboxCommit] = []
         super().__init__()
 
     def new_outbox(self) -> Outbox:

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from trilogue.actors.protocol.errors import OutboxDiskFull, OutboxInUse, OutboxUnusable
-from trilogue.client.outbox.durable import Commit
+from trilogue.client.outbox.durable import OutboxCommit
 from trilogue.client.outbox.sqlite_file import OutboxFile
 
 ID = "a" * 32
@@ -27,10 +27,10 @@ def opened(path: Path) -> OutboxFile:
     return OutboxFile(str(path), lambda: ID)
 
 
-def commit(batch_id: int, *bodies: bytes, first_n: int = 1, delete: list[int] | None = None, upto: int = 0) -> Commit:
+def commit(batch_id: int, *bodies: bytes, first_n: int = 1, delete: list[int] | None = None, upto: int = 0) -> OutboxCommit:
     runs = [["red", "ann", ID, first_n, [1] * len(bodies), list(bodies)]] if bodies else []
     lanes = [("red", "ann", ID, upto + 1, 0)] if upto else []
-    return Commit(batch_id if bodies else 0, runs, lanes, delete or [], None, False)
+    return OutboxCommit(batch_id if bodies else 0, runs, lanes, delete or [], None, False)
 
 
 def test_committed_batches_survive_reopening_g10(tmp_path: Path) -> None:
@@ -58,9 +58,9 @@ def test_deleting_a_batch_keeps_the_numbers_of_its_sender_queues(tmp_path: Path)
 def test_a_commit_with_over_a_thousand_queue_rows_writes_them_all(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     rows = [(f"room\x00{k}", "ann", ID, k + 1, k % 2) for k in range(1, 1234)]
-    file.commit(Commit(0, [], rows, [], "b" * 32, False))
+    file.commit(OutboxCommit(0, [], rows, [], "b" * 32, False))
     assert sorted(file.load().lanes) == sorted(rows)
-    file.commit(Commit(0, [], [], [], None, True))
+    file.commit(OutboxCommit(0, [], [], [], None, True))
     stored = file.load()
     assert sorted(stored.lanes) == sorted(row for row in rows if not row[4])
     assert stored.outbox_id == "b" * 32
@@ -149,7 +149,7 @@ def test_deleting_sidecar_files_does_not_let_a_second_process_open_the_outbox_G5
         assert file.load().log_is_lost, "it was killed after its log had been deleted"
         file.close()
     file = opened(path)
-    file.commit(Commit(0, [], [], [], "b" * 32, forget_retired=True))
+    file.commit(OutboxCommit(0, [], [], [], "b" * 32, forget_retired=True))
     assert not file.load().log_is_lost, "nothing is left of the old numbers"
     file.close()
 

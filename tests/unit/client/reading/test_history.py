@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fake_session_actor import in_loop, system, until
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import WINDOW_MESSAGES
 from trilogue.client import (
     ClientClosed,
@@ -82,7 +82,7 @@ async def test_invalid_ranges_are_refused() -> None:
                 client.subscribe(session)
         with pytest.raises(UsageError, match=r"heads\(\['room'\]\)"):
             await client.heads("room")
-        assert not actor.said(Say.HISTORY)
+        assert not actor.said(MessageType.HISTORY)
 
 
 @in_loop
@@ -90,7 +90,7 @@ async def test_heads_of_many_sessions_are_requested_in_chunks() -> None:
     async with system(5, limits=Limits(heads_sessions_max=2)) as (client, actor):
         await client.send("hall", b"1")
         assert await client.heads(["room", "hall", "nowhere", "room"]) == {"room": 5, "hall": 1, "nowhere": 0}
-        assert len(actor.said(Say.HEADS)) == 2
+        assert len(actor.said(MessageType.HEADS)) == 2
         assert await client.heads([]) == {}
 
 
@@ -193,7 +193,7 @@ async def test_a_subscription_resumes_without_a_gap_after_a_lost_connection_g7()
         actor.hang_up()
         await client.send("room", b"4")
         assert (await anext(messages)).seq == 4
-        assert actor.said(Say.SUBSCRIBE)[-1][3] == [["room", 3]], "it resumes after the last received seq"
+        assert actor.said(MessageType.SUBSCRIBE)[-1][3] == [["room", 3]], "it resumes after the last received seq"
 
 
 @in_loop
@@ -204,9 +204,9 @@ async def test_a_subscription_drops_duplicates_and_fetches_gaps_g7() -> None:
         [((number, _), (connection, _))] = actor.subscriptions.items()
         runs = {run[4]: run for run in actor.runs("room", 9, 5)}
         for seqs in ([12, 13], [13, 12], [10], [10, 14]):
-            connection.send([Say.DELIVER, [number], [runs[seq] for seq in seqs]])
+            connection.send([MessageType.DELIVER, [number], [runs[seq] for seq in seqs]])
         assert numbers([await anext(messages) for _ in range(5)]) == [10, 11, 12, 13, 14]
-        assert actor.said(Say.HISTORY)[0][3:] == [10, 1], "only the gap is requested"
+        assert actor.said(MessageType.HISTORY)[0][3:] == [10, 1], "only the gap is requested"
 
 
 @in_loop
@@ -216,10 +216,10 @@ async def test_an_ended_subscription_is_renewed_unless_the_error_is_permanent() 
         for code in (Code.OVERLOADED, Code.NOT_HERE):
             [((number, _), (connection, _))] = actor.subscriptions.items()
             actor.subscriptions.clear()
-            connection.send([Say.ENDED, number, code, "for now"])
+            connection.send([MessageType.ENDED, number, code, "for now"])
             await until(lambda: actor.subscriptions, "a new subscription")
         [((number, _), (connection, _))] = actor.subscriptions.items()
-        connection.send([Say.ENDED, number, Code.INVALID_RANGE, "permanent"])
+        connection.send([MessageType.ENDED, number, Code.INVALID_RANGE, "permanent"])
         with pytest.raises(InvalidRange, match="permanent"):
             await anext(messages)
 

@@ -11,7 +11,7 @@ import pytest
 from fake_session_actor import TOKEN, FakeSessionActor, in_loop, systems, until
 from outbox_harness import file_outbox
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import WINDOW_BYTES, WINDOW_MESSAGES
 from trilogue.client import Client, InvalidRange, InvalidSession, UsageError
@@ -25,7 +25,7 @@ def names(count: int) -> list[str]:
 
 
 def subscribed(actors: list[FakeSessionActor]) -> list[list[Any]]:
-    return [message for actor in actors for message in actor.said(Say.SUBSCRIBE)]
+    return [message for actor in actors for message in actor.said(MessageType.SUBSCRIBE)]
 
 
 class Got:
@@ -72,7 +72,7 @@ async def test_ten_thousand_sessions_are_followed_with_a_handful_of_requests() -
         systems({"room-7": 3}, partitions=1) as (client, [actor]),
         client.subscribe(dict.fromkeys(rooms, 0)) as messages,
     ):
-        assert len(actor.said(Say.SUBSCRIBE)) == 5
+        assert len(actor.said(MessageType.SUBSCRIBE)) == 5
         assert len(actor.subscriptions) == 10_000
         await client.send("room-9999", b"1")
         seen = [(await anext(messages)).unique_key for _ in range(4)]
@@ -80,7 +80,7 @@ async def test_ten_thousand_sessions_are_followed_with_a_handful_of_requests() -
         actor.hang_up()
         await client.send("room-9998", b"1")
         assert (await anext(messages)).unique_key == "room-9998_1"
-        assert len(actor.said(Say.SUBSCRIBE)) == 10
+        assert len(actor.said(MessageType.SUBSCRIBE)) == 10
 
 
 @in_loop
@@ -111,7 +111,7 @@ async def test_the_window_also_limits_bytes_and_a_slow_reader_gets_all_g7() -> N
         assert at * size <= WINDOW_BYTES + 2 * size, "the window, and one message"
         seen = [first.seq, *[(await anext(messages)).seq for _ in range(199)]]
         assert seen == list(range(1, 201))
-        assert len(actor.said(Say.CREDIT)) < 100, "credit is granted in batches"
+        assert len(actor.said(MessageType.CREDIT)) < 100, "credit is granted in batches"
 
 
 @in_loop

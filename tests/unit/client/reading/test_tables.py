@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from fake_session_actor import TOKEN, FakeSessionActor, NotYet, in_loop, system, until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError
-from trilogue.actors.protocol.format.wire_messages import Code, Piece, Say
+from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType
 from trilogue.actors.protocol.messages import RUN, SKIP, Message, Run, Skip, messages_of, pack_records
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
-from trilogue.client.reading.bulk import Page, Span, Window, Windows, page_in, problem_of
+from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page
 from trilogue.client.reading.tables import INT64_MAX, SCHEMA, Columns, tables_of
 
 
@@ -69,7 +69,7 @@ async def test_a_read_is_retried_after_a_store_disconnects() -> None:
         whole, troubles = actor.answer, [Code.UNAVAILABLE, Code.CORRUPT]
 
         def with_troubles(connection: Any, say: int, items: list[Any]) -> Any:
-            if say == Say.RECORDS and troubles:
+            if say == MessageType.RECORDS and troubles:
                 troubles.pop()
                 connection.close("this store ends")
             return whole(connection, say, items)
@@ -77,7 +77,7 @@ async def test_a_read_is_retried_after_a_store_disconnects() -> None:
         actor.answer = with_troubles  # type: ignore[method-assign]
         assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
         assert troubles == []
-        assert len(actor.said(Say.HOLDERS)) == 3
+        assert len(actor.said(MessageType.HOLDERS)) == 3
 
 
 @in_loop
@@ -85,7 +85,7 @@ async def test_table_raises_unavailable_if_no_store_holds_the_whole_partition() 
     async with system(5, limits=Limits(request_timeout_ms=100)) as (client, actor):
         whole = actor.answer
         actor.answer = lambda connection, say, items: (  # type: ignore[method-assign]
-            [1, []] if say == Say.HOLDERS else whole(connection, say, items)
+            [1, []] if say == MessageType.HOLDERS else whole(connection, say, items)
         )
         with pytest.raises(Unavailable, match="no store holds all of partition 0"):
             await client.table("room")
@@ -102,7 +102,7 @@ async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSession
         await other.start(writes=False)
         whole = actor.answer
         actor.answer = lambda connection, say, items: (  # type: ignore[method-assign]
-            [1, [other.server.address, actor.server.address]] if say == Say.HOLDERS else whole(connection, say, items)
+            [1, [other.server.address, actor.server.address]] if say == MessageType.HOLDERS else whole(connection, say, items)
         )
         try:
             yield client, actor, other
@@ -114,7 +114,7 @@ async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSession
 async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads_G11() -> None:
     async with two_stores(limits=SOON) as (client, actor, other):
         await client.table("room")
-        assert len(other.said(Say.RECORDS)) == 1
+        assert len(other.said(MessageType.RECORDS)) == 1
         other.silent = True
         clock = asyncio.get_running_loop().time
         begun = clock()
@@ -122,7 +122,7 @@ async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads_G11(
         assert SOON.hedge_ms / 1000 <= clock() - begun < SOON.request_timeout_ms / 2000
         for _ in range(3):
             await client.table("room")
-        assert (len(other.said(Say.RECORDS)), len(actor.said(Say.RECORDS))) == (2, 4)
+        assert (len(other.said(MessageType.RECORDS)), len(actor.said(MessageType.RECORDS))) == (2, 4)
 
 
 @in_loop
@@ -160,16 +160,18 @@ async def test_a_store_that_is_sending_a_slow_response_counts_as_responsive() ->
         answer = other.answer
 
         def speak_for_a_while(connection: Any, say: int, items: list[Any]) -> Any:
-            if say == Say.RECORDS:
+            if say == MessageType.RECORDS:
                 asyncio.get_running_loop().call_later(0.5, connection.reply, other.heard[-1][1], answer(connection, say, items))
                 for k in range(50):
-                    asyncio.get_running_loop().call_later(k / 100, connection.send, [Say.WAITING, -1, "a part of it", False])
+                    asyncio.get_running_loop().call_later(
+                        k / 100, connection.send, [MessageType.WAITING, -1, "a part of it", False]
+                    )
                 raise NotYet
             return answer(connection, say, items)
 
         other.answer = speak_for_a_while  # type: ignore[method-assign]
         assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
-        assert (len(other.said(Say.RECORDS)), actor.said(Say.RECORDS)) == (1, [])
+        assert (len(other.said(MessageType.RECORDS)), actor.said(MessageType.RECORDS)) == (1, [])
 
 
 @in_loop
@@ -218,7 +220,7 @@ def runs_from(session: str, sizes: list[int]) -> list[Run]:
     return runs
 
 
-def page_of(store: dict[str, list[Run]], asked: list[Window], runs_max: int, gone: dict[str, int]) -> Page:
+def page_of(store: dict[str, list[Run]], asked: list[Window], runs_max: int, gone: dict[str, int]) -> RecordsPage:
     """Return a store's response with at most `runs_max` runs. Messages below `gone` count as trimmed."""
     found: list[Run] = []
     for (session, after, last, inside), _ in asked:
@@ -226,15 +228,15 @@ def page_of(store: dict[str, list[Run]], asked: list[Window], runs_max: int, gon
             ends = run.first_seq + len(run.bodies) - 1
             if after < run.first_seq <= last or (inside and run.first_seq <= after < ends):
                 if len(found) == runs_max:
-                    return Page(found, 100 * len(found), None)
+                    return RecordsPage(found, 100 * len(found), None)
                 if max(run.first_seq, after + 1) < gone.get(session, 0):
-                    return Page(found, 100 * len(found), (session, gone[session]))
+                    return RecordsPage(found, 100 * len(found), (session, gone[session]))
                 found.append(run)
-    return Page(found, 100 * len(found), None)
+    return RecordsPage(found, 100 * len(found), None)
 
 
 def read_all(
-    plan: Windows, store: dict[str, list[Run]], ahead: int, page_runs: list[int], gone: dict[str, int]
+    plan: ReadPlanner, store: dict[str, list[Run]], ahead: int, page_runs: list[int], gone: dict[str, int]
 ) -> list[tuple[str, int, bytes]]:
     """Execute the plan with `ahead` requests in flight. Page sizes, in runs, cycle through `page_runs`."""
     taken: list[tuple[str, int, bytes]] = []
@@ -249,7 +251,7 @@ def read_all(
         page = page_of(store, windows, page_runs[steps % len(page_runs)], gone)
         steps += 1
         assert steps < 10_000, "it never ends"
-        assert problem_of(windows, page) is None
+        assert page_problem(windows, page) is None
         part, rest = plan.match(windows, page)
         taken += [(r.session, r.first_seq + k, body) for r in part for k, body in enumerate(r.bodies)]
         if rest:
@@ -270,10 +272,10 @@ def test_every_requested_message_is_returned_once_in_order_for_any_page_size_G7(
 ) -> None:  # fmt: skip
     store = {f"s{k}": runs_from(f"s{k}", of_session) for k, of_session in enumerate(sizes)}
     gone = {}
-    plan, wanted = Windows(page_bytes, sessions_max=3, passes_over_gone=True), []
+    plan, wanted = ReadPlanner(page_bytes, sessions_max=3, passes_over_gone=True), []
     for (session, runs), (after, count) in zip(store.items(), cuts, strict=False):
         head = sum(len(run.bodies) for run in runs)
-        plan.add(Span(session, after, min(head, after + count)))
+        plan.add(SeqRange(session, after, min(head, after + count)))
         gone[session] = min(trimmed.get(session, 0), head + 1)
         first = max(after + 1, gone[session])
         wanted += [(session, seq, b"%d" % seq) for seq in range(first, min(head, after + count) + 1)]
@@ -282,45 +284,45 @@ def test_every_requested_message_is_returned_once_in_order_for_any_page_size_G7(
 
 def test_trimmed_messages_raise_unless_the_plan_skips_them() -> None:
     runs = runs_from("s", [3, 3, 3])
-    strict, lenient = Windows(10_000, sessions_max=10), Windows(10_000, sessions_max=10, passes_over_gone=True)
+    strict, lenient = ReadPlanner(10_000, sessions_max=10), ReadPlanner(10_000, sessions_max=10, passes_over_gone=True)
     for plan in (strict, lenient):
-        plan.add(Span("s", 0, 9))
-    asked, page = strict.next(), Page(runs[:1], 100, ("s", 8))
+        plan.add(SeqRange("s", 0, 9))
+    asked, page = strict.next(), RecordsPage(runs[:1], 100, ("s", 8))
     assert lenient.next() == asked
     with pytest.raises(HistoryTrimmed) as trimmed:
         strict.match(asked, page)
     assert (trimmed.value.session, trimmed.value.first_available) == ("s", 8)
-    assert lenient.match(asked, page) == (runs[:1], [Window(Piece("s", 7, 9, True), 9)])
-    assert problem_of(asked, Page([], 0, ("s", 8))) is None
+    assert lenient.match(asked, page) == (runs[:1], [Window(HistoryRange("s", 7, 9, True), 9)])
+    assert page_problem(asked, RecordsPage([], 0, ("s", 8))) is None
 
 
 def test_runs_after_a_gap_are_discarded_and_requested_again_G7() -> None:
-    plan = Windows(10_000, sessions_max=10)
-    plan.add(Span("s", 0, 9))
-    asked, again = plan.next(), [Window(Piece("s", 3, 9, True), 9)]
+    plan = ReadPlanner(10_000, sessions_max=10)
+    plan.add(SeqRange("s", 0, 9))
+    asked, again = plan.next(), [Window(HistoryRange("s", 3, 9, True), 9)]
     first, second, third = runs_from("s", [3, 3, 3])
-    assert asked == [Window(Piece("s", 0, 9, True), 9)]
-    assert plan.match(asked, Page([first, third], 100, None)) == ([first], again)
-    assert plan.match(again, Page([second, third], 100, None)) == ([second, third], [])
+    assert asked == [Window(HistoryRange("s", 0, 9, True), 9)]
+    assert plan.match(asked, RecordsPage([first, third], 100, None)) == ([first], again)
+    assert plan.match(again, RecordsPage([second, third], 100, None)) == ([second, third], [])
 
 
 def test_a_page_without_its_first_run_is_distinguished_from_an_empty_window() -> None:
-    whole, part = [Window(Piece("s", 4, 9, True), 9)], [Window(Piece("s", 4, 9, False), 9)]
+    whole, part = [Window(HistoryRange("s", 4, 9, True), 9)], [Window(HistoryRange("s", 4, 9, False), 9)]
     first, second = runs_from("s", [3, 6])
-    assert problem_of(whole, Page([second], 1, None)) is None
-    assert "no record of session 's' after 4 was returned" in str(problem_of(whole, Page([first], 1, None)))
-    assert "no record" in str(problem_of(whole, Page([], 0, None)))
-    assert "no record" in str(problem_of(whole, Page([], 0, ("s", 5))))
-    assert "no record" in str(problem_of(whole, Page([second._replace(session="t")], 1, None)))
-    assert problem_of(part, Page([], 0, None)) is None
+    assert page_problem(whole, RecordsPage([second], 1, None)) is None
+    assert "no record of session 's' after 4 was returned" in str(page_problem(whole, RecordsPage([first], 1, None)))
+    assert "no record" in str(page_problem(whole, RecordsPage([], 0, None)))
+    assert "no record" in str(page_problem(whole, RecordsPage([], 0, ("s", 5))))
+    assert "no record" in str(page_problem(whole, RecordsPage([second._replace(session="t")], 1, None)))
+    assert page_problem(part, RecordsPage([], 0, None)) is None
 
 
 def test_the_window_size_adapts_to_the_observed_message_size() -> None:
-    plan = Windows(1_000, sessions_max=10)
-    plan.add(Span("s", 0, 10_000))
+    plan = ReadPlanner(1_000, sessions_max=10)
+    plan.add(SeqRange("s", 0, 10_000))
     [(piece, _)] = asked = plan.next()
     assert piece.last == 1_000 // 128
-    plan.match(asked, Page(runs_from("s", [piece.last]), 4 * piece.last, None))
+    plan.match(asked, RecordsPage(runs_from("s", [piece.last]), 4 * piece.last, None))
     [(next_piece, _)] = plan.next()
     assert (next_piece.after, next_piece.inside) == (piece.last, False)
     assert next_piece.last - next_piece.after > piece.last
@@ -329,12 +331,12 @@ def test_the_window_size_adapts_to_the_observed_message_size() -> None:
 def test_a_malformed_records_response_raises_protocol_error() -> None:
     run = runs_from("s", [2])[0]
     packed = pack_records([run])[1:]
-    assert page_in([packed, None]) == Page([run], len(packed), None)
-    assert page_in([packed, ["s", 5]]) == Page([run], len(packed), ("s", 5))
+    assert parse_records_page([packed, None]) == RecordsPage([run], len(packed), None)
+    assert parse_records_page([packed, ["s", 5]]) == RecordsPage([run], len(packed), ("s", 5))
     skip = pack_records([Skip(SKIP, "s", SENDER, 1, 7)])[1:]
     for answered in (None, packed, [packed], [[run], None], [packed, ["s"]], [b"\xc1", None], [skip, None], [b"\x01", None]):
         with pytest.raises(ProtocolError):
-            page_in(answered)
+            parse_records_page(answered)
 
 
 # ---------------------------------------------------------------------- columns

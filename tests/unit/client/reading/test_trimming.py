@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, systems, until
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import (
     Client,
@@ -80,7 +80,7 @@ async def test_trim_refuses_invalid_arguments_and_changes_nothing() -> None:
                 await client.trim(ROOM, before=before)  # type: ignore[arg-type]
         with pytest.raises(InvalidSession):
             await client.trim("", before=1)
-        assert not owner(actors, ROOM).said(Say.TRIM)
+        assert not owner(actors, ROOM).said(MessageType.TRIM)
         with pytest.raises(InvalidRange, match="1 to 6"):
             await client.trim(ROOM, before=7)
         assert cluster.trimmed == {}
@@ -105,7 +105,7 @@ async def test_an_invalid_trim_response_is_retried() -> None:
 
         def answer(connection: Any, say: int, items: list[Any]) -> Any:
             fine = request(owner(actors, ROOM), connection, say, items)
-            return answers.pop() if say == Say.TRIM and answers else fine
+            return answers.pop() if say == MessageType.TRIM and answers else fine
 
         owner(actors, ROOM).answer = answer  # type: ignore[method-assign]
         assert await client.trim(ROOM, before=3) == 3
@@ -157,7 +157,7 @@ def trim_when(actor: FakeSessionActor, asked: Callable[[int], bool], trim: Calla
     whole = actor.answer
 
     def request(connection: Any, say: int, items: list[Any]) -> Any:
-        if say == Say.HISTORY and asked(items[1]):
+        if say == MessageType.HISTORY and asked(items[1]):
             trim()
         return whole(connection, say, items)
 
@@ -171,7 +171,7 @@ async def test_an_inconsistent_trimmed_response_is_retried() -> None:
         wrong: list[Any] = [[3, 5], [0, 5], [True, 5]]
         whole = owner(actors, ROOM).answer
         owner(actors, ROOM).answer = lambda *asked: (  # type: ignore[method-assign]
-            wrong.pop() if asked[1] == Say.HISTORY and wrong else whole(*asked)
+            wrong.pop() if asked[1] == MessageType.HISTORY and wrong else whole(*asked)
         )
         assert seqs(await client.history(ROOM, after=2)) == [3, 4, 5]
         assert wrong == []
@@ -237,7 +237,7 @@ async def test_a_delivery_gap_that_was_trimmed_raises_history_trimmed_g7() -> No
         runs = {run[4]: run for run in actor.runs(ROOM, 9, 5)}
         cluster.trimmed[ROOM] = 12
         for seq in (10, 13):
-            connection.send([Say.DELIVER, [number], [runs[seq]]])
+            connection.send([MessageType.DELIVER, [number], [runs[seq]]])
         found, trimmed = await until_trimmed(messages)
         assert (seqs(found), trimmed.first_available) == ([10], 12)
 
@@ -287,7 +287,7 @@ async def test_a_malformed_ended_message_closes_the_connection_and_the_subscript
         for gone in ([], ["another room", 3], [ROOM, "3"], [ROOM], [[], 3]):
             [((number, _), (connection, _))] = actor.subscriptions.items()
             actor.subscriptions.clear()
-            connection.send([Say.ENDED, number, Code.TRIMMED, "gone", *gone])
+            connection.send([MessageType.ENDED, number, Code.TRIMMED, "gone", *gone])
             await until(lambda: actor.subscriptions, "a new subscription")
         await client.send(ROOM, b"3")
         assert (await anext(messages)).seq == 3
@@ -300,7 +300,7 @@ async def test_a_permanent_error_while_fetching_a_gap_reaches_the_reader() -> No
         actor = owner(actors, ROOM)
         [((number, _), (connection, _))] = actor.subscriptions.items()
         actor.refuse_requests = [(Code.CORRUPT, "a page is damaged")]
-        connection.send([Say.DELIVER, [number], [[1, ROOM, f"ann/{'0' * 32}", 11, 11, 7, [5], [b"11"]]]])
+        connection.send([MessageType.DELIVER, [number], [[1, ROOM, f"ann/{'0' * 32}", 11, 11, 7, [5], [b"11"]]]])
         with pytest.raises(Corrupt, match="a page is damaged"):
             await anext(messages)
 
@@ -343,7 +343,7 @@ async def test_sync_reports_all_trimmed_sessions_at_the_end_and_a_second_call_co
         assert trimmed.value.gone == gone
         assert (trimmed.value.session, trimmed.value.first_available) in gone.items()
         assert at == {room: 0 if room in gone else 6 for room in rooms}
-        assert sum(len(actor.said(Say.SUBSCRIBE)) for actor in actors) <= PARTITIONS
+        assert sum(len(actor.said(MessageType.SUBSCRIBE)) for actor in actors) <= PARTITIONS
         at |= {session: first_available - 1 for session, first_available in gone.items()}
         await sync()
         assert at == rooms
@@ -366,7 +366,7 @@ async def test_sync_falls_back_to_pages_after_a_trimmed_session_g7() -> None:
 
         with pytest.raises(HistoryTrimmed) as trimmed:
             await sync()
-        assert sum(len(actor.said(Say.HISTORY)) for actor in actors) > 100
+        assert sum(len(actor.said(MessageType.HISTORY)) for actor in actors) > 100
         assert trimmed.value.gone == {ROOM: 4, "room-8": 490}
         assert {room: seq for room, seq in at.items() if room not in trimmed.value.gone} == {
             room: 500 for room in rooms if room not in trimmed.value.gone

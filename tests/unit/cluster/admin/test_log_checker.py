@@ -11,7 +11,7 @@ import pytest
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.messages import ALIAS, FLOOR, GONE, KEYED, LEAPS, RUN, SKIP, TRIM, pack_records
-from trilogue.cluster.admin.verify.log_checker import PROBLEMS_KEPT_MAX, Findings, PartitionJudge
+from trilogue.cluster.admin.verify.log_checker import PROBLEMS_KEPT_MAX, Findings, PartitionChecker
 
 LOG, PARTITIONS, FRAME_BYTES_MAX = 7, 4, 1 << 20
 STORES = ("store-1", "store-2", "store-3")
@@ -55,7 +55,7 @@ def judged(*copies: list[bytes], log_id: int | None = LOG) -> Findings:
     """Check one copy per store, and return the findings."""
     findings = Findings()
     stores = STORES[: len(copies)]
-    judge = PartitionJudge(PARTITION, PARTITIONS, dict.fromkeys(stores, 1), log_id, FRAME_BYTES_MAX, findings)
+    judge = PartitionChecker(PARTITION, PARTITIONS, dict.fromkeys(stores, 1), log_id, FRAME_BYTES_MAX, findings)
     for store, frames in zip(stores, copies, strict=True):
         judge.take(store, frames)
     judge.finish(max(map(len, copies)))
@@ -80,7 +80,7 @@ def test_three_identical_valid_copies_pass_and_messages_are_counted_once() -> No
 
 def test_the_result_does_not_depend_on_how_frames_are_batched() -> None:
     good, findings = chain(RIGHT), Findings()
-    judge = PartitionJudge(PARTITION, PARTITIONS, dict.fromkeys(STORES, 1), LOG, FRAME_BYTES_MAX, findings)
+    judge = PartitionChecker(PARTITION, PARTITIONS, dict.fromkeys(STORES, 1), LOG, FRAME_BYTES_MAX, findings)
     for start, end in ((0, 1), (1, 4), (4, 5)):
         for store in STORES:
             assert judge.next_index(store) == start + 1
@@ -92,7 +92,7 @@ def test_the_result_does_not_depend_on_how_frames_are_batched() -> None:
 
 def test_a_store_that_is_being_backfilled_is_checked_from_its_first_frame() -> None:
     good, other, findings = chain(RIGHT), chain([*RIGHT[:-1], [run(4, 8, 3, BOB)]]), Findings()
-    judge = PartitionJudge(PARTITION, PARTITIONS, {"store-1": 1, "store-4": 3}, LOG, FRAME_BYTES_MAX, findings)
+    judge = PartitionChecker(PARTITION, PARTITIONS, {"store-1": 1, "store-4": 3}, LOG, FRAME_BYTES_MAX, findings)
     assert judge.next_index("store-4") == 3
     judge.take("store-1", good)
     judge.take("store-4", other[2:])
@@ -125,7 +125,7 @@ def test_a_frame_that_no_store_can_read_is_lost_and_leaves_gaps() -> None:
 
 def test_a_frame_that_a_store_reports_as_unreadable_counts_as_damaged() -> None:
     good, findings = chain(RIGHT), Findings()
-    judge = PartitionJudge(PARTITION, PARTITIONS, dict.fromkeys(STORES[:2], 1), LOG, FRAME_BYTES_MAX, findings)
+    judge = PartitionChecker(PARTITION, PARTITIONS, dict.fromkeys(STORES[:2], 1), LOG, FRAME_BYTES_MAX, findings)
     judge.take("store-1", good)
     judge.take("store-2", good[:2])
     judge.unreadable("store-2", "frame 3 fails its CRC")
@@ -273,7 +273,7 @@ def test_the_trim_for_deleted_messages_may_come_after_the_checked_frames_G8(behi
     gone = [GONE, SESSION, ALICE, 1, 1, 1, 3, []]
     judged_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
     findings = Findings()
-    judge = PartitionJudge(PARTITION, PARTITIONS, {"store-1": 1}, LOG, FRAME_BYTES_MAX, findings)
+    judge = PartitionChecker(PARTITION, PARTITIONS, {"store-1": 1}, LOG, FRAME_BYTES_MAX, findings)
     judge.take("store-1", [judged_frame])
     assert judge.misses_trims
     judge.take_trims("store-1", more)

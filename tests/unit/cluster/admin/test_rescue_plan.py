@@ -10,16 +10,16 @@ import pytest
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.compacted_frame import compact_frame
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.wire_messages import FenceAnswer, Say, TailEntry
+from trilogue.actors.protocol.format.wire_messages import FenceResponse, MessageType, TailEntry
 from trilogue.actors.protocol.messages import RUN, pack_records
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range, decode_record, encode_record
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, decode_record, encode_record
 from trilogue.cluster.admin import rescue
 from trilogue.cluster.admin.rescue import Layout, Rescue
-from trilogue.cluster.admin.rescue_plan import VACANT, Holding, Recovery, is_vacant, least_ensemble, recover
-from trilogue.cluster.locate import Known
+from trilogue.cluster.admin.rescue_plan import VACANT, Recovery, SurvivingLog, is_vacant, least_ensemble, recover
+from trilogue.cluster.locate import LocatedSystem
 
-A, B, C = (Member(f"store-{k}", f"uuid {k}", 1) for k in (1, 2, 3))
-NONE = Member("store-9", f"{VACANT}x", 0)
+A, B, C = (Replica(f"store-{k}", f"uuid {k}", 1) for k in (1, 2, 3))
+NONE = Replica("store-9", f"{VACANT}x", 0)
 
 
 def crc(epoch: int, index: int) -> int:
@@ -28,17 +28,22 @@ def crc(epoch: int, index: int) -> int:
 
 
 def holding(
-    member: Member, *tail: tuple[int, int], committed: int = 0, base: int = 1, certain: bool = True, links: tuple[int, ...] = ()
-) -> Holding:
+    member: Replica,
+    *tail: tuple[int, int],
+    committed: int = 0,
+    base: int = 1,
+    certain: bool = True,
+    links: tuple[int, ...] = (),
+) -> SurvivingLog:
     """Build a store whose tail has these (epoch, index) frames, from its last committed one. `links` are epoch 1 indexes."""
     entries = [TailEntry(index, epoch, crc(epoch, index)) for epoch, index in tail]
     if base > 1 and committed <= base:
         entries.insert(0, TailEntry(base - 1, 0, crc(1, base - 1)))
     base_prev = crc(1, base - 1) if base > 1 else 0
-    return Holding(member, FenceAnswer(committed, certain, base, entries), base_prev, {i: crc(1, i) for i in links})
+    return SurvivingLog(member, FenceResponse(committed, certain, base, entries), base_prev, {i: crc(1, i) for i in links})
 
 
-def decide(*holdings: Holding, copies: int = 3, min_copies: int = 1) -> Recovery:
+def decide(*holdings: SurvivingLog, copies: int = 3, min_copies: int = 1) -> Recovery:
     found = recover(holdings, copies, min_copies, NONE)
     if not found.conflict:
         record = PartitionRecord(1, "w", "", found.ranges)
@@ -113,7 +118,7 @@ def test_g8_frames_that_no_store_has_become_a_range_with_only_a_vacancy() -> Non
 
 def test_g8_a_diverging_chain_is_not_used_for_the_older_frames() -> None:
     late = holding(A, (2, 11), base=11)
-    other = Holding(B, FenceAnswer(4, True, 1, [TailEntry(4, 1, crc(1, 4)), TailEntry(10, 3, 999)]), 0, {10: 999})
+    other = SurvivingLog(B, FenceResponse(4, True, 1, [TailEntry(4, 1, crc(1, 4)), TailEntry(10, 3, 999)]), 0, {10: 999})
     assert decide(late, other).holes == ((1, 10),)
 
 
@@ -142,8 +147,8 @@ class ThinPeer:
     def __init__(self, frame: bytes) -> None:
         self._frame = frame
 
-    async def request(self, say: Say, *items: Any) -> list[bytes]:
-        assert say == Say.FRAMES, items
+    async def request(self, say: MessageType, *items: Any) -> list[bytes]:
+        assert say == MessageType.FRAMES, items
         return [self._frame]
 
 
@@ -178,4 +183,4 @@ def test_rescue_is_refused_unless_a_current_supervisor_has_also_lost_the_store(
 
     monkeypatch.setattr(rescue, "gather", gathered)
     with pytest.raises(Unavailable, match=said):
-        asyncio.run(rescue.rescue(Known([], "", None), ["store-2"], lambda _: True, lambda _: None))
+        asyncio.run(rescue.rescue(LocatedSystem([], "", None), ["store-2"], lambda _: True, lambda _: None))

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.messages import FLOOR, TRIM
 from trilogue.cluster.admin.verify import running_system as verify
-from trilogue.cluster.admin.verify.log_checker import Findings, PartitionJudge
+from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL, Store, filled
 
 PAGE_FRAMES = 10
@@ -25,8 +25,8 @@ class Connected:
         self._store, self._meanwhile = store, [meanwhile]
         self.behind: list[int] = []
 
-    async def request(self, say: Say, partition: int, *arguments: int) -> Any:
-        if say == Say.INSPECT:
+    async def request(self, say: MessageType, partition: int, *arguments: int) -> Any:
+        if say == MessageType.INSPECT:
             return [1, self._store.places.last_index]
         first, last = arguments
         self.behind += range(max(first, 201), min(last, first + PAGE_FRAMES - 1) + 1)
@@ -48,7 +48,7 @@ def problems(tmp_path: Path, meanwhile: Callable[[Store], Any]) -> tuple[list[st
     connections = {name: Connected(store, lambda s=store: s is first and meanwhile(s)) for name, store in stores.items()}
     findings = Findings()
     firsts = dict.fromkeys(stores, 1)
-    judge = PartitionJudge(0, 1, firsts, LOG_ID, SMALL.frame_bytes_max, findings)
+    judge = PartitionChecker(0, 1, firsts, LOG_ID, SMALL.frame_bytes_max, findings)
     asked: Any = connections
     asyncio.run(verify._read_partition(judge, 0, firsts, asked, 200, findings, [], Quiet()))
     for store in stores.values():

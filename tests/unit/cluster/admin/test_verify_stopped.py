@@ -21,7 +21,7 @@ from trilogue.actors.journal import (
     try_lock,
 )
 from trilogue.actors.journal.media.redis import RedisMedium
-from trilogue.actors.journal.media.redis_address import parse_place
+from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.ids import partition_of
@@ -174,7 +174,7 @@ def test_a_store_on_redis_is_read_too(data: Data, new_server: NewServer) -> None
     server = new_server(appendonly="yes", appendfsync="always", maxmemory_policy="noeviction")
     url = f"redis://{server.address}/0"
     data.record(urls=("", "", url))
-    medium = RedisMedium(parse_place(url), Credentials(), data.path / "store-3", CLUSTER, "store-3", owner="a test")
+    medium = RedisMedium(parse_redis_url(url), Credentials(), data.path / "store-3", CLUSTER, "store-3", owner="a test")
     data.fill(medium, "3" * 32, data.frames)
     for store in STORES[:2]:
         data.hit(store, 3)

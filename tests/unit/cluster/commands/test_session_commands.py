@@ -19,9 +19,9 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX
 from trilogue.cluster.commands import cli
 from trilogue.cluster.commands import session_commands as talk
-from trilogue.cluster.commands.show import Paper
-from trilogue.cluster.locate import Known
-from trilogue.cluster.terminal import to_paste
+from trilogue.cluster.commands.show import OutputConsole
+from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.terminal import shell_command_line
 
 
 def message(body: bytes) -> Message:
@@ -51,7 +51,7 @@ def test_a_line_holds_seq_time_sender_and_text(capsys: pytest.CaptureFixture[str
     assert words[-2:] == ["alice", "hello"]
 
 
-KNOWN = Known(["127.0.0.1:1"], "token", None)
+KNOWN = LocatedSystem(["127.0.0.1:1"], "token", None)
 
 
 @pytest.mark.parametrize("timeout_s", [0.0, -1.0, float("nan"), float("inf")])
@@ -234,7 +234,7 @@ def test_output_to_a_closed_pipe_does_not_stop_the_command(monkeypatch: pytest.M
     os.close(read_end)
     with open(write_end, "w") as nobody:
         monkeypatch.setattr(sys, "stdout", nobody)
-        paper = Paper()
+        paper = OutputConsole()
         paper.print("the first line")
         paper.print("the second line")
         nobody.write("text that Python has buffered")
@@ -351,7 +351,7 @@ def test_an_interrupted_command_finishes_its_cleanup_and_reports_what_it_was_doi
 
 @pytest.mark.parametrize("path", ["plain", "with space", "two  spaces", "it's", '"$HOME"', "a\nb", "tab\there's", "tea\u2615"])
 def test_a_shell_parses_a_suggested_command_into_the_original_arguments(path: str) -> None:
-    line = to_paste("up", "--data", path)
+    line = shell_command_line("up", "--data", path)
     assert "\n" not in line
     pasted = subprocess.run(["bash", "-c", f"trilogue() {{ printf '%s|' \"$@\"; }}; {line}"], capture_output=True, text=True)
     assert pasted.stdout == f"up|--data|{path}|"

@@ -8,12 +8,12 @@ import pytest
 
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, UsageError
 from trilogue.cluster.config.placement import (
-    Node,
-    apart_from,
+    RayNode,
     check_host,
     check_on,
     choose_ports,
     drained,
+    first_node_outside,
     is_free,
     lacking,
     listening,
@@ -27,9 +27,9 @@ from trilogue.cluster.config.placement import (
 from trilogue.cluster.files import ClusterRecord, Places, store_names
 
 RECORD = ClusterRecord("c" * 32, 7, 4, 3, 3, "now", 3, 3, 1)
-HERE = Node("n1", "10.0.0.1")
-MACHINES = [HERE, Node("n2", "10.0.0.2"), Node("n3", "10.0.0.3")]
-SIMULATED = [Node(name, "127.0.0.1") for name in ("n1", "n2", "n3")]
+HERE = RayNode("n1", "10.0.0.1")
+MACHINES = [HERE, RayNode("n2", "10.0.0.2"), RayNode("n3", "10.0.0.3")]
+SIMULATED = [RayNode(name, "127.0.0.1") for name in ("n1", "n2", "n3")]
 
 
 def on(record: ClusterRecord, hosts: dict[str, str]) -> ClusterRecord:
@@ -55,7 +55,7 @@ def test_stores_of_a_machine_with_several_nodes_are_spread_over_its_nodes() -> N
 def test_store_follows_its_directory_when_the_machine_address_changes_g2() -> None:
     before = plan(RECORD, MACHINES, HERE, {})
     now = {name: host.replace("10.0.0", "10.7.7") for name, host in before.items()}
-    nodes = [Node(f"new-{host}", host) for host in now.values()]
+    nodes = [RayNode(f"new-{host}", host) for host in now.values()]
     assert plan(on(RECORD, before), nodes, nodes[2], now) == now
 
 
@@ -66,7 +66,7 @@ def test_store_waits_for_its_absent_machine_while_the_other_stores_start_g11() -
     assert hosts == before
     lost = next(name for name in before if name not in found)
     assert node_of(lost, hosts, MACHINES[:2]) is None
-    assert node_of(lost, hosts, [HERE, Node("n9", "10.0.0.3")]) == "n9"
+    assert node_of(lost, hosts, [HERE, RayNode("n9", "10.0.0.3")]) == "n9"
 
 
 def test_store_with_an_emptied_directory_restarts_on_the_same_machine() -> None:
@@ -80,7 +80,7 @@ def test_store_with_an_emptied_directory_restarts_on_the_same_machine() -> None:
 
 def test_added_store_goes_to_the_machine_with_the_fewest_and_other_stores_stay_g2() -> None:
     before = plan(RECORD, MACHINES, HERE, {})
-    grown = plan(on(RECORD, before)._replace(stores=5), [*MACHINES, Node("n4", "10.0.0.4")], HERE, before)
+    grown = plan(on(RECORD, before)._replace(stores=5), [*MACHINES, RayNode("n4", "10.0.0.4")], HERE, before)
     assert grown == {**before, "store-4": "10.0.0.4", "store-5": "10.0.0.1"}
 
 
@@ -138,7 +138,7 @@ def test_listening_on_another_machines_address_is_refused() -> None:
 
 
 def test_session_actors_of_neighbouring_numbers_are_on_different_nodes_G11() -> None:
-    nodes = [Node("b", "10.0.0.2"), Node("a", "10.0.0.1"), Node("c", "10.0.0.3")]
+    nodes = [RayNode("b", "10.0.0.2"), RayNode("a", "10.0.0.1"), RayNode("c", "10.0.0.3")]
     assert [spread_over(number, nodes) for number in range(4)] == ["a", "b", "c", "a"]
     assert spread_over(0, []) is None
     assert spread_over(0, nodes, ["10.0.0.1", "10.0.0.3"]) == "b", "the others have one each"
@@ -158,7 +158,7 @@ def test_node_without_enough_free_resources_is_reported_in_one_line() -> None:
 
 # ---------------------------------------------------------------------- machines that are not used
 
-LABELLED = [Node(f"n{k}", f"10.0.0.{k}", frozenset({"CPU", *(["disk=ssd", "store"] if k > 2 else [])})) for k in range(1, 6)]
+LABELLED = [RayNode(f"n{k}", f"10.0.0.{k}", frozenset({"CPU", *(["disk=ssd", "store"] if k > 2 else [])})) for k in range(1, 6)]
 
 
 @pytest.mark.parametrize("on", [("disk=ssd",), ("store",), ("disk=ssd", "store")])
@@ -197,9 +197,9 @@ def test_machine_can_be_drained_only_if_enough_disks_remain_g2() -> None:
 
 
 def test_two_supervisors_run_on_different_machines_if_possible() -> None:
-    assert apart_from(["10.0.0.1"], MACHINES) == "n2"
-    assert apart_from(["10.0.0.1"], MACHINES[:1]) == "n1"
-    assert apart_from([], []) is None
+    assert first_node_outside(["10.0.0.1"], MACHINES) == "n2"
+    assert first_node_outside(["10.0.0.1"], MACHINES[:1]) == "n1"
+    assert first_node_outside([], []) is None
 
 
 @pytest.mark.parametrize(

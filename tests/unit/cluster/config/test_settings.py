@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.journal.media.redis import Witness, write_witness
-from trilogue.actors.journal.media.redis_address import RedisPlace, parse_place
+from trilogue.actors.journal.media.redis_address import RedisAddress, parse_redis_url
 from trilogue.actors.protocol.errors import (
     DataError,
     DirectoryUnusable,
@@ -25,14 +25,14 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     UsageError,
 )
-from trilogue.cluster.config.placement import Node, own_directory, plan, protection
+from trilogue.cluster.config.placement import RayNode, own_directory, plan, protection
 from trilogue.cluster.config.quantities import KEEP_BYTES_MAX, KEEP_S_MAX, bytes_of, bytes_text, seconds_of, time_text
 from trilogue.cluster.config.settings import (
     Settings,
     changed,
     changes,
     check_running,
-    kept_in_words,
+    describe_retention,
     open_data,
     option_text,
     partitions_for,
@@ -44,7 +44,7 @@ from trilogue.cluster.files import ClusterRecord, Places, actor_names, read_reco
 from trilogue.cluster.on_ray import startup as starting
 from trilogue.cluster.on_ray.startup import check_free, sized_for_cluster
 
-HERE = Node("n1", "127.0.0.1")
+HERE = RayNode("n1", "127.0.0.1")
 REDIS = "redis://10.0.0.5:6379/2"
 
 
@@ -140,7 +140,7 @@ def test_default_partition_count_grows_with_the_cluster_up_to_a_limit(machines: 
 
 
 def test_only_new_data_is_sized_for_the_usable_machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = [Node(f"n{k}", f"10.0.0.{k // 2}", frozenset(["disk=ssd"] * (k < 8)), cpus=4) for k in range(20)]
+    nodes = [RayNode(f"n{k}", f"10.0.0.{k // 2}", frozenset(["disk=ssd"] * (k < 8)), cpus=4) for k in range(20)]
     monkeypatch.setattr(starting, "living_nodes", lambda: nodes)
 
     def partitions(directory: str, **values: Any) -> int:
@@ -377,21 +377,21 @@ def in_files(data: Path, *numbers: int) -> list[str]:
 @pytest.mark.parametrize(
     ("url", "place"),
     [
-        ("redis://h", RedisPlace("h", 6379)),
-        ("redis://h:1/", RedisPlace("h", 1)),
-        ("rediss://h:1/3?replicas=2", RedisPlace("h", 1, 3, True, 2)),
-        ("redis://[::1]:7/0", RedisPlace("::1", 7)),
-        ("rediss://h/0?ca_file=/etc/ca.pem", RedisPlace("h", 6379, 0, True, 0, "/etc/ca.pem")),
-        ("rediss://h/0?ca_file=/etc/c%2B%2B/ca.pem", RedisPlace("h", 6379, 0, True, 0, "/etc/c++/ca.pem")),
-        ("rediss://h/0?ca_file=/etc/c++/ca.pem", RedisPlace("h", 6379, 0, True, 0, "/etc/c++/ca.pem")),
-        ("rediss://h/0?ca_file=/a%20b.pem", RedisPlace("h", 6379, 0, True, 0, "/a b.pem")),
-        ("rediss://h/0?ca_file=/a%2520b.pem&replicas=1", RedisPlace("h", 6379, 0, True, 1, "/a%20b.pem")),
-        ("rediss://h/0?ca_file=/a%26b%23c%3F%40.pem", RedisPlace("h", 6379, 0, True, 0, "/a&b#c?@.pem")),
+        ("redis://h", RedisAddress("h", 6379)),
+        ("redis://h:1/", RedisAddress("h", 1)),
+        ("rediss://h:1/3?replicas=2", RedisAddress("h", 1, 3, True, 2)),
+        ("redis://[::1]:7/0", RedisAddress("::1", 7)),
+        ("rediss://h/0?ca_file=/etc/ca.pem", RedisAddress("h", 6379, 0, True, 0, "/etc/ca.pem")),
+        ("rediss://h/0?ca_file=/etc/c%2B%2B/ca.pem", RedisAddress("h", 6379, 0, True, 0, "/etc/c++/ca.pem")),
+        ("rediss://h/0?ca_file=/etc/c++/ca.pem", RedisAddress("h", 6379, 0, True, 0, "/etc/c++/ca.pem")),
+        ("rediss://h/0?ca_file=/a%20b.pem", RedisAddress("h", 6379, 0, True, 0, "/a b.pem")),
+        ("rediss://h/0?ca_file=/a%2520b.pem&replicas=1", RedisAddress("h", 6379, 0, True, 1, "/a%20b.pem")),
+        ("rediss://h/0?ca_file=/a%26b%23c%3F%40.pem", RedisAddress("h", 6379, 0, True, 0, "/a&b#c?@.pem")),
     ],
 )
-def test_redis_url_is_parsed_and_normalized(url: str, place: RedisPlace) -> None:
-    assert parse_place(url) == place
-    assert parse_place(place.url) == place
+def test_redis_url_is_parsed_and_normalized(url: str, place: RedisAddress) -> None:
+    assert parse_redis_url(url) == place
+    assert parse_redis_url(place.url) == place
 
 
 @pytest.mark.parametrize(
@@ -586,8 +586,8 @@ def test_formatted_durations_and_sizes_parse_back_to_the_same_value(seconds: int
 
 
 def test_retention_is_described_in_words() -> None:
-    assert kept_in_words(0, 0) == "keeps everything"
-    assert kept_in_words(86_400, 0) == "deletes messages older than 1d"
-    assert kept_in_words(0, 1 << 30) == "deletes the oldest of more than 1GiB in a partition"
+    assert describe_retention(0, 0) == "keeps everything"
+    assert describe_retention(86_400, 0) == "deletes messages older than 1d"
+    assert describe_retention(0, 1 << 30) == "deletes the oldest of more than 1GiB in a partition"
     both = "deletes messages older than 36h and the oldest of more than 500MB in a partition"
-    assert kept_in_words(129_600, 500_000_000) == both
+    assert describe_retention(129_600, 500_000_000) == both

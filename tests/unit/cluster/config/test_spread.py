@@ -8,16 +8,16 @@ import pytest
 
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.config.placement import Node, plan
+from trilogue.cluster.config.placement import RayNode, plan
 from trilogue.cluster.config.settings import open_data, settings_of
 from trilogue.cluster.control.growth import Growth
 from trilogue.cluster.files import ClusterRecord, Places, write_record
 
-NODES = [Node(f"node-{k}", f"10.0.0.{k}") for k in (1, 2, 3)]
+NODES = [RayNode(f"node-{k}", f"10.0.0.{k}") for k in (1, 2, 3)]
 HERE = NODES[1]
 
 
-def start(data: Path, nodes: list[Node], **options) -> ClusterRecord:
+def start(data: Path, nodes: list[RayNode], **options) -> ClusterRecord:
     """Place the stores as a start would, and return the resulting record."""
     settings = settings_of(data=data, **options)
     places = open_data(settings)[0].places

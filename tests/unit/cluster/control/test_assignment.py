@@ -11,19 +11,19 @@ from hypothesis import strategies as st
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.control.assignment import (
     NO_PARTITION,
-    Answered,
-    AskStores,
+    ActorDisconnectedEvent,
+    ActorReportedEvent,
     Assignment,
-    Begun,
+    AssignmentTickEvent,
+    DesiredActorsEvent,
     Effect,
-    End,
-    Epochs,
     Event,
-    Lost,
-    Order,
-    Refused,
-    Tick,
-    Wanted,
+    OrderTakeoverEffect,
+    QueryEpochsEffect,
+    StopActorEffect,
+    StoreEpochsEvent,
+    TakeoverRefusedEvent,
+    TakeoverStartedEvent,
 )
 
 STEP_MS = DEFAULT_LIMITS.supervisor_ping_ms // 2
@@ -33,7 +33,7 @@ AGAIN_MS = DEFAULT_LIMITS.supervisor_again_ms
 STORES = ("store-1", "store-2")
 
 
-class Story:
+class AssignmentHarness:
     """An `Assignment` for `partitions` partitions and their spares, with a simulated clock that ticks like the Supervisor's."""
 
     def __init__(self, partitions: int = 2, spares: int = 1) -> None:
@@ -43,47 +43,47 @@ class Story:
         self.machine = Assignment(self.sessions, STORES, partitions, DEFAULT_LIMITS, self.now_ms)
         self.pinging: dict[str, tuple[int, int, str]] = {}
 
-    def orders(self, event: Event) -> list[Order]:
-        return [effect for effect in self.machine.handle(event) if isinstance(effect, Order)]
+    def orders(self, event: Event) -> list[OrderTakeoverEffect]:
+        return [effect for effect in self.machine.handle(event) if isinstance(effect, OrderTakeoverEffect)]
 
-    def says(self, name: str, partition: int = NO_PARTITION, epoch: int = 0, state: str = "") -> list[Order]:
+    def says(self, name: str, partition: int = NO_PARTITION, epoch: int = 0, state: str = "") -> list[OrderTakeoverEffect]:
         """Report this state for the actor now, and in every later ping."""
         self.pinging[name] = (partition, epoch, state or ("open" if epoch else "spare"))
-        return self.orders(Answered(name, *self.pinging[name], self.now_ms))
+        return self.orders(ActorReportedEvent(name, *self.pinging[name], self.now_ms))
 
-    def lost(self, name: str) -> list[Order]:
+    def lost(self, name: str) -> list[OrderTakeoverEffect]:
         self.pinging.pop(name, None)
-        return self.orders(Lost(name, self.now_ms))
+        return self.orders(ActorDisconnectedEvent(name, self.now_ms))
 
-    def heard(self, store: str, epochs: dict[int, int]) -> list[Order]:
-        return self.orders(Epochs(store, epochs, self.now_ms))
+    def heard(self, store: str, epochs: dict[int, int]) -> list[OrderTakeoverEffect]:
+        return self.orders(StoreEpochsEvent(store, epochs, self.now_ms))
 
-    def begins(self, order: Order) -> list[Order]:
-        return self.orders(Begun(order.name, order.partition, self.now_ms))
+    def begins(self, order: OrderTakeoverEffect) -> list[OrderTakeoverEffect]:
+        return self.orders(TakeoverStartedEvent(order.name, order.partition, self.now_ms))
 
-    def refuses(self, order: Order) -> list[Effect]:
-        return self.machine.handle(Refused(order.name, order.partition, "no", self.now_ms))
+    def refuses(self, order: OrderTakeoverEffect) -> list[Effect]:
+        return self.machine.handle(TakeoverRefusedEvent(order.name, order.partition, "no", self.now_ms))
 
-    def passes(self, ms: int) -> list[Order]:
+    def passes(self, ms: int) -> list[OrderTakeoverEffect]:
         """Advance the clock by `ms` while the responsive actors keep responding."""
-        given: list[Order] = []
+        given: list[OrderTakeoverEffect] = []
         for _ in range(0, ms, STEP_MS):
             self.now_ms += STEP_MS
             for name, said in self.pinging.items():
-                given += self.orders(Answered(name, *said, self.now_ms))
-            given += self.orders(Tick(self.now_ms))
+                given += self.orders(ActorReportedEvent(name, *said, self.now_ms))
+            given += self.orders(AssignmentTickEvent(self.now_ms))
         return given
 
-    def all_spare(self, names: Iterable[str] | None = None) -> list[Order]:
+    def all_spare(self, names: Iterable[str] | None = None) -> list[OrderTakeoverEffect]:
         """Simulate a cold start: every store and actor responds, and no partition has an owner."""
-        given: list[Order] = []
+        given: list[OrderTakeoverEffect] = []
         for store in STORES:
             given += self.heard(store, {})
         for name in names if names is not None else self.sessions:
             given += self.says(name)
         return given
 
-    def started(self) -> Story:
+    def started(self) -> AssignmentHarness:
         """Bring each partition into service in epoch 1, on the actor with the same number."""
         for order in self.all_spare():
             self.says(order.name, order.partition, 1)
@@ -96,31 +96,35 @@ class Story:
 
 def test_cold_start_assigns_each_partition_to_the_same_numbered_actor_once_all_have_responded() -> None:
     """G11."""
-    story = Story(3)
+    story = AssignmentHarness(3)
     assert story.all_spare(story.sessions[:-1]) == []
-    assert story.says("session-3") == [Order(f"session-{k}", k, 0) for k in range(3)]
+    assert story.says("session-3") == [OrderTakeoverEffect(f"session-{k}", k, 0) for k in range(3)]
     assert story.machine.spares() == ["session-3"]
     assert story.passes(TAKE_MS // 2) == []
 
 
 def test_missing_actor_is_awaited_only_briefly_and_then_a_spare_serves_instead() -> None:
     """G11."""
-    story = Story(3)
+    story = AssignmentHarness(3)
     assert story.all_spare(["session-0", "session-2", "session-3"]) == []
     orders = story.passes(GRACE_MS)
-    assert set(orders) == {Order("session-0", 0, 0), Order("session-3", 1, 0), Order("session-2", 2, 0)}
+    assert set(orders) == {
+        OrderTakeoverEffect("session-0", 0, 0),
+        OrderTakeoverEffect("session-3", 1, 0),
+        OrderTakeoverEffect("session-2", 2, 0),
+    }
     assert story.says("session-1") == []
     assert story.machine.spares() == ["session-1"]
 
 
 def test_no_order_is_issued_before_any_actor_has_responded() -> None:
-    story = Story()
+    story = AssignmentHarness()
     assert story.passes(3 * GRACE_MS) == []
 
 
 def test_restarted_supervisor_learns_the_owners_before_issuing_orders() -> None:
     """G9: an owner keeps its partition even if it is the last to respond."""
-    story = Story(2)
+    story = AssignmentHarness(2)
     for store in STORES:
         assert story.heard(store, {0: 4, 1: 5}) == []
     assert story.says("session-2", 0, 4) == []
@@ -135,15 +139,15 @@ def test_restarted_supervisor_learns_the_owners_before_issuing_orders() -> None:
 
 def test_owner_that_died_while_the_supervisor_was_down_is_replaced_using_the_stores_epoch() -> None:
     """G11."""
-    story = Story(1)
+    story = AssignmentHarness(1)
     story.heard("store-1", {0: 6})
     story.heard("store-2", {0: 7})
     assert story.says("session-1") == []
-    assert story.passes(GRACE_MS) == [Order("session-1", 0, 7)]
+    assert story.passes(GRACE_MS) == [OrderTakeoverEffect("session-1", 0, 7)]
 
 
 def test_takeover_ordered_by_a_previous_supervisor_is_not_interrupted() -> None:
-    story = Story(1)
+    story = AssignmentHarness(1)
     story.all_spare([])
     assert story.says("session-1", 0, 0, "waiting: it asks the stores") == []
     assert story.says("session-0") == []
@@ -157,9 +161,9 @@ def test_takeover_ordered_by_a_previous_supervisor_is_not_interrupted() -> None:
 
 def test_disconnected_owner_is_replaced_at_once_by_an_order_with_its_epoch() -> None:
     """G11: the order is issued in the same step, without waiting for a tick."""
-    story = Story(2).started()
+    story = AssignmentHarness(2).started()
     story.passes(5_000)
-    assert story.lost("session-1") == [Order("session-2", 1, 1)]
+    assert story.lost("session-1") == [OrderTakeoverEffect("session-2", 1, 1)]
     story.says("session-2", 1, 2)
     serving = story.machine.serving()[1]
     assert (serving.owner, serving.epoch, serving.failovers, serving.since_ms) == ("session-2", 2, 1, story.now_ms)
@@ -169,20 +173,20 @@ def test_disconnected_owner_is_replaced_at_once_by_an_order_with_its_epoch() -> 
 
 def test_unresponsive_owner_is_replaced_within_the_timeout() -> None:
     """G11: a paused process keeps its connections."""
-    story = Story(1).started()
+    story = AssignmentHarness(1).started()
     del story.pinging["session-0"]
     assert story.passes(SILENT_MS - STEP_MS) == []
-    assert story.passes(STEP_MS) == [Order("session-1", 0, 1)]
+    assert story.passes(STEP_MS) == [OrderTakeoverEffect("session-1", 0, 1)]
 
 
 def test_paused_owner_that_resumes_before_replacement_keeps_its_partition_and_start_time() -> None:
-    story = Story(1).started()
+    story = AssignmentHarness(1).started()
     since_ms = story.machine.serving()[0].since_ms
     del story.pinging["session-0"]
     order = story.passes(SILENT_MS)[0]
     assert story.machine.serving()[0].owner == ""
     story.says("session-0", 0, 1)
-    assert story.refuses(order) == [AskStores()]
+    assert story.refuses(order) == [QueryEpochsEffect()]
     assert story.passes(2 * TAKE_MS) == []
     serving = story.machine.serving()[0]
     assert (serving.owner, serving.since_ms, serving.failovers) == ("session-0", since_ms, 0)
@@ -190,65 +194,65 @@ def test_paused_owner_that_resumes_before_replacement_keeps_its_partition_and_st
 
 def test_increasingly_slow_owner_keeps_its_partition_until_it_stops_responding() -> None:
     """G11: on a busy machine, responses are late but still arrive."""
-    story = Story(1).started()
+    story = AssignmentHarness(1).started()
     del story.pinging["session-0"]
     for gap_ms in (600, 750, 1_200):
         assert story.passes(gap_ms) == []
-        assert story.orders(Answered("session-0", 0, 1, "open", story.now_ms)) == []
-    assert story.passes(DEFAULT_LIMITS.silence_longest_ms) == [Order("session-1", 0, 1)]
+        assert story.orders(ActorReportedEvent("session-0", 0, 1, "open", story.now_ms)) == []
+    assert story.passes(DEFAULT_LIMITS.silence_longest_ms) == [OrderTakeoverEffect("session-1", 0, 1)]
 
 
 def test_cpu_starved_supervisor_does_not_replace_healthy_owners() -> None:
     """G11: the Supervisor ticks every 600 ms instead of every 100 ms."""
-    story = Story(1).started()
+    story = AssignmentHarness(1).started()
     for _ in range(2):
         story.now_ms += 600
-        assert story.orders(Tick(story.now_ms)) == []
+        assert story.orders(AssignmentTickEvent(story.now_ms)) == []
     assert story.says("session-0", 0, 1) == []
 
 
 def test_owner_with_the_higher_epoch_wins_and_the_lower_is_never_restored() -> None:
     """G9."""
-    story = Story(1, spares=2).started()
+    story = AssignmentHarness(1, spares=2).started()
     del story.pinging["session-0"]
     order = story.passes(SILENT_MS)[0]
     story.says(order.name, 0, 2)
     assert story.says("session-0", 0, 1) == []
     assert story.machine.serving()[0].owner == order.name
-    assert story.lost(order.name) == [Order("session-2", 0, 2)]
+    assert story.lost(order.name) == [OrderTakeoverEffect("session-2", 0, 2)]
     assert story.machine.serving()[0].owner == ""
 
 
 def test_disconnected_or_unresponsive_spare_gets_no_order_until_it_returns() -> None:
-    story = Story(1, spares=2).started()
+    story = AssignmentHarness(1, spares=2).started()
     story.lost("session-1")
     del story.pinging["session-2"]
     assert story.passes(SILENT_MS) == []
     assert story.lost("session-0") == []
     assert "no spare SessionActor is there" in story.machine.serving()[0].state
-    assert story.says("session-1") == [Order("session-1", 0, 1)]
+    assert story.says("session-1") == [OrderTakeoverEffect("session-1", 0, 1)]
 
 
 def test_without_a_spare_the_killed_actor_takes_its_partition_back_after_restarting() -> None:
     """G11."""
-    story = Story(2, spares=0).started()
+    story = AssignmentHarness(2, spares=0).started()
     assert story.lost("session-1") == []
     assert story.passes(2_000) == []
-    assert story.says("session-1") == [Order("session-1", 1, 1)]
+    assert story.says("session-1") == [OrderTakeoverEffect("session-1", 1, 1)]
 
 
 def test_simultaneously_lost_owners_use_both_spares_and_a_third_partition_waits() -> None:
-    story = Story(3, spares=2).started()
+    story = AssignmentHarness(3, spares=2).started()
     orders = story.lost("session-0") + story.lost("session-1") + story.lost("session-2")
-    assert orders == [Order("session-3", 0, 1), Order("session-4", 1, 1)]
-    assert story.says("session-1") == [Order("session-1", 2, 1)]
+    assert orders == [OrderTakeoverEffect("session-3", 0, 1), OrderTakeoverEffect("session-4", 1, 1)]
+    assert story.says("session-1") == [OrderTakeoverEffect("session-1", 2, 1)]
 
 
 def test_supervisor_pause_does_not_count_towards_heartbeat_timeouts() -> None:
     """A paused Supervisor replaces no owner when it resumes, because the missed heartbeats were its own fault."""
-    story = Story(2).started()
+    story = AssignmentHarness(2).started()
     story.now_ms += 60_000
-    assert story.orders(Tick(story.now_ms)) == []
+    assert story.orders(AssignmentTickEvent(story.now_ms)) == []
     assert story.passes(2 * SILENT_MS) == []
     story.now_ms += 60_000
     assert story.says("session-0", 0, 1) == []
@@ -260,16 +264,16 @@ def test_supervisor_pause_does_not_count_towards_heartbeat_timeouts() -> None:
 
 def test_refused_order_goes_to_another_spare_at_once_and_the_stores_are_queried() -> None:
     """G11."""
-    story = Story(1, spares=2).started()
+    story = AssignmentHarness(1, spares=2).started()
     (order,) = story.lost("session-0")
-    assert story.refuses(order) == [AskStores(), Order("session-2", 0, 1)]
+    assert story.refuses(order) == [QueryEpochsEffect(), OrderTakeoverEffect("session-2", 0, 1)]
 
 
 def test_sole_spare_that_refuses_is_ordered_again_after_a_delay() -> None:
     """G11: the spare may have refused because the stores had only just heard from the old writer."""
-    story = Story(1).started()
+    story = AssignmentHarness(1).started()
     (order,) = story.lost("session-0")
-    assert story.refuses(order) == [AskStores()]
+    assert story.refuses(order) == [QueryEpochsEffect()]
     assert "cannot take it over: no" in story.machine.serving()[0].state
     assert story.passes(AGAIN_MS - STEP_MS) == []
     assert story.passes(STEP_MS) == [order]
@@ -277,14 +281,14 @@ def test_sole_spare_that_refuses_is_ordered_again_after_a_delay() -> None:
 
 def test_spare_that_starts_and_gives_up_between_two_pings_is_ordered_again_soon() -> None:
     """G11: the first takeover fails because the stores still hear from the old writer, but a later one can succeed."""
-    story = Story(1).started()
+    story = AssignmentHarness(1).started()
     (order,) = story.lost("session-0")
     assert story.begins(order) == []
     assert story.passes(2 * STEP_MS + AGAIN_MS) == [order]
 
 
 def test_higher_epoch_reported_by_a_store_is_used_in_the_order() -> None:
-    story = Story(1).started()
+    story = AssignmentHarness(1).started()
     story.heard("store-1", {0: 9, 7: 1})
     assert story.passes(STEP_MS) == []
     assert story.machine.serving()[0].epoch == 9
@@ -295,36 +299,36 @@ def test_higher_epoch_reported_by_a_store_is_used_in_the_order() -> None:
 
 def test_order_is_withdrawn_from_a_spare_that_does_not_take_over_in_time() -> None:
     """G11: this holds whether the spare reports nothing or keeps reporting that it is trying."""
-    story = Story(1, spares=2).started()
-    assert story.lost("session-0") == [Order("session-1", 0, 1)]
+    story = AssignmentHarness(1, spares=2).started()
+    assert story.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
     assert story.passes(TAKE_MS - STEP_MS) == []
-    assert story.passes(STEP_MS) == [Order("session-2", 0, 1)]
+    assert story.passes(STEP_MS) == [OrderTakeoverEffect("session-2", 0, 1)]
     story.says("session-2", 0, 0, "waiting: the register does not answer")
-    assert story.passes(TAKE_MS) == [Order("session-1", 0, 1)]
+    assert story.passes(TAKE_MS) == [OrderTakeoverEffect("session-1", 0, 1)]
     story.says("session-2", 0, 2)
     assert story.machine.serving()[0].owner == "session-2"
 
 
 def test_another_spare_is_ordered_if_the_first_disconnects_hangs_or_gives_up() -> None:
     """G11."""
-    story = Story(1, spares=4).started()
-    assert story.lost("session-0") == [Order("session-1", 0, 1)]
-    assert story.lost("session-1") == [Order("session-2", 0, 1)]
+    story = AssignmentHarness(1, spares=4).started()
+    assert story.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
+    assert story.lost("session-1") == [OrderTakeoverEffect("session-2", 0, 1)]
     story.says("session-2", 0, 0, "waiting: it asks the stores")
-    assert story.says("session-2") == [Order("session-3", 0, 1)]
+    assert story.says("session-2") == [OrderTakeoverEffect("session-3", 0, 1)]
     del story.pinging["session-3"]
-    assert story.passes(SILENT_MS) == [Order("session-4", 0, 1)]
+    assert story.passes(SILENT_MS) == [OrderTakeoverEffect("session-4", 0, 1)]
 
 
 def test_report_sent_before_the_order_arrived_does_not_cancel_the_order() -> None:
-    story = Story(1, spares=2).started()
-    assert story.lost("session-0") == [Order("session-1", 0, 1)]
+    story = AssignmentHarness(1, spares=2).started()
+    assert story.lost("session-0") == [OrderTakeoverEffect("session-1", 0, 1)]
     assert story.says("session-1") == []
     assert story.machine.spares() == ["session-2"]
 
 
 def test_waiting_partition_shows_the_state_reported_by_its_owner() -> None:
-    story = Story(1).started()
+    story = AssignmentHarness(1).started()
     story.says("session-0", 0, 1, "waiting: store-2 is lost, and no spare store is there")
     assert story.machine.serving()[0].state == "waiting: store-2 is lost, and no spare store is there"
 
@@ -332,21 +336,21 @@ def test_waiting_partition_shows_the_state_reported_by_its_owner() -> None:
 @pytest.mark.parametrize(
     "event",
     [
-        Answered("session-9", 0, 1, "open", 1_100),
-        Answered("session-0", 99, 1, "open", 1_100),
-        Answered("session-0", -7, 1, "open", 1_100),
-        Lost("session-9", 1_100),
-        Refused("session-9", 99, "no", 1_100),
-        Refused("session-1", -1, "no", 1_100),
-        Begun("session-9", 0, 1_100),
-        Begun("session-1", 99, 1_100),
-        Epochs("store-9", {99: 5, -1: 7}, 1_100),
+        ActorReportedEvent("session-9", 0, 1, "open", 1_100),
+        ActorReportedEvent("session-0", 99, 1, "open", 1_100),
+        ActorReportedEvent("session-0", -7, 1, "open", 1_100),
+        ActorDisconnectedEvent("session-9", 1_100),
+        TakeoverRefusedEvent("session-9", 99, "no", 1_100),
+        TakeoverRefusedEvent("session-1", -1, "no", 1_100),
+        TakeoverStartedEvent("session-9", 0, 1_100),
+        TakeoverStartedEvent("session-1", 99, 1_100),
+        StoreEpochsEvent("store-9", {99: 5, -1: 7}, 1_100),
     ],
 )
 def test_invalid_events_are_ignored(event: Event) -> None:
-    story = Story(1).started()
+    story = AssignmentHarness(1).started()
     before = story.machine.serving()
-    assert [effect for effect in story.machine.handle(event) if isinstance(effect, Order)] == []
+    assert [effect for effect in story.machine.handle(event) if isinstance(effect, OrderTakeoverEffect)] == []
     assert story.machine.serving() == before
 
 
@@ -366,12 +370,12 @@ steps = st.one_of(
 @given(st.lists(steps, max_size=40))
 def test_no_spare_gets_two_partitions_and_all_partitions_are_eventually_served(course: list[tuple[str, int]]) -> None:
     """G11, with actors that obey orders at once, die, pause, and return as spares."""
-    story = Story(3, spares=2)
+    story = AssignmentHarness(3, spares=2)
     epochs = [0, 0, 0]
     refusals = 0
     paused: dict[str, tuple[int, int, str]] = {}
 
-    def obey(orders: list[Order]) -> None:
+    def obey(orders: list[OrderTakeoverEffect]) -> None:
         nonlocal refusals
         while orders:
             order = orders.pop(0)
@@ -380,7 +384,7 @@ def test_no_spare_gets_two_partitions_and_all_partitions_are_eventually_served(c
             assert story.pinging[order.name][0] == NO_PARTITION, "an actor that owns a partition was ordered another"
             if refusals:
                 refusals -= 1
-                orders += [effect for effect in story.refuses(order) if isinstance(effect, Order)]
+                orders += [effect for effect in story.refuses(order) if isinstance(effect, OrderTakeoverEffect)]
                 continue
             epochs[order.partition] += 1
             orders += story.says(order.name, order.partition, epochs[order.partition])
@@ -424,29 +428,29 @@ def test_no_spare_gets_two_partitions_and_all_partitions_are_eventually_served(c
 
 
 def ends(effects: list[Effect]) -> list[str]:
-    return [effect.name for effect in effects if isinstance(effect, End)]
+    return [effect.name for effect in effects if isinstance(effect, StopActorEffect)]
 
 
 def test_leaving_spares_stop_at_once_and_leaving_owners_one_by_one_while_a_spare_exists_g11() -> None:
-    story = Story(2, spares=2).started()
+    story = AssignmentHarness(2, spares=2).started()
     machine, wanted = story.machine, tuple(story.sessions)
-    assert ends(machine.handle(Wanted(wanted, frozenset({"session-0", "session-1", "session-2"}), story.now_ms))) == [
-        "session-2"
-    ]
+    assert ends(
+        machine.handle(DesiredActorsEvent(wanted, frozenset({"session-0", "session-1", "session-2"}), story.now_ms))
+    ) == ["session-2"]
     assert machine.spares() == ["session-3"]
-    assert ends(machine.handle(Lost("session-2", story.now_ms))) == ["session-0"]
-    assert ends(machine.handle(Tick(story.now_ms))) == [], "it is ended once"
-    assert story.lost("session-0") == [Order("session-3", 0, 1)]
+    assert ends(machine.handle(ActorDisconnectedEvent("session-2", story.now_ms))) == ["session-0"]
+    assert ends(machine.handle(AssignmentTickEvent(story.now_ms))) == [], "it is ended once"
+    assert story.lost("session-0") == [OrderTakeoverEffect("session-3", 0, 1)]
     story.says("session-3", 0, 2)
-    assert ends(machine.handle(Tick(story.now_ms))) == [], "no spare is there for partition 1"
-    machine.handle(Wanted(wanted, frozenset({"session-1"}), story.now_ms))  # session-0 is back, on another machine.
-    assert ends(machine.handle(Answered("session-0", NO_PARTITION, 0, "spare", story.now_ms))) == ["session-1"]
+    assert ends(machine.handle(AssignmentTickEvent(story.now_ms))) == [], "no spare is there for partition 1"
+    machine.handle(DesiredActorsEvent(wanted, frozenset({"session-1"}), story.now_ms))  # session-0 is back, on another machine.
+    assert ends(machine.handle(ActorReportedEvent("session-0", NO_PARTITION, 0, "spare", story.now_ms))) == ["session-1"]
 
 
 def test_added_actors_become_spares_and_removed_actors_are_stopped() -> None:
-    story = Story(1, spares=1).started()
+    story = AssignmentHarness(1, spares=1).started()
     machine = story.machine
-    machine.handle(Wanted(("session-0", "session-1", "session-2"), frozenset(), story.now_ms))
+    machine.handle(DesiredActorsEvent(("session-0", "session-1", "session-2"), frozenset(), story.now_ms))
     story.says("session-2")
     assert machine.spares() == ["session-1", "session-2"]
-    assert ends(machine.handle(Wanted(("session-0", "session-1"), frozenset(), story.now_ms))) == ["session-2"]
+    assert ends(machine.handle(DesiredActorsEvent(("session-0", "session-1"), frozenset(), story.now_ms))) == ["session-2"]

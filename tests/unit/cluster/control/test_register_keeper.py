@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.register.voter_set import Charter
-from trilogue.cluster.control.register_keeper import CharterWatch
+from trilogue.actors.protocol.register.voter_set import VoterSet
+from trilogue.cluster.control.register_keeper import VoterSetWatch
 
 STORES = ("store-1", "store-2", "store-3", "store-4")
 IDS = {name: f"id of {name}" for name in STORES}
-CHARTER = Charter(1, {name: IDS[name] for name in STORES[:3]})
+CHARTER = VoterSet(1, {name: IDS[name] for name in STORES[:3]})
 STEP_MS = 1_000
 GONE_MS = DEFAULT_LIMITS.register_gone_ms
 
@@ -20,11 +20,11 @@ def without(*names: str) -> dict[str, str]:
     return {name: one for name, one in IDS.items() if name not in names}
 
 
-def watch(stores: tuple[str, ...] = STORES) -> CharterWatch:
-    return CharterWatch(stores, DEFAULT_LIMITS, 0)
+def watch(stores: tuple[str, ...] = STORES) -> VoterSetWatch:
+    return VoterSetWatch(stores, DEFAULT_LIMITS, 0)
 
 
-def after(one: CharterWatch, acceptors: dict[str, str], until_ms: int, charter: Charter = CHARTER) -> tuple[str, ...] | None:
+def after(one: VoterSetWatch, acceptors: dict[str, str], until_ms: int, charter: VoterSet = CHARTER) -> tuple[str, ...] | None:
     """Poll with the same responses from the first second until `until_ms`, and return the decision."""
     decided = None
     for now_ms in range(STEP_MS, until_ms + 1, STEP_MS):
@@ -92,7 +92,7 @@ def test_two_unresponsive_voters_do_not_count_as_lost_before_the_timeout() -> No
 
 def test_single_voter_set_grows_to_three_as_stores_are_added() -> None:
     one = watch()
-    alone = Charter(1 << 20, {"store-3": IDS["store-3"]})
+    alone = VoterSet(1 << 20, {"store-3": IDS["store-3"]})
     assert one.look(alone, {"store-3": IDS["store-3"]}, STEP_MS) is None
     assert one.look(alone, IDS, 2 * STEP_MS) == ("store-3", "store-1", "store-2")
 
@@ -105,8 +105,8 @@ def test_supervisor_pause_does_not_count_towards_voter_timeouts() -> None:
 
 
 def test_two_lost_voters_of_five_are_replaced_as_far_as_spares_allow() -> None:
-    five = Charter(3, {f"store-{k}": f"id {k}" for k in range(1, 6)})
-    one = CharterWatch([f"store-{k}" for k in range(1, 7)], DEFAULT_LIMITS, 0)
+    five = VoterSet(3, {f"store-{k}": f"id {k}" for k in range(1, 6)})
+    one = VoterSetWatch([f"store-{k}" for k in range(1, 7)], DEFAULT_LIMITS, 0)
     answers = {"store-1": "id 1", "store-3": "id 3", "store-4": "id 4", "store-6": "id 6"}
     decided = after(one, answers, GONE_MS, five)
     assert decided == ("store-1", "store-6", "store-3", "store-4", "store-5")
@@ -118,14 +118,14 @@ MACHINES = {"store-1": "1", "store-2": "2", "store-3": "3", "store-4": "1", "sto
 def test_g11_voters_are_on_different_machines_if_possible() -> None:
     stores = tuple(MACHINES)
     ids = {name: f"id of {name}" for name in stores}
-    one = CharterWatch(stores, DEFAULT_LIMITS, 0)
+    one = VoterSetWatch(stores, DEFAULT_LIMITS, 0)
     left = {name: acceptor for name, acceptor in ids.items() if MACHINES[name] != "3"}
     decided = None
     for now_ms in range(0, GONE_MS + STEP_MS, STEP_MS):
         decided = one.look(CHARTER, left, now_ms, MACHINES)
     assert decided == ("store-1", "store-2", "store-4"), "machine 3 is lost"
 
-    charter = Charter(2, {name: ids[name] for name in decided})
+    charter = VoterSet(2, {name: ids[name] for name in decided})
     looks = [one.look(charter, ids, now_ms, MACHINES) for now_ms in range(2 * GONE_MS, 4 * GONE_MS, STEP_MS)]
     assert looks[0] is None, "it may be gone again in a moment"
     spread = next(found for found in looks if found is not None)
@@ -136,7 +136,7 @@ def test_lost_voter_is_replaced_on_a_machine_without_a_voter() -> None:
     stores = tuple(MACHINES)
     ids = {name: f"id of {name}" for name in stores}
     at = {**MACHINES, "store-4": "1", "store-5": "4"}
-    one = CharterWatch(stores, DEFAULT_LIMITS, 0)
+    one = VoterSetWatch(stores, DEFAULT_LIMITS, 0)
     left = {name: acceptor for name, acceptor in ids.items() if name != "store-3"}
     for now_ms in range(0, GONE_MS, STEP_MS):
         assert one.look(CHARTER, left, now_ms, at) is None

@@ -14,7 +14,7 @@ import pytest
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster import actor_classes
 from trilogue.cluster.control.supervisor import Supervisor
@@ -40,17 +40,17 @@ class Actor:
         self.server = Server(TOKEN, info, self._on_message, lambda _: None, lambda *_: None, DEFAULT_LIMITS)
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
-        if message[0] == Say.WHERE:
+        if message[0] == MessageType.WHERE:
             self.told = message[2] if len(message) > 2 else self.told
             connection.reply(message[1], ROUTE)
-        elif message[0] == Say.PING and not self.deaf:
+        elif message[0] == MessageType.PING and not self.deaf:
             connection.reply(message[1], ["session", self.name, *self.serves])
-        elif message[0] == Say.PLAN:
+        elif message[0] == MessageType.PLAN:
             self.plan = message[5:]
-        elif message[0] == Say.STATUS:
+        elif message[0] == MessageType.STATUS:
             partition, _, state = self.serves
             connection.reply(message[1], {"partition": partition, "state": state, "ranges": self.ranges})
-        elif message[0] == Say.TAKE:
+        elif message[0] == MessageType.TAKE:
             _, request, partition, epoch = message
             self.orders.append([partition, epoch])
             if self.refusals:
@@ -258,14 +258,14 @@ def test_where_request_is_forwarded_to_a_store_and_the_supervisor_keeps_no_messa
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         async with connection_to(await supervisor.ready(), TOKEN) as connection:
-            route = await connection.request(Say.WHERE)
+            route = await connection.request(MessageType.WHERE)
             assert set(route["addresses"]) >= {*world.addresses.values()}, "it leads to all"
-            assert await connection.request(Say.PING) == ["supervisor", "supervisor", True, 0]
+            assert await connection.request(MessageType.PING) == ["supervisor", "supervisor", True, 0]
             with pytest.raises(Refused, match="ask WHERE"):
-                await connection.request(Say.HISTORY, "room", 0, 10)
+                await connection.request(MessageType.HISTORY, "room", 0, 10)
             await world.lose("store-1")
             await until(lambda status: "store-1" in status["losses"], supervisor)
-            assert (await connection.request(Say.WHERE))["writers"] == ROUTE["writers"]
+            assert (await connection.request(MessageType.WHERE))["writers"] == ROUTE["writers"]
 
     in_world(test)
 
@@ -277,7 +277,7 @@ def test_without_a_store_the_where_response_lists_other_addresses_and_no_writer(
         await world.lose("store-1")
         await world.lose("store-2")
         await until(lambda status: {*status["losses"]} == {"store-1", "store-2"}, supervisor)
-        route = await ask(supervisor, Say.WHERE)
+        route = await ask(supervisor, MessageType.WHERE)
         assert "writers" not in route
         assert {*route["addresses"]} > {*world.addresses.values()}
 
@@ -315,7 +315,7 @@ def test_run_file_tracks_moved_actors_and_another_systems_file_is_untouched(tmp_
     assert not (tmp_path / "absent.json").exists()
 
 
-async def ask(supervisor: Supervisor, say: Say, *items: Any) -> Any:
+async def ask(supervisor: Supervisor, say: MessageType, *items: Any) -> Any:
     async with connection_to(await supervisor.ready(), TOKEN) as connection:
         return await connection.request(say, *items)
 
@@ -323,19 +323,19 @@ async def ask(supervisor: Supervisor, say: Say, *items: Any) -> Any:
 def test_changing_a_running_system_notifies_its_session_actors() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
-        changed = await ask(supervisor, Say.CHANGE, {"stores": 3, "spare_sessions": 2, "keep_s": 60})
+        changed = await ask(supervisor, MessageType.CHANGE, {"stores": 3, "spare_sessions": 2, "keep_s": 60})
         assert changed == {"stores": [2, 3], "spare_sessions": [1, 2], "keep_s": [0, 60], "stores_asked": [False, True]}
         status = await until(lambda status: len(status["watched"]) == 6 and all_connected(status), supervisor)
         assert {"store-3", "session-2"} <= status["watched"].keys()
         plan = [["store-1", "store-2", "store-3"], [], 2, 2, 60, 0]
         assert [world.actors[name].plan for name in ("session-0", "session-1", "session-2")] == [plan] * 3
-        assert await ask(supervisor, Say.CHANGE, {"stores": 3}) == {}, "nothing is written down twice"
+        assert await ask(supervisor, MessageType.CHANGE, {"stores": 3}) == {}, "nothing is written down twice"
         with pytest.raises(Refused, match="taking stores away"):
-            await ask(supervisor, Say.CHANGE, {"stores": 2})
+            await ask(supervisor, MessageType.CHANGE, {"stores": 2})
         with pytest.raises(Refused, match="only copies, stores"):
-            await ask(supervisor, Say.CHANGE, {"partitions": 2})
+            await ask(supervisor, MessageType.CHANGE, {"partitions": 2})
 
-        await ask(supervisor, Say.CHANGE, {"spare_sessions": 1})
+        await ask(supervisor, MessageType.CHANGE, {"spare_sessions": 1})
         await until(lambda status: "session-2" not in status["watched"], supervisor)
         await until(lambda status: status["spare_sessions"] == ["session-1"], supervisor)
 
@@ -363,8 +363,8 @@ def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
         await until(served_by("session-0"), supervisor)
         await until(all_connected, supervisor)
         with pytest.raises(Refused, match=f"nothing of this system is on 127.0.0.9: name one of {one}, {other}, {third}"):
-            await ask(supervisor, Say.DRAIN, "127.0.0.9", True)
-        await ask(supervisor, Say.DRAIN, one, True)
+            await ask(supervisor, MessageType.DRAIN, "127.0.0.9", True)
+        await ask(supervisor, MessageType.DRAIN, one, True)
         await until(served_by("session-1"), supervisor)
         await until(lambda status: status["spare_sessions"] == ["session-0"], supervisor)
         await until(lambda _: world.actors["session-1"].plan[1] == ["store-1"], supervisor)
@@ -372,16 +372,16 @@ def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
         assert world.actors["session-1"].plan[:2] == [["store-1", "store-2", "store-3"], ["store-1"]]
         assert "store-1" in world.addresses, "the partition's log needs it"
         with pytest.raises(Refused, match=f"without {other} only 1 disk would be left, and each message needs 2"):
-            await ask(supervisor, Say.DRAIN, other, True)
+            await ask(supervisor, MessageType.DRAIN, other, True)
         world.actors["session-1"].ranges = [(1, ["store-2", "store-3"])]
         await until(lambda status: status["watched"]["store-1"] == f"{one} is drained", supervisor)
         assert "store-1" not in world.addresses
 
-        await ask(supervisor, Say.DRAIN, one, False)
+        await ask(supervisor, MessageType.DRAIN, one, False)
         await until(all_connected, supervisor)
         assert world.actors["session-1"].plan[1] == []
         with pytest.raises(Refused, match="is not drained; these are: none"):
-            await ask(supervisor, Say.DRAIN, one, False)
+            await ask(supervisor, MessageType.DRAIN, one, False)
 
     in_world(test, told=told)
 
@@ -455,9 +455,9 @@ def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive
         await world.lose("session-0")
         await until(served_by("session-1"), second)
         assert world.actors["session-1"].orders == [[0, 1]], "one of them has ordered it"
-        assert await ask(second, Say.CHANGE, {"keep_s": 60}) == {"keep_s": [0, 60]}
+        assert await ask(second, MessageType.CHANGE, {"keep_s": 60}) == {"keep_s": [0, 60]}
         with pytest.raises(Refused, match="taking stores away"):
-            await ask(second, Say.CHANGE, {"stores": 1})
+            await ask(second, MessageType.CHANGE, {"stores": 1})
         await until(lambda status: status["keep_s"] == 60, second)
 
         await until(all_connected, second)

@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import RUN, Run
-from trilogue.cluster.export.datasets import Cutter, Part, assign, nodes_of, plan, read
+from trilogue.cluster.export.datasets import Cutter, DatasetPart, assign, nodes_of, plan, read
 from trilogue.cluster.export.manifest import RANGES
 
 SMALL = Limits(part_rows_max=100)
@@ -42,13 +42,13 @@ def say(actor: FakeSessionActor, session: str, count: int) -> None:
     said += [(f"ann/{'0' * 32}", n, b"%d" % n) for n in range(len(said) + 1, len(said) + count + 1)]
 
 
-async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) -> Part:
-    """Return the planned `Part` for the only read task."""
+async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) -> DatasetPart:
+    """Return the planned `DatasetPart` for the only read task."""
     [part], _ = await plan(sessions, actor.server.address, TOKEN)
     return part
 
 
-async def run(part: Part, *, is_again: bool = False) -> list[list[tuple[str, int]]]:
+async def run(part: DatasetPart, *, is_again: bool = False) -> list[list[tuple[str, int]]]:
     """Run the read task in another thread, and return the (session, seq) rows of each block."""
     tables = await asyncio.to_thread(lambda: list(read(part, ["seq", "session"], is_again=is_again, limits=SMALL)))
     return [[(row["session"], row["seq"]) for row in table.to_pylist()] for table in tables]
@@ -98,7 +98,7 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
     whole = actor.answer
 
     def without(connection: Any, say: int, items: list[Any]) -> Any:
-        if say == Say.RECORDS:
+        if say == MessageType.RECORDS:
             for at, (session, after, last, _) in enumerate(items[2]):
                 if after + 1 < gone.get(session, 1) and after < last:
                     before = whole(connection, say, [*items[:2], items[2][:at]])[0] if at else b""
@@ -116,7 +116,7 @@ async def test_connections_stay_alive_while_a_block_is_being_consumed() -> None:
 
         them = read(part, ["seq"], is_again=False, limits=SMALL)
         rows = (await asyncio.to_thread(next, them)).num_rows
-        await until(lambda: len(actor.said(Say.RECORDS)) >= 6, "two blocks more, read while this one is looked at")
+        await until(lambda: len(actor.said(MessageType.RECORDS)) >= 6, "two blocks more, read while this one is looked at")
         assert rows + await asyncio.to_thread(lambda: sum(block.num_rows for block in them)) == 2000
 
 
@@ -162,7 +162,7 @@ def test_block_boundaries_depend_on_the_messages_and_not_on_the_runs(
 
 
 def assigned(hosts: dict[int, list[str]], nodes: dict[str, str]) -> dict[str, list[int]]:
-    found = assign([Part("", "", partition, None) for partition in hosts], hosts, nodes)
+    found = assign([DatasetPart("", "", partition, None) for partition in hosts], hosts, nodes)
     assert all(part.host == host for host, parts in found.items() for part in parts)
     return {host: [part.partition for part in parts] for host, parts in found.items()}
 

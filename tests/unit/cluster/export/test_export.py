@@ -22,13 +22,13 @@ from pyarrow import dataset, fs
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue.actors.protocol.errors import DirectoryInUse, InvalidRange, NewerFormat, TrilogueError, UsageError, WrongCluster
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import RUN, Run
 from trilogue.client.reading.tables import SCHEMA
 from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export import exporting
-from trilogue.cluster.export.exporting import Chosen, begin, export
+from trilogue.cluster.export.exporting import ExportSelection, begin, export
 from trilogue.cluster.export.formats import read_manifest
 from trilogue.cluster.export.manifest import (
     MANIFEST,
@@ -41,10 +41,10 @@ from trilogue.cluster.export.manifest import (
     is_ours,
     rows_of,
 )
-from trilogue.cluster.export.target import Target
-from trilogue.cluster.locate import Known
+from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.locate import LocatedSystem
 
-EVERYTHING = Chosen([], None, 0)
+EVERYTHING = ExportSelection([], None, 0)
 SMALL = Limits(part_rows_max=20, export_file_rows_max=40)
 """Row groups of about 20 rows, files of about 40."""
 
@@ -59,14 +59,14 @@ def silent(_: str) -> None:
 
 
 @asynccontextmanager
-async def system(sizes: dict[str, int]) -> AsyncIterator[tuple[Known, FakeSessionActor]]:
+async def system(sizes: dict[str, int]) -> AsyncIterator[tuple[LocatedSystem, FakeSessionActor]]:
     """Yield a fake system with the given number of messages in each session."""
     actor = FakeSessionActor(Cluster())
     for session, size in sizes.items():
         say_more(actor, session, size)
     address = await actor.start()
     try:
-        yield Known([address], TOKEN, None), actor
+        yield LocatedSystem([address], TOKEN, None), actor
     finally:
         await actor.server.close()
 
@@ -82,9 +82,9 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
 
     def without(connection: Any, say: int, items: list[Any]) -> Any:
         answer = whole(connection, say, items)
-        if say == Say.SESSIONS:
+        if say == MessageType.SESSIONS:
             return [[[name, gone.get(name, 1), last] for name, _, last in answer[0]], answer[1]]
-        if say == Say.RECORDS:
+        if say == MessageType.RECORDS:
             for at, (session, after, last, _) in enumerate(items[2]):
                 if after + 1 < gone.get(session, 1) and after < last:
                     before = whole(connection, say, [*items[:2], items[2][:at]])[0] if at else b""
@@ -125,7 +125,7 @@ def test_other_programs_can_read_the_whole_directory_even_during_an_export(reade
                 if list(tmp_path.glob("partition=*/part-*")):
                     counts.append(READERS[reader](str(tmp_path)).num_rows)
 
-            with Target.open(str(tmp_path)).writing("partition=00000/part-000001-00000.parquet") as unfinished:
+            with ExportTarget.open(str(tmp_path)).writing("partition=00000/part-000001-00000.parquet") as unfinished:
                 unfinished.write(b"PAR1")
                 unfinished.flush()
                 await export(known, str(tmp_path), EVERYTHING, look, SMALL)
@@ -196,11 +196,11 @@ async def test_leftovers_of_a_killed_export_are_removed_and_exported_again(tmp_p
     async with system({"s": 90}) as (known, actor):
         actor.page_messages = 10
         await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
-        manifest = read_manifest(Target.open(str(tmp_path)))
+        manifest = read_manifest(ExportTarget.open(str(tmp_path)))
         assert manifest is not None
         assert len(manifest.files) > 1
         fewer = Manifest(manifest.cluster, manifest.partitions, manifest.run, manifest.files[:-1])
-        Target.open(str(tmp_path)).write(MANIFEST, fewer.as_json())  # as if killed before listing its last file
+        ExportTarget.open(str(tmp_path)).write(MANIFEST, fewer.as_json())  # as if killed before listing its last file
         (tmp_path / "partition=00000/_writing-part.parquet").write_bytes(b"half")
         report = await compare(known, str(tmp_path), NoBars())
         assert [(problem["kind"], problem["where"]) for problem in report["problems"]] == [("unnamed", manifest.files[-1].path)]
@@ -214,16 +214,16 @@ async def test_leftovers_of_a_killed_export_are_removed_and_exported_again(tmp_p
 @in_loop
 async def test_only_the_chosen_sessions_and_partitions_are_exported(tmp_path: Path) -> None:
     async with system({"a": 9, "b": 9, "c": 9}) as (known, actor):
-        report = await export(known, str(tmp_path), Chosen(["b", "none", "b"], None, 4), silent)
+        report = await export(known, str(tmp_path), ExportSelection(["b", "none", "b"], None, 4), silent)
         assert (report["messages"], report["sessions"]) == (5, 1)
         assert rows(tmp_path) == [row for row in expected(actor) if row[0] == "b" and row[1] > 4]
         assert "partition 0: 18 messages of 2 sessions are not" in (await compare(known, str(tmp_path), NoBars()))["notes"][0]
-        await export(known, str(tmp_path), Chosen([], 0, 0), silent)
+        await export(known, str(tmp_path), ExportSelection([], 0, 0), silent)
         assert rows(tmp_path) == [row for row in expected(actor) if row[0] != "b" or row[1] > 4]
         with pytest.raises(UsageError, match="there is no partition 1"):
-            await export(known, str(tmp_path), Chosen([], 1, 0), silent)
+            await export(known, str(tmp_path), ExportSelection([], 1, 0), silent)
         with pytest.raises(InvalidRange):
-            await export(known, str(tmp_path), Chosen([], None, -1), silent)
+            await export(known, str(tmp_path), ExportSelection([], None, -1), silent)
 
 
 @in_loop
@@ -287,7 +287,7 @@ def test_comparison_detects_damage(damage: str, tmp_path: Path) -> None:
 @in_loop
 async def test_messages_duplicated_across_two_files_are_detected(tmp_path: Path) -> None:
     async with system({"s": 20}) as (known, _):
-        target = Target.open(str(tmp_path))
+        target = ExportTarget.open(str(tmp_path))
         await export(known, str(tmp_path), EVERYTHING, silent)
         manifest = read_manifest(target)
         assert manifest is not None
@@ -301,7 +301,7 @@ async def test_messages_duplicated_across_two_files_are_detected(tmp_path: Path)
 async def test_destination_with_another_systems_export_or_foreign_content_is_refused_unchanged(tmp_path: Path) -> None:
     async with system({"s": 2}) as (known, _):
         other, foreign, strange = tmp_path / "other", tmp_path / "foreign", tmp_path / "strange"
-        Target.open(str(other)).write(MANIFEST, Manifest("another", 1, 1).as_json())
+        ExportTarget.open(str(other)).write(MANIFEST, Manifest("another", 1, 1).as_json())
         for refused in (export(known, str(other), EVERYTHING, silent), compare(known, str(other), NoBars())):
             with pytest.raises(WrongCluster):
                 await refused
@@ -323,7 +323,7 @@ async def test_destination_with_another_systems_export_or_foreign_content_is_ref
 @in_loop
 async def test_concurrent_second_export_stops_the_first_without_corrupting_the_result(tmp_path: Path) -> None:
     async with system({"s": 90}) as (known, actor):
-        target = Target.open(str(tmp_path))
+        target = ExportTarget.open(str(tmp_path))
 
         def meddle(what: str) -> None:
             manifest = read_manifest(target)
@@ -339,10 +339,10 @@ async def test_concurrent_second_export_stops_the_first_without_corrupting_the_r
 def test_unfinished_file_never_appears_under_its_final_name_on_any_file_system(tmp_path: Path) -> None:
     (tmp_path / "bucket").mkdir()
     bucket = fs.SubTreeFileSystem(str(tmp_path / "bucket"), fs.LocalFileSystem())
-    for target in (Target.open(str(tmp_path / "directory")), Target(bucket, "export", "a bucket")):
+    for target in (ExportTarget.open(str(tmp_path / "directory")), ExportTarget(bucket, "export", "a bucket")):
         path = "partition=00007/part-000001-00000.parquet"
 
-        def cut_short(target: Target = target, path: str = path) -> None:
+        def cut_short(target: ExportTarget = target, path: str = path) -> None:
             with target.writing(path) as stream:
                 stream.write(b"half")
                 assert target.read(path) is None
@@ -437,7 +437,7 @@ async def test_concurrent_trim_is_not_reported_as_damage_but_real_differences_ar
         def trimmed_then(connection: Any, say: int, items: list[Any]) -> Any:
             """Trim messages just after the stores have listed them."""
             answer = answered(connection, say, items)
-            if say == Say.SESSIONS and later:
+            if say == MessageType.SESSIONS and later:
                 gone["a"] = later.pop(0)
             return answer
 
@@ -539,7 +539,7 @@ async def test_comparison_completes_whichever_byte_of_a_file_is_corrupted(tmp_pa
 @in_loop
 async def test_second_export_into_a_directory_is_refused_while_the_first_one_runs(tmp_path: Path) -> None:
     async with system({"s": 90}) as (known, _):
-        with Target.open(str(tmp_path)).lock() as is_alone:
+        with ExportTarget.open(str(tmp_path)).lock() as is_alone:
             assert is_alone
             with pytest.raises(DirectoryInUse, match="another export writes to"):
                 await export(known, str(tmp_path), EVERYTHING, silent)
@@ -559,12 +559,12 @@ async def test_concurrent_exports_without_locks_do_not_remove_each_others_files(
     async with system({"s": 90}) as (known, actor):
         once, reads = exporting.read_manifest, 0
 
-        def between(target: Target) -> Any:
+        def between(target: ExportTarget) -> Any:
             """Start another export between the first one's ownership check and its manifest write."""
             nonlocal reads
             manifest, reads = once(target), reads + 1
             if reads == 3:
-                begin(Target.open(str(tmp_path)), "test", 1, is_alone=False)
+                begin(ExportTarget.open(str(tmp_path)), "test", 1, is_alone=False)
             return manifest
 
         monkeypatch.setattr(exporting, "read_manifest", between)
@@ -580,7 +580,7 @@ async def test_concurrent_exports_without_locks_do_not_remove_each_others_files(
 
 @in_loop
 async def test_file_removed_by_a_later_export_is_dropped_from_the_manifest(tmp_path, monkeypatch):
-    write = Target.write
+    write = ExportTarget.write
 
     def write_late(target, path, data):
         if path == MANIFEST and b"part-" in data:
@@ -590,7 +590,7 @@ async def test_file_removed_by_a_later_export_is_dropped_from_the_manifest(tmp_p
 
     async with system({"s": 90}) as (known, actor):
         with monkeypatch.context() as paused:
-            paused.setattr(Target, "write", write_late)
+            paused.setattr(ExportTarget, "write", write_late)
             with pytest.raises(TrilogueError, match="another export writes to"):
                 await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
         await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
@@ -623,14 +623,14 @@ def test_only_the_exports_own_folders_are_listed(tmp_path: Path) -> None:
         (tmp_path / folder / "partition=00000").mkdir(parents=True)
         (tmp_path / folder / "part-000001-00000.parquet").touch()
         (tmp_path / folder / "partition=00000/part-000001-00000.parquet").touch()
-    found = Target.open(str(tmp_path)).files()
+    found = ExportTarget.open(str(tmp_path)).files()
     assert found == {f"partition=00000/{name}part-000001-00000.parquet" for name in ("", "partition=00000/")}
 
 
 def test_invalid_destinations_and_manifests_are_refused_in_one_line(tmp_path: Path) -> None:
     for nowhere in ("/", "file:///", "s3://", "gs://", "nothing://there", "\udcff", str(tmp_path / "\udcff"), "file:///\udcff"):
         with pytest.raises(UsageError) as error:
-            Target.open(nowhere)
+            ExportTarget.open(nowhere)
         str(error.value).encode()
     good = Manifest("c", 1, 1, (DataFile("p", "r", 0, 5, 9, 1, "a", "ü"),)).as_json()
     for wrong in (b'"run": "x"', b'"run": null', b'"run": []'):
@@ -646,12 +646,12 @@ def test_invalid_destinations_and_manifests_are_refused_in_one_line(tmp_path: Pa
 @in_loop
 async def test_messages_skipped_by_after_are_a_note_but_gaps_between_files_are_a_problem(tmp_path: Path) -> None:
     async with system({"a": 30, "b": 5}) as (known, actor):
-        await export(known, str(tmp_path), Chosen([], None, 20), silent)
+        await export(known, str(tmp_path), ExportSelection([], None, 20), silent)
         await export(known, str(tmp_path), EVERYTHING, silent)
         report = await compare(known, str(tmp_path), NoBars())
         assert report["ok"]
         assert any("20 messages were left out by --after 20" in note for note in report["notes"])
-        target = Target.open(str(tmp_path))
+        target = ExportTarget.open(str(tmp_path))
         manifest = read_manifest(target)
         assert manifest is not None
         target.write(MANIFEST, replace(manifest, after=15).as_json())

@@ -26,14 +26,14 @@ from fastapi import FastAPI
 from hypothesis import given
 from hypothesis import strategies as st
 
-from asgi import Asked, producer
+from asgi import AsgiRequest, producer
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.actors.net.handshake import VERSION
-from trilogue.actors.protocol.format.wire_messages import Code, Say
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.protocol.messages import Message, Properties
-from trilogue.actors.protocol.sequencing.mutations import Relayed
+from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import DEFAULT_LIMITS, Limits, MessageTooLarge, SessionClosed
 from trilogue.client.direct import mutation_requests as relaying
@@ -46,14 +46,14 @@ SSE = "stream/s?offset=-1&live=sse"
 
 
 @contextlib.asynccontextmanager
-async def serving(system: System, *, has_key: bool = False, **options: Any) -> AsyncIterator[Callable[..., Asked]]:
+async def serving(system: System, *, has_key: bool = False, **options: Any) -> AsyncIterator[Callable[..., AsgiRequest]]:
     """Yield a function that sends requests to a gateway, on which the session `s` exists."""
     with tempfile.NamedTemporaryFile("w") as key:
         print(SECRET, file=key, flush=True)
         gateway = Gateway(client=system.new_client, keys=[key.name] * has_key, **options)
         await gateway.open()
-    await Asked(gateway, "PUT", "stream/s", **bearer("maker"))
-    yield partial(Asked, gateway)
+    await AsgiRequest(gateway, "PUT", "stream/s", **bearer("maker"))
+    yield partial(AsgiRequest, gateway)
     await gateway.close()
 
 
@@ -62,12 +62,14 @@ def bearer(name: str, valid_s: float = 7200, **rights: Any) -> dict[str, str]:
 
 
 async def subscriptions(system: System) -> int:
-    return sum([(await asking.ask(address, TOKEN, Say.STATUS))["subscriptions"] for address in system.known.addresses])
+    return sum([(await asking.ask(address, TOKEN, MessageType.STATUS))["subscriptions"] for address in system.known.addresses])
 
 
 def read_back(bodies: list[bytes], view: str) -> Any:
     messages = [Message("s", seq, "ann", "", seq, body, 0, 0) for seq, body in enumerate(bodies, 1)]
-    return json.loads(streams.body_of(streams.Page(Relayed(0, properties=Properties("application/json")), 0, messages), view))
+    return json.loads(
+        streams.body_of(streams.StreamPage(MutationResult(0, properties=Properties("application/json")), 0, messages), view)
+    )
 
 
 VALUES = st.recursive(
@@ -140,7 +142,7 @@ async def test_number_skipped_by_a_new_epoch_is_refused_on_the_native_port_witho
         await ask("POST", "stream/s", 1, **producer(0, epoch=3))
     [message] = await system.client.history("s")
     run = ["s", message.sender_id, 5, [1], [b"x"]]
-    codes = {(await asking.ask(address, TOKEN, Say.WRITE, [run]))[3][0][0] for address in system.known.addresses}
+    codes = {(await asking.ask(address, TOKEN, MessageType.WRITE, [run]))[3][0][0] for address in system.known.addresses}
     assert codes == {Code.INVALID_SENDER, Code.NOT_HERE}
 
 

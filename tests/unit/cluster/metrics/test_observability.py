@@ -12,7 +12,7 @@ import pytest
 
 from in_process_system import PARTITIONS, TOKEN, System, in_system
 from trilogue.actors.host_checks import checkup
-from trilogue.actors.protocol.format.wire_messages import Say
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_REPEATS_MAX
 from trilogue.actors.runtime.counters import Counts
@@ -20,7 +20,7 @@ from trilogue.actors.runtime.event_log import EventLog, line_of, read_logs
 from trilogue.client import NumberTooHigh
 from trilogue.cluster.admin.certs import issue
 from trilogue.cluster.admin.doctor import of_clock, of_disk, of_machines
-from trilogue.cluster.commands.top import Look, look_between
+from trilogue.cluster.commands.top import ActorActivity, activity_between
 from trilogue.cluster.locate import connection_to
 from trilogue.cluster.metrics.definitions import METRICS, PREFIX, samples_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
@@ -37,7 +37,7 @@ async def test_metrics_count_the_operations_and_contain_no_session_name(system: 
     with pytest.raises(NumberTooHigh):
         await client.write("room", b"c", n=7)
     async with connection_to(system.known.addresses[partition_of("room", PARTITIONS)], TOKEN) as reader:
-        await reader.request(Say.SUBSCRIBE, 1, [["room", 0]], 3, 10_000)
+        await reader.request(MessageType.SUBSCRIBE, 1, [["room", 0]], 3, 10_000)
         await asyncio.sleep(1)
         actors = (await gather(system.known))["actors"].values()
     sums = Counter[str]()
@@ -83,8 +83,8 @@ def test_top_shows_the_activity_since_the_last_poll_and_none_across_a_restart() 
     counts.waited(0.0007, 98)
     counts.waited(0.07, 2)
     now = {**before, "counts": counts.status()}
-    assert look_between(before, now, 2.0) == pytest.approx(Look(50, 0, 0.000755, 0.075), rel=0.01)
-    assert look_between(before, {**now, "pid": 2}, 2.0) == look_between(before, {}, 2.0) == Look()
+    assert activity_between(before, now, 2.0) == pytest.approx(ActorActivity(50, 0, 0.000755, 0.075), rel=0.01)
+    assert activity_between(before, {**now, "pid": 2}, 2.0) == activity_between(before, {}, 2.0) == ActorActivity()
 
 
 def test_repeated_events_are_rate_limited_without_hiding_other_events(tmp_path: Path, clock: Clock) -> None:

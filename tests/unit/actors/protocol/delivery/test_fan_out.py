@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 from trilogue.actors.protocol.delivery.fan_out import (
     MESSAGE_COST_BYTES,
     PAGES_AT_ONCE,
-    Blocked,
-    Committed,
-    Credited,
+    CreditEvent,
     Deliver,
-    Freed,
-    PageRead,
+    PageReadEvent,
+    PartitionSubscriptions,
     ReadPage,
-    Subscribed,
-    Subscriptions,
+    RunsCommittedEvent,
+    SourceBlockedEvent,
+    SourceUnblockedEvent,
+    SubscribedEvent,
     cost_bytes,
 )
 from trilogue.actors.protocol.invariants import InvariantBroken
@@ -37,7 +37,7 @@ class Readers:
 
     def __init__(self, page_messages_max: int = 4, page_bytes_max: int = 100_000) -> None:
         self.page_messages_max = page_messages_max
-        self.machine = Subscriptions(page_messages_max, page_bytes_max, 1_000_000)
+        self.machine = PartitionSubscriptions(page_messages_max, page_bytes_max, 1_000_000)
         self.runs: dict[str, list[Run]] = {"s": []}
         self.pages: list[ReadPage] = []
         self.got: dict[int, list[int]] = {}
@@ -81,7 +81,7 @@ class Readers:
         self.credit[number] = self.credit.get(number, 0) + credit
         self.bytes[number] = self.bytes.get(number, 0) + size_bytes
         places = [(session, after, self.head_of(session)) for session in sessions]
-        self.take(self.machine.handle(Subscribed(source, number, places, credit, size_bytes)))
+        self.take(self.machine.handle(SubscribedEvent(source, number, places, credit, size_bytes)))
 
     def commit(self, *counts: int, session: str = "s", body_bytes: int = 0) -> None:
         added = []
@@ -91,12 +91,12 @@ class Readers:
                 run = run._replace(bodies=[bytes(body_bytes)] * count)
             self.runs[session].append(run)
             added.append(run)
-        self.take(self.machine.handle(Committed(added)))
+        self.take(self.machine.handle(RunsCommittedEvent(added)))
 
     def give_credit(self, number: int, messages: int, size_bytes: int = 100_000) -> None:
         self.credit[number] += messages
         self.bytes[number] += size_bytes
-        self.take(self.machine.handle(Credited("c", number, messages, size_bytes)))
+        self.take(self.machine.handle(CreditEvent("c", number, messages, size_bytes)))
 
     def read(self, at: int = 0) -> None:
         """Deliver a requested page. Its last run may extend beyond the requested size."""
@@ -109,7 +109,7 @@ class Readers:
                 first = max(run.first_seq, page.after + 1)
                 found.append(part_of(run, first, end - first + 1))
                 left -= end - first + 1
-        self.take(self.machine.handle(PageRead(page.session, page.after, found, self.head_of(page.session))))
+        self.take(self.machine.handle(PageReadEvent(page.session, page.after, found, self.head_of(page.session))))
 
     def read_all(self) -> None:
         while self.pages:
@@ -143,8 +143,8 @@ def test_each_reader_gets_each_seq_once_in_order_and_within_its_credit_G7(steps:
         elif what == "read" and readers.pages:
             readers.read(value % len(readers.pages))
         elif what == "block":
-            readers.take(readers.machine.handle(Blocked("c") if value else Freed("c")))
-    readers.take(readers.machine.handle(Freed("c")))
+            readers.take(readers.machine.handle(SourceBlockedEvent("c") if value else SourceUnblockedEvent("c")))
+    readers.take(readers.machine.handle(SourceUnblockedEvent("c")))
     for number in after:
         readers.give_credit(number, 1000)
     readers.read_all()
@@ -214,7 +214,7 @@ def test_reader_that_starts_beyond_the_head_gets_nothing_below_its_start() -> No
 def test_readers_of_other_sessions_get_nothing() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 10)
-    assert readers.machine.handle(Committed([run_at(1, 1)._replace(session="t")])) == []
+    assert readers.machine.handle(RunsCommittedEvent([run_at(1, 1)._replace(session="t")])) == []
     assert (readers.machine.follows("s"), readers.machine.follows("t")) == (True, False)
 
 
@@ -253,7 +253,7 @@ def test_all_subscriptions_of_a_lost_connection_are_removed() -> None:
     readers.machine.forget("c")
     assert (readers.machine.count("c"), readers.machine.count("other")) == (0, 1)
     readers.machine.forget("c", 7)
-    assert readers.machine.handle(Credited("c", 1, 5, 5)) == []
+    assert readers.machine.handle(CreditEvent("c", 1, 5, 5)) == []
 
 
 def test_page_with_a_gap_breaks_an_invariant_G7() -> None:
@@ -261,7 +261,7 @@ def test_page_with_a_gap_breaks_an_invariant_G7() -> None:
     readers.commit(3)
     readers.subscribe(1, 0, 10)
     with pytest.raises(InvariantBroken, match="hole"):
-        readers.machine.handle(PageRead("s", 0, [run_at(2, 1)], 3))
+        readers.machine.handle(PageReadEvent("s", 0, [run_at(2, 1)], 3))
 
 
 def test_run_for_many_readers_of_one_connection_is_one_delivery() -> None:
@@ -345,11 +345,11 @@ def test_sessions_can_be_added_to_an_existing_subscription() -> None:
 def test_blocked_source_is_sent_nothing_and_loses_nothing() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 100)
-    readers.machine.handle(Blocked("c"))
+    readers.machine.handle(SourceBlockedEvent("c"))
     for _ in range(9):
         readers.commit(2)
     assert (readers.got[1], readers.pages) == ([], [])
-    readers.take(readers.machine.handle(Freed("c")))
+    readers.take(readers.machine.handle(SourceUnblockedEvent("c")))
     readers.read_all()
     readers.commit(1)
     assert readers.got[1] == list(range(1, 20))

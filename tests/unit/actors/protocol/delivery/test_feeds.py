@@ -6,37 +6,37 @@ from typing import Any
 
 import msgpack
 
-from trilogue.actors.protocol.delivery.feeds import Fed, Feeds, Seat, Turn
+from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
 
-SEATS = {name: Seat("g", name, place, 3) for place, name in enumerate("abc")}
+SEATS = {name: WorkerSlot("g", name, place, 3) for place, name in enumerate("abc")}
 
 
 def run(session: str, body: bytes = b"") -> list[Any]:
     return [1, session, "alice", 1, 1, 0, [0], [body]]
 
 
-def turns(answers: list[Fed]) -> dict[str, Turn]:
+def turns(answers: list[FeedResponse]) -> dict[str, FeedOwnership]:
     return {fed.source: fed.turn for fed in answers}
 
 
-def ask(feeds: Feeds, name: str, above: int | None = None, committed: int = 0, now_ms: int = 0) -> list[Fed]:
+def ask(feeds: Feeds, name: str, above: int | None = None, committed: int = 0, now_ms: int = 0) -> list[FeedResponse]:
     return feeds.ask(name, 1, SEATS[name], above, committed, now_ms)
 
 
 def test_ownership_moves_to_the_next_worker_on_disconnect_and_back_on_reconnect() -> None:
     feeds = Feeds(1, DEFAULT_LIMITS)
-    assert [turns(ask(feeds, name)) for name in "bac"] == [{"b": Turn.ON}, {}, {}]
-    assert turns(feeds.lost("b", 0)) == {"c": Turn.ON}
+    assert [turns(ask(feeds, name)) for name in "bac"] == [{"b": FeedOwnership.ON}, {}, {}]
+    assert turns(feeds.lost("b", 0)) == {"c": FeedOwnership.ON}
     assert ask(feeds, "c", 0) == []
-    assert turns(ask(feeds, "b")) == {"b": Turn.ON, "c": Turn.OFF}
+    assert turns(ask(feeds, "b")) == {"b": FeedOwnership.ON, "c": FeedOwnership.OFF}
 
 
 def test_workers_in_the_same_slot_share_the_partitions() -> None:
     def first_of(partition: int) -> str:
         feeds = Feeds(partition, DEFAULT_LIMITS)
         for name in "xy":
-            feeds.ask(name, 1, Seat("g", name, 0, 1), None, 0, 0)
+            feeds.ask(name, 1, WorkerSlot("g", name, 0, 1), None, 0, 0)
         return "".join(name for name, is_on in feeds.workers["g"].items() if is_on)
 
     assert [*map(first_of, range(4))] == [*"xyxy"]
@@ -47,8 +47,8 @@ def test_unresponsive_worker_loses_ownership_and_is_notified_before_regaining_it
     ask(feeds, "a")
     ask(feeds, "b")
     assert feeds.tick(silent_ms - 1) == []
-    assert turns(feeds.tick(silent_ms)) == {"b": Turn.ON}
-    assert [turns(ask(feeds, "a", now_ms=silent_ms)) for _ in range(2)] == [{"a": Turn.OFF}, {"a": Turn.ON}]
+    assert turns(feeds.tick(silent_ms)) == {"b": FeedOwnership.ON}
+    assert [turns(ask(feeds, "a", now_ms=silent_ms)) for _ in range(2)] == [{"a": FeedOwnership.OFF}, {"a": FeedOwnership.ON}]
 
 
 def test_feed_includes_alarms_but_not_commits() -> None:

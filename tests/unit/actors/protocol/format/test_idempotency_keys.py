@@ -17,14 +17,14 @@ from trilogue.actors.protocol.messages import ALIAS, KEYED, RUN, SKIP, Alias, Ru
 from trilogue.actors.protocol.messages import unpack_items as items_of
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    Acked,
-    GivenUp,
-    LookedUp,
-    LookUp,
-    Recall,
-    Recalled,
-    Refused,
-    Told,
+    AckedEffect,
+    LookupEffect,
+    LookupResultEvent,
+    NumbersAbandonedEvent,
+    RecalledEvent,
+    RecallEffect,
+    RefusedEffect,
+    StoredSessionState,
     check_runs,
 )
 
@@ -63,17 +63,17 @@ class Partition:
         while effects or self.writer.waiting:
             more: list[Any] = []
             for effect in effects:
-                if isinstance(effect, LookUp):
+                if isinstance(effect, LookupEffect):
                     self.asked += [question.keys for question in effect.asked]
                     told = [self.told(*question) for question in effect.asked]
-                    more += self.writer.handle(LookedUp(effect.asked, told, self.now_us))
-                elif isinstance(effect, Recall):
+                    more += self.writer.handle(LookupResultEvent(effect.asked, told, self.now_us))
+                elif isinstance(effect, RecallEffect):
                     retry = effect.retry
                     records = [unpack_record(item) for item in self.log if item[1:3] == [retry.session, retry.sender_id]]
-                    more += self.writer.handle(Recalled(retry, records))
-                elif isinstance(effect, Acked):
+                    more += self.writer.handle(RecalledEvent(retry, records))
+                elif isinstance(effect, AckedEffect):
                     heard += effect.acks
-                elif isinstance(effect, Refused):
+                elif isinstance(effect, RefusedEffect):
                     heard += effect.refusals
             if self.writer.waiting:
                 self.frames += 1
@@ -82,7 +82,7 @@ class Partition:
             effects = more
         return heard
 
-    def told(self, session: str, senders: list[str], keys: list[str]) -> Told:
+    def told(self, session: str, senders: list[str], keys: list[str]) -> StoredSessionState:
         own = [item for item in self.log if item[1] == session]
         last_n = {item[2]: item[3] + (len(item[7]) if item[0] in (RUN, KEYED) else 1) - 1 for item in own}
         known: dict[str, KnownKey] = {}
@@ -92,7 +92,9 @@ class Partition:
                     known[key] = KnownKey(item[4] + k, item[5], digest_of(item[7][k]))
         if not self.tells_all:
             known = {key: one for key, one in known.items() if key in keys}
-        return Told(sum(len(item[7]) for item in own if item[0] in (RUN, KEYED)), last_n, True, known, self.tells_all)
+        return StoredSessionState(
+            sum(len(item[7]) for item in own if item[0] in (RUN, KEYED)), last_n, True, known, self.tells_all
+        )
 
 
 def item_time(item: list[Any]) -> int:
@@ -132,9 +134,9 @@ def test_key_of_an_uncommitted_message_is_honoured_and_its_alias_commits_after_i
     for sender_id in (ANN, BOB):
         run = ["s", sender_id, 2, [5], [b"pay"], ["k"]]
         for effect in partition.writer.submit_any("c", [run], partition.now_us):
-            assert isinstance(effect, LookUp)
+            assert isinstance(effect, LookupEffect)
             told = [partition.told(*question) for question in effect.asked]
-            assert not partition.writer.handle(LookedUp(effect.asked, told, partition.now_us))
+            assert not partition.writer.handle(LookupResultEvent(effect.asked, told, partition.now_us))
     assert partition.writer.waiting == 2, "nothing is acked yet"
     assert partition.settle([]) == [("s", ANN, 2, 1, 3, False), ("s", BOB, 2, 1, 3, REPEATED_KEY)]
 
@@ -146,7 +148,9 @@ def test_conflicting_key_is_refused_permanently_and_later_messages_are_out_of_or
     assert "was used in session 's' for another message" in heard[0].text
     assert (heard[1].first_n, heard[1].messages, heard[1].code, heard[1].expected_n) == (4, 2, Code.OUT_OF_ORDER, 3)
     assert heard[2] == ("s", ANN, 2, 1, 2, False)
-    assert partition.settle(partition.writer.handle(GivenUp("c", [["s", ANN, 3]], 5))) == [("s", ANN, 3, 1, 0, False)]
+    assert partition.settle(partition.writer.handle(NumbersAbandonedEvent("c", [["s", ANN, 3]], 5))) == [
+        ("s", ANN, 3, 1, 0, False)
+    ]
     assert partition.submit(ANN, 4, (b"b", None), (b"c", "l")) == [("s", ANN, 4, 2, 3, False)]
 
 
@@ -172,7 +176,7 @@ def test_oversized_keyed_message_leaves_no_gap_and_does_not_use_its_key_G8() -> 
     large = bytes(partition.limits.body_bytes_max + 1)
     heard = partition.submit(ANN, 1, (b"a", "a"), (large, "k"), (b"b", "b"))
     assert [(refusal.first_n, refusal.code) for refusal in heard[:2]] == [(2, Code.MESSAGE_TOO_LARGE), (3, Code.OUT_OF_ORDER)]
-    partition.settle(partition.writer.handle(GivenUp("c", [["s", ANN, 2]], 5)))
+    partition.settle(partition.writer.handle(NumbersAbandonedEvent("c", [["s", ANN, 2]], 5)))
     assert partition.submit(ANN, 3, (b"small", "k")) == [("s", ANN, 3, 1, 2, False)]
 
 

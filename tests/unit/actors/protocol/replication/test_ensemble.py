@@ -10,27 +10,35 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trilogue.actors.protocol.replication.ensemble import Wish, is_replaced, laggards, may_miss, merged, replacement, with_range
-from trilogue.actors.protocol.replication.partition_record import Member, Range
+from trilogue.actors.protocol.replication.ensemble import (
+    ReplicationOptions,
+    choose_replicas,
+    is_replaced,
+    laggards,
+    merged,
+    unreachable_replicas_max,
+    with_range,
+)
+from trilogue.actors.protocol.replication.partition_record import Range, Replica
 from writer_harness import A, B, C, D, E, damaged, emptied
 
 ORDER = tuple(member.name for member in (A, B, C, D, E))
-STRICT = Wish(copies=3, min_copies=3, order=ORDER)
-REDUCED = Wish(copies=3, min_copies=2, order=ORDER)
+STRICT = ReplicationOptions(copies=3, min_copies=3, order=ORDER)
+REDUCED = ReplicationOptions(copies=3, min_copies=2, order=ORDER)
 ABC = (A, B, C)
 
 
 def wanted(
-    members: tuple[Member, ...],
-    up: Collection[Member],
-    failed: Collection[Member] = (),
-    slow: Collection[Member] = (),
+    members: tuple[Replica, ...],
+    up: Collection[Replica],
+    failed: Collection[Replica] = (),
+    slow: Collection[Replica] = (),
     *,
-    wish: Wish = STRICT,
-) -> set[Member] | None:
+    wish: ReplicationOptions = STRICT,
+) -> set[Replica] | None:
     """Call `replacement` with replicas in place of keys, and return the result as a set."""
     keys = {member.key for member in failed}, {member.key for member in slow}
-    found = replacement(wish, members, {member.key: member for member in up}, *keys, {}, ())
+    found = choose_replicas(wish, members, {member.key: member for member in up}, *keys, {}, ())
     return None if found is None else set(found)
 
 
@@ -64,7 +72,7 @@ def test_spares_are_chosen_in_the_configured_order_not_in_connection_order() -> 
 
 
 def test_store_missing_from_the_configured_order_is_chosen_last() -> None:
-    stranger = Member("store-x", "uuid-x", 1)
+    stranger = Replica("store-x", "uuid-x", 1)
     assert wanted(ABC, up=(stranger, B, E, A), failed=[C]) == {A, B, E}
     assert wanted(ABC, up=(stranger, B, A), failed=[C]) == {A, B, stranger}
 
@@ -76,7 +84,7 @@ def test_replica_that_truncated_a_damaged_tail_is_preferred_over_other_spares() 
 
 def test_remaining_replicas_keep_their_order() -> None:
     up = {member.key: member for member in (C, A, D)}
-    assert replacement(STRICT, ABC, up, {B.key}, set(), {}, ()) == (A, C, D)
+    assert choose_replicas(STRICT, ABC, up, {B.key}, set(), {}, ()) == (A, C, D)
 
 
 # ---------------------------------------------------------------------- slow replicas
@@ -102,7 +110,7 @@ def test_failed_replica_is_replaced_before_a_slow_replica() -> None:
 
 
 @pytest.mark.parametrize("wish", [STRICT, REDUCED], ids=["strict", "reduced"])
-def test_single_spare_replaces_only_one_of_two_slow_replicas_G1(wish: Wish) -> None:
+def test_single_spare_replaces_only_one_of_two_slow_replicas_G1(wish: ReplicationOptions) -> None:
     found = wanted(ABC, up=(A, B, C, D), slow=[B, C], wish=wish)
     assert found is not None
     assert len(found) == 3
@@ -137,7 +145,7 @@ def test_ensemble_is_declared_again_after_all_replicas_lost_their_data_G11() -> 
 
 
 def test_store_counts_as_replaced_when_another_store_has_its_name() -> None:
-    def up(*members: Member) -> dict[str, Member]:
+    def up(*members: Replica) -> dict[str, Replica]:
         return {member.key: member for member in members}
 
     assert not is_replaced(A, up())
@@ -151,13 +159,13 @@ def test_store_counts_as_replaced_when_another_store_has_its_name() -> None:
 
 
 def spread(
-    members: tuple[Member, ...], up: dict[Member, str], settled: Collection[Member] = (), **out: Any
-) -> set[Member] | None:
+    members: tuple[Replica, ...], up: dict[Replica, str], settled: Collection[Replica] = (), **out: Any
+) -> set[Replica] | None:
     """Call `replacement` for stores on the given machines."""
     keys = {kind: {member.key for member in out.get(kind, ())} for kind in ("failed", "slow")}
     machines = {member.key: machine for member, machine in up.items()}
     there = {member.key: member for member in up}
-    found = replacement(STRICT, members, there, *keys.values(), machines, {member.key for member in settled})
+    found = choose_replicas(STRICT, members, there, *keys.values(), machines, {member.key for member in settled})
     return None if found is None else set(found)
 
 
@@ -215,7 +223,7 @@ def test_draining_store_is_replaced_by_a_spare_and_is_never_chosen() -> None:
 
 
 def test_extra_copies_are_added_on_spare_stores_and_existing_replicas_stay_g2() -> None:
-    five = Wish(5, 3, ORDER)
+    five = ReplicationOptions(5, 3, ORDER)
     assert wanted(ABC, up=(A, B, C, D, E), wish=five) == {A, B, C, D, E}
     assert wanted(ABC, up=(A, B, C, D), wish=five) == {A, B, C, D}, "one extra copy is better than none"
     assert wanted((A, B, C, D), up=(A, B, C, D), wish=five) is None
@@ -233,8 +241,8 @@ def test_least_useful_replicas_are_removed_if_there_are_too_many() -> None:
 
 def test_two_lost_replicas_of_five_are_replaced_g11() -> None:
     """Two of five replicas may share a machine and fail together."""
-    members, (x, y) = (A, B, C, D, E), (Member(name, name, 1) for name in "xy")
-    five = Wish(5, 5, ORDER)
+    members, (x, y) = (A, B, C, D, E), (Replica(name, name, 1) for name in "xy")
+    five = ReplicationOptions(5, 5, ORDER)
     assert wanted(members, up=(A, B, C, x, y), failed=[D, E], wish=five) == {A, B, C, x, y}
     assert wanted(members, up=(A, B, x, y), failed=[C, D, E], wish=five._replace(min_copies=3)) is None
 
@@ -260,7 +268,7 @@ def situations(draw: Any) -> dict[str, Any]:
         "up": up,
         "failed": draw(some),
         "slow": draw(some),
-        "wish": Wish(copies, min_copies, ORDER, frozenset(draw(st.lists(st.sampled_from(ORDER), max_size=2)))),
+        "wish": ReplicationOptions(copies, min_copies, ORDER, frozenset(draw(st.lists(st.sampled_from(ORDER), max_size=2)))),
     }
 
 
@@ -280,7 +288,7 @@ def test_every_choice_of_replicas_obeys_all_rules(it: dict[str, Any]) -> None:
     assert it["wish"].min_copies <= len(found) <= it["wish"].copies
     assert len({member.store for member in found}) == len({member.name for member in found}) == len(found)
     assert found != members
-    assert len(members - up - replaced) <= may_miss(len(members)), "an isolated writer changes nothing"
+    assert len(members - up - replaced) <= unreachable_replicas_max(len(members)), "an isolated writer changes nothing"
     gone_slow = (members - found) - failed
     if len(members) > it["wish"].copies:
         useful = members - failed - slow & up
@@ -326,7 +334,7 @@ def test_merged_range_has_the_start_of_the_older_and_the_replicas_of_the_newer()
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.permutations(STORES)), max_size=8))
-def test_ranges_stay_in_order_through_all_changes_and_merges(steps: list[tuple[int, list[Member]]]) -> None:
+def test_ranges_stay_in_order_through_all_changes_and_merges(steps: list[tuple[int, list[Replica]]]) -> None:
     ranges: tuple[Range, ...] = (Range(1, ABC),)
     committed = 0
     for more, members in steps:

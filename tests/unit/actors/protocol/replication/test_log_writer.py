@@ -8,33 +8,33 @@ from typing import Any
 import pytest
 
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, TailEntry
+from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, TailEntry
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.messages import pack_records
-from trilogue.actors.protocol.replication.ensemble import Wish
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
-from trilogue.actors.protocol.replication.takeover import RecordRead
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
+from trilogue.actors.protocol.replication.takeover import RecordReadEvent
 from trilogue.actors.protocol.replication.writer_events import (
-    AskFence,
-    AskJoin,
     Backfill,
-    Committed,
-    CompareAndSet,
-    Ended,
-    Fenced,
-    Filled,
+    BackfillDoneEvent,
+    FencedEvent,
     Frame,
-    Idle,
-    Joined,
-    NotStored,
-    Proposed,
+    FramesCommittedEffect,
+    FramesRefusedEvent,
+    FramesStoredEvent,
+    IdleEvent,
+    JoinedEvent,
+    PayloadProposedEvent,
+    RecordWriteResultEvent,
+    SendFenceEffect,
     SendFrames,
-    Settled,
-    Stored,
-    StoreLost,
-    StoreUp,
-    Tick,
+    SendJoinEffect,
+    StoreLostEvent,
+    StoreUpEvent,
+    WriteRecordEffect,
+    WriterStoppedEffect,
+    WriterTickEvent,
 )
 from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, E, answer, chain, damaged, emptied, head
 
@@ -43,7 +43,7 @@ ABC = (A, B, C)
 HISTORY = chain(*[1] * 10)
 """The previously committed frames 1 to 10."""
 LAST_CRC = head(HISTORY[-1]).header_crc
-STRICT = Wish(3, 3, tuple(member.name for member in (A, B, C, D, E)))
+STRICT = ReplicationOptions(3, 3, tuple(member.name for member in (A, B, C, D, E)))
 REDUCED = STRICT._replace(min_copies=2)
 LATE_MS = LIMITS.member_grace_ms
 
@@ -53,10 +53,10 @@ class Driver:
 
     def __init__(
         self,
-        *members: Member,
+        *members: Replica,
         ranges: tuple[Range, ...] = (),
         tail: Sequence[bytes] = (),
-        wish: Wish = STRICT,
+        wish: ReplicationOptions = STRICT,
         fenced: bool = True,
     ) -> None:
         """Connect all replicas. With `fenced`, they have also accepted the fence and hold all committed frames."""
@@ -75,43 +75,43 @@ class Driver:
     def told(self, event: object) -> list[Any]:
         return [*self.log.handle(event)]
 
-    def up(self, member: Member) -> list[Any]:
-        return self.told(StoreUp(member))
+    def up(self, member: Replica) -> list[Any]:
+        return self.told(StoreUpEvent(member))
 
-    def lost(self, member: Member) -> list[Any]:
-        return self.told(StoreLost(member.key))
+    def lost(self, member: Replica) -> list[Any]:
+        return self.told(StoreLostEvent(member.key))
 
     def tick(self, now_ms: int) -> list[Any]:
-        return self.told(Tick(now_ms))
+        return self.told(WriterTickEvent(now_ms))
 
-    def fenced(self, member: Member, frames: Sequence[bytes] = HISTORY, committed_upto: int = 9, base: int = 1) -> list[Any]:
-        return self.told(Fenced(member.key, answer(frames, committed_upto, base=base)))
+    def fenced(self, member: Replica, frames: Sequence[bytes] = HISTORY, committed_upto: int = 9, base: int = 1) -> list[Any]:
+        return self.told(FencedEvent(member.key, answer(frames, committed_upto, base=base)))
 
-    def joined(self, member: Member, number: int, frames: Sequence[bytes] = HISTORY, base: int = 11) -> list[Any]:
-        return self.told(Joined(member.key, number, answer(frames, base=base)))
+    def joined(self, member: Replica, number: int, frames: Sequence[bytes] = HISTORY, base: int = 11) -> list[Any]:
+        return self.told(JoinedEvent(member.key, number, answer(frames, base=base)))
 
     def propose(self, count: int = 1) -> bytes:
-        (sent,) = self.told(Proposed(pack_records([]), count))
+        (sent,) = self.told(PayloadProposedEvent(pack_records([]), count))
         assert isinstance(sent, SendFrames)
         self.frames += sent.frames
         return sent.frames[0]
 
-    def stored(self, member: Member, frame: bytes, epoch: int = EPOCH) -> list[Any]:
-        return self.told(Stored(member.key, epoch, head(frame).index, head(frame).header_crc))
+    def stored(self, member: Replica, frame: bytes, epoch: int = EPOCH) -> list[Any]:
+        return self.told(FramesStoredEvent(member.key, epoch, head(frame).index, head(frame).header_crc))
 
-    def everybody_stored(self, frame: bytes, *members: Member) -> list[Any]:
+    def everybody_stored(self, frame: bytes, *members: Replica) -> list[Any]:
         return [effect for member in members or self.log.members for effect in self.stored(member, frame)]
 
     def settled(self, version: int = VERSION + 1) -> list[Any]:
-        return self.told(Settled(version))
+        return self.told(RecordWriteResultEvent(version))
 
 
-def keys(*members: Member) -> tuple[str, ...]:
+def keys(*members: Replica) -> tuple[str, ...]:
     return tuple(member.key for member in members)
 
 
 def asks_join(effects: list[Any]) -> list[tuple[str, int]]:
-    return [(effect.store, effect.number) for effect in effects if isinstance(effect, AskJoin)]
+    return [(effect.store, effect.number) for effect in effects if isinstance(effect, SendJoinEffect)]
 
 
 def kinds(effects: list[Any]) -> list[str]:
@@ -120,7 +120,7 @@ def kinds(effects: list[Any]) -> list[str]:
 
 def range_of(effects: list[Any]) -> Range:
     """Return the range that the single compare-and-set in `effects` would declare."""
-    (asked,) = [effect for effect in effects if isinstance(effect, CompareAndSet)]
+    (asked,) = [effect for effect in effects if isinstance(effect, WriteRecordEffect)]
     last: Range = asked.record.ranges[-1]
     return last
 
@@ -144,7 +144,7 @@ def test_frame_is_committed_only_when_every_replica_has_confirmed_G1(driver: Dri
     assert driver.stored(A, frame) == []
     assert driver.stored(B, frame) == []
     assert driver.log.committed == 10
-    assert driver.stored(C, frame) == [Committed(11)]
+    assert driver.stored(C, frame) == [FramesCommittedEffect(11)]
     assert driver.log.committed == 11
     assert driver.log.copies == 3
 
@@ -161,9 +161,9 @@ def test_commits_are_in_order_regardless_of_the_order_of_confirmations(driver: D
     frames = [driver.propose() for _ in range(3)]
     assert driver.stored(A, frames[2]) == []
     assert driver.stored(B, frames[1]) == []
-    assert driver.stored(C, frames[0]) == [Committed(11)]
-    assert driver.stored(C, frames[2]) == [Committed(12)]
-    assert driver.stored(B, frames[2]) == [Committed(13)]
+    assert driver.stored(C, frames[0]) == [FramesCommittedEffect(11)]
+    assert driver.stored(C, frames[2]) == [FramesCommittedEffect(12)]
+    assert driver.stored(B, frames[2]) == [FramesCommittedEffect(13)]
 
 
 def test_confirmation_for_another_epoch_is_ignored_G9(driver: Driver) -> None:
@@ -185,12 +185,12 @@ def test_confirmation_from_a_store_that_is_not_a_replica_is_ignored_G1(driver: D
 def test_confirmation_of_a_different_frame_at_the_same_index_breaks_an_invariant(driver: Driver) -> None:
     driver.propose()
     with pytest.raises(InvariantBroken, match="confirms another frame at 11"):
-        driver.told(Stored(A.key, EPOCH, 11, 12345))
+        driver.told(FramesStoredEvent(A.key, EPOCH, 11, 12345))
 
 
 def test_confirmation_of_a_frame_that_was_never_sent_breaks_an_invariant(driver: Driver) -> None:
     with pytest.raises(InvariantBroken, match="never sent"):
-        driver.told(Stored(A.key, EPOCH, 11, 12345))
+        driver.told(FramesStoredEvent(A.key, EPOCH, 11, 12345))
 
 
 def shrinking() -> tuple[Driver, bytes]:
@@ -204,7 +204,7 @@ def shrinking() -> tuple[Driver, bytes]:
 def test_old_ensemble_must_confirm_until_the_compare_and_set_finishes_G1() -> None:
     driver, frame = shrinking()
     assert driver.everybody_stored(frame, B, C) == []
-    assert driver.settled()[0] == Committed(11)
+    assert driver.settled()[0] == FramesCommittedEffect(11)
     assert (driver.log.copies, driver.log.version) == (2, VERSION + 1)
 
 
@@ -217,7 +217,7 @@ def test_new_ensemble_must_confirm_while_the_compare_and_set_is_in_flight_G1() -
     driver.fenced(C)
     frame = driver.propose()
     assert driver.everybody_stored(frame, A, B, C) == []
-    assert driver.stored(D, frame) == [Committed(11)], "both ensembles have confirmed"
+    assert driver.stored(D, frame) == [FramesCommittedEffect(11)], "both ensembles have confirmed"
 
 
 def test_unanswered_compare_and_set_is_never_treated_as_failed_G1() -> None:
@@ -240,7 +240,7 @@ def test_outcome_without_a_compare_and_set_breaks_an_invariant(driver: Driver) -
 def test_lost_replica_is_sent_nothing_and_blocks_commits(driver: Driver) -> None:
     driver.lost(B)
     assert driver.log.missing == [B.name]
-    (sent,) = driver.told(Proposed(pack_records([]), 1))
+    (sent,) = driver.told(PayloadProposedEvent(pack_records([]), 1))
     assert sent.stores == keys(A, C)
     assert driver.everybody_stored(sent.frames[0], A, C) == []
 
@@ -248,7 +248,7 @@ def test_lost_replica_is_sent_nothing_and_blocks_commits(driver: Driver) -> None
 def test_reconnected_replica_is_sent_its_missing_frames_unchanged(driver: Driver) -> None:
     frames = [driver.propose() for _ in range(3)]
     driver.lost(B)
-    assert driver.up(B) == [AskFence(B.key, EPOCH)]
+    assert driver.up(B) == [SendFenceEffect(B.key, EPOCH)]
     assert driver.fenced(B, [*HISTORY, frames[0]]) == [SendFrames((B.key,), frames[1:])]
     assert driver.log.missing == []
 
@@ -258,7 +258,7 @@ def test_fence_response_of_a_reconnected_replica_counts_as_confirmation(driver: 
     driver.everybody_stored(frames[1], A, C)
     driver.lost(B)
     driver.up(B)
-    assert driver.fenced(B, [*HISTORY, *frames]) == [Committed(12)]
+    assert driver.fenced(B, [*HISTORY, *frames]) == [FramesCommittedEffect(12)]
 
 
 def test_different_frames_on_a_replica_do_not_count_as_confirmation(driver: Driver) -> None:
@@ -272,7 +272,7 @@ def test_different_frames_on_a_replica_do_not_count_as_confirmation(driver: Driv
 def test_frames_wait_for_replicas_that_are_not_fenced_yet() -> None:
     driver = Driver(fenced=False)
     frame = driver.propose()
-    assert driver.up(A) == [AskFence(A.key, EPOCH)]
+    assert driver.up(A) == [SendFenceEffect(A.key, EPOCH)]
     assert driver.fenced(A) == [SendFrames((A.key,), [frame])]
 
 
@@ -292,7 +292,7 @@ def test_replica_that_lacks_a_committed_frame_is_replaced_G2(driver: Driver, tai
     driver.lost(B)
     driver.lost(D)
     driver.up(B)
-    assert driver.told(Fenced(B.key, FenceAnswer(0, True, 1, tail))) == []
+    assert driver.told(FencedEvent(B.key, FenceResponse(0, True, 1, tail))) == []
     assert driver.log.missing == [B.name]
     assert asks_join(driver.up(D)) == [(D.key, 2)]
 
@@ -311,7 +311,7 @@ def test_window_is_bounded_and_commits_free_it(driver: Driver) -> None:
     frames = [driver.propose() for _ in range(LIMITS.frames_in_flight_max)]
     assert not driver.log.has_room
     with pytest.raises(InvariantBroken, match="beyond the window"):
-        driver.told(Proposed(pack_records([]), 1))
+        driver.told(PayloadProposedEvent(pack_records([]), 1))
     driver.everybody_stored(frames[0])
     assert driver.log.has_room
 
@@ -322,22 +322,22 @@ def test_window_is_bounded_and_commits_free_it(driver: Driver) -> None:
 def test_lost_replica_is_replaced_by_a_spare_that_joins_at_the_first_uncommitted_frame_G11(driver: Driver) -> None:
     driver.up(D)
     driver.propose()
-    assert driver.lost(C) == [AskJoin(D.key, 1, 11, LAST_CRC, [])]
+    assert driver.lost(C) == [SendJoinEffect(D.key, 1, 11, LAST_CRC, [])]
 
 
 @pytest.mark.parametrize(("spare", "intervals"), [(D, [(1, 3), (6, 7)]), (damaged(D), []), (E, [])])
 def test_join_lists_exactly_the_intervals_that_the_record_credits_to_the_store(
-    spare: Member, intervals: list[tuple[int, int]]
+    spare: Replica, intervals: list[tuple[int, int]]
 ) -> None:
     driver = Driver(ranges=(Range(1, (A, D)), Range(4, (B, C)), Range(6, (C, D)), Range(8, ABC)))
     driver.up(spare)
-    assert driver.lost(C) == [AskJoin(spare.key, 1, 11, LAST_CRC, intervals)]
+    assert driver.lost(C) == [SendJoinEffect(spare.key, 1, 11, LAST_CRC, intervals)]
 
 
 def test_compare_and_set_follows_the_join(driver: Driver) -> None:
     driver.up(D)
     assert kinds(driver.lost(C)) == ["AskJoin"]
-    asked = CompareAndSet(VERSION, driver.record._replace(ranges=(Range(1, ABC), Range(11, (A, B, D)))))
+    asked = WriteRecordEffect(VERSION, driver.record._replace(ranges=(Range(1, ABC), Range(11, (A, B, D)))))
     assert driver.joined(D, 1) == [asked]
     driver.settled()
     assert (driver.log.members, driver.log.version) == ((A, B, D), VERSION + 1)
@@ -349,7 +349,7 @@ def test_joined_store_is_sent_the_uncommitted_frames_and_every_new_frame(driver:
     driver.lost(C)
     sent, _ = driver.joined(D, 1)
     assert sent == SendFrames((D.key,), frames)
-    (sent,) = driver.told(Proposed(pack_records([]), 1))
+    (sent,) = driver.told(PayloadProposedEvent(pack_records([]), 1))
     assert sent.stores == keys(A, B, D)
 
 
@@ -358,7 +358,7 @@ def test_frames_committed_while_a_store_joins_are_kept_for_it() -> None:
     assert asks_join(driver.up(C)) == [(C.key, 1)]
     frames = [driver.propose() for _ in range(3)]
     for frame in frames:
-        assert driver.everybody_stored(frame)[-1:] == [Committed(head(frame).index)]
+        assert driver.everybody_stored(frame)[-1:] == [FramesCommittedEffect(head(frame).index)]
     assert driver.joined(C, 1)[0] == SendFrames((C.key,), frames)
 
 
@@ -375,7 +375,7 @@ TAKEN = [*TAIL, OWN]
 def test_store_becomes_a_replica_only_when_it_holds_all_that_an_earlier_epoch_may_have_committed_G2() -> None:
     driver = Driver(tail=TAIL)
     driver.up(D)
-    assert driver.lost(C) == [AskJoin(D.key, 1, 11, LAST_CRC, [])]
+    assert driver.lost(C) == [SendJoinEffect(D.key, 1, 11, LAST_CRC, [])]
     assert driver.joined(D, 1) == [SendFrames((D.key,), TAKEN)]
     assert driver.stored(D, TAIL[0]) == []
     assert driver.stored(D, TAIL[2]) == []
@@ -393,7 +393,7 @@ def test_new_range_replaces_a_last_range_without_committed_frames() -> None:
     driver = Driver(ranges=(Range(1, ABC), Range(11, (A, B, D))))
     driver.up(E)
     driver.lost(D)
-    (asked,) = [effect for effect in driver.joined(E, 1) if isinstance(effect, CompareAndSet)]
+    (asked,) = [effect for effect in driver.joined(E, 1) if isinstance(effect, WriteRecordEffect)]
     assert asked.record.ranges == (Range(1, ABC), Range(11, (A, B, E)))
 
 
@@ -423,7 +423,7 @@ def test_abandoned_ensemble_change_leaves_no_confirmation_behind() -> None:
     driver.settled()
     assert driver.stored(D, TAIL[2]) == []
     driver.stored(A, OWN)
-    assert driver.stored(B, OWN) == [Committed(14)]
+    assert driver.stored(B, OWN) == [FramesCommittedEffect(14)]
 
 
 def test_commits_wait_for_a_caught_up_new_store_and_continue_if_it_is_lost_G11() -> None:
@@ -433,7 +433,7 @@ def test_commits_wait_for_a_caught_up_new_store_and_continue_if_it_is_lost_G11()
     driver.everybody_stored(frames[0])
     driver.joined(C, 1)
     assert driver.everybody_stored(frames[1]) == [], "C is needed from now on, or it would never catch up"
-    assert driver.lost(C) == [Committed(12)]
+    assert driver.lost(C) == [FramesCommittedEffect(12)]
     assert driver.stored(C, frames[1]) == []
 
 
@@ -450,7 +450,7 @@ def test_loss_of_a_remaining_replica_abandons_the_ensemble_change() -> None:
 def test_loss_of_the_departing_replica_does_not_affect_the_ensemble_change() -> None:
     driver = Driver()
     driver.up(D)
-    assert kinds(driver.told(NotStored(C.key, EPOCH, Code.FULL, "no room"))) == ["AskJoin"]
+    assert kinds(driver.told(FramesRefusedEvent(C.key, EPOCH, Code.FULL, "no room"))) == ["AskJoin"]
     assert driver.lost(C) == []
     assert range_of(driver.joined(D, 1)) == Range(11, (A, B, D))
 
@@ -497,10 +497,10 @@ def test_only_one_ensemble_change_runs_at_a_time() -> None:
 
 def test_removed_replica_gets_no_more_frames(driver: Driver) -> None:
     driver.up(D)
-    driver.told(NotStored(C.key, EPOCH, Code.FULL, "no room"))
+    driver.told(FramesRefusedEvent(C.key, EPOCH, Code.FULL, "no room"))
     driver.joined(D, 1)
     driver.settled()
-    (sent,) = driver.told(Proposed(pack_records([]), 1))
+    (sent,) = driver.told(PayloadProposedEvent(pack_records([]), 1))
     assert sent.stores == keys(A, B, D)
     assert driver.stored(C, sent.frames[0]) == []
 
@@ -519,26 +519,26 @@ def test_replica_that_never_connected_is_replaced_after_a_grace_period() -> None
 
 
 @pytest.mark.parametrize("anew", [damaged(C), emptied(C)], ids=["damaged", "emptied"])
-def test_store_with_a_new_identity_is_not_the_replica_but_may_replace_it_immediately(driver: Driver, anew: Member) -> None:
+def test_store_with_a_new_identity_is_not_the_replica_but_may_replace_it_immediately(driver: Driver, anew: Replica) -> None:
     driver.lost(C)
-    assert driver.up(anew) == [AskJoin(anew.key, 1, 11, LAST_CRC, [])]
+    assert driver.up(anew) == [SendJoinEffect(anew.key, 1, 11, LAST_CRC, [])]
 
 
 def test_full_replica_is_replaced_and_a_refusal_for_an_earlier_epoch_is_ignored(driver: Driver) -> None:
     driver.up(D)
-    assert driver.told(NotStored(A.key, EPOCH - 1, Code.DEPOSED, "old")) == []
-    assert asks_join(driver.told(NotStored(A.key, EPOCH, Code.FULL, "no room"))) == [(D.key, 1)]
+    assert driver.told(FramesRefusedEvent(A.key, EPOCH - 1, Code.DEPOSED, "old")) == []
+    assert asks_join(driver.told(FramesRefusedEvent(A.key, EPOCH, Code.FULL, "no room"))) == [(D.key, 1)]
 
 
 def test_writer_waits_for_a_full_replica_if_there_is_no_spare(driver: Driver) -> None:
-    assert driver.told(NotStored(A.key, EPOCH, Code.FULL, "no room")) == []
+    assert driver.told(FramesRefusedEvent(A.key, EPOCH, Code.FULL, "no room")) == []
     assert driver.log.members == ABC
 
 
 def test_full_store_is_tried_again_after_it_reconnects(driver: Driver) -> None:
-    driver.told(NotStored(A.key, EPOCH, Code.FULL, "no room"))
+    driver.told(FramesRefusedEvent(A.key, EPOCH, Code.FULL, "no room"))
     driver.lost(A)
-    assert driver.up(A) == [AskFence(A.key, EPOCH)]
+    assert driver.up(A) == [SendFenceEffect(A.key, EPOCH)]
     assert driver.fenced(A) == []
     assert driver.log.missing == []
 
@@ -640,7 +640,7 @@ def test_smaller_ensemble_is_declared_without_a_join_and_acks_report_fewer_copie
     driver.settled()
     assert driver.log.copies == 2
     frame = driver.propose()
-    assert driver.everybody_stored(frame, A, B) == [Committed(11)]
+    assert driver.everybody_stored(frame, A, B) == [FramesCommittedEffect(11)]
 
 
 def test_smaller_ensemble_grows_back_when_a_store_becomes_available_G1() -> None:
@@ -654,7 +654,7 @@ def test_smaller_ensemble_grows_back_when_a_store_becomes_available_G1() -> None
     assert range_of(driver.joined(C, asked.number, driver.frames, base=12)) == Range(12, (A, B, C))
     (copy,) = driver.settled(VERSION + 3)
     assert driver.log.copies == 2, "C lacks what only A and B were sent"
-    driver.log.handle(Filled(copy.number, C.key, 1))
+    driver.log.handle(BackfillDoneEvent(copy.number, C.key, 1))
     driver.settled(VERSION + 4)
     assert driver.log.copies == 3
 
@@ -668,7 +668,7 @@ def test_ensemble_that_lost_all_its_data_is_declared_again_from_the_writers_tail
         driver.joined(member, 1, HISTORY, base=1)
     assert driver.everybody_stored(OWN, *anew[:2]) == []
     assert range_of(driver.everybody_stored(OWN, anew[2])) == Range(11, tuple(anew))
-    assert driver.settled()[0] == Committed(14)
+    assert driver.settled()[0] == FramesCommittedEffect(14)
 
 
 # ---------------------------------------------------------------------- rule 4: backfills and range merges
@@ -676,7 +676,7 @@ def test_ensemble_that_lost_all_its_data_is_declared_again_from_the_writers_tail
 LAST = (A, B, D)
 
 
-def merging(*others: Member, tail: Sequence[bytes] = (), bases: tuple[int, int, int] = (1, 1, 11)) -> tuple[Driver, list[Any]]:
+def merging(*others: Replica, tail: Sequence[bytes] = (), bases: tuple[int, int, int] = (1, 1, 11)) -> tuple[Driver, list[Any]]:
     """Put frames 1 to 10 on A, B and C and the rest on A, B and D, and connect `others`. Also return the fences' effects."""
     driver = Driver(ranges=(Range(1, ABC), Range(11, LAST)), fenced=False, tail=tail)
     for member in others:
@@ -707,8 +707,8 @@ def test_backfill_prefers_sources_whose_tail_was_not_truncated_G2() -> None:
 def test_ranges_merge_when_every_replica_holds_the_older_range() -> None:
     driver, _ = merging()
     assert driver.log.whole == list(keys(A, B))
-    (asked,) = driver.told(Filled(1, D.key, 1))
-    assert asked == CompareAndSet(VERSION, driver.record._replace(ranges=(Range(1, LAST),)))
+    (asked,) = driver.told(BackfillDoneEvent(1, D.key, 1))
+    assert asked == WriteRecordEffect(VERSION, driver.record._replace(ranges=(Range(1, LAST),)))
     assert driver.settled() == []
     assert driver.log.record.ranges == (Range(1, LAST),)
     assert driver.log.whole == list(keys(A, B, D))
@@ -716,7 +716,7 @@ def test_ranges_merge_when_every_replica_holds_the_older_range() -> None:
 
 def test_incomplete_backfill_is_retried_and_nothing_merges() -> None:
     driver, _ = merging()
-    (copy,) = driver.told(Filled(1, D.key, 6))
+    (copy,) = driver.told(BackfillDoneEvent(1, D.key, 6))
     assert (copy.store, copy.first, copy.last) == (D.key, 1, 5)
 
 
@@ -724,7 +724,7 @@ def test_one_replica_is_backfilled_at_a_time() -> None:
     driver, effects = merging(bases=(1, 11, 11))
     (copy,) = effects
     assert copy.store == B.key
-    (copy,) = driver.told(Filled(1, B.key, 1))
+    (copy,) = driver.told(BackfillDoneEvent(1, B.key, 1))
     assert copy.store == D.key
 
 
@@ -732,11 +732,11 @@ def test_completion_of_an_abandoned_backfill_is_ignored_G2() -> None:
     """The store was lost in between and may hold less after a new join, so a merge would credit it with frames it lacks."""
     driver, _ = merging()
     driver.lost(D)
-    assert driver.told(Filled(1, D.key, 1)) == []
+    assert driver.told(BackfillDoneEvent(1, D.key, 1)) == []
     driver.up(D)
     assert kinds(driver.fenced(D, base=11)) == ["Backfill"]
-    assert driver.told(Filled(2, B.key, 1)) == [], "another store's backfill is running"
-    assert driver.told(Filled(1, D.key, 1)) == [], "this completes the first backfill, not the second"
+    assert driver.told(BackfillDoneEvent(2, B.key, 1)) == [], "another store's backfill is running"
+    assert driver.told(BackfillDoneEvent(1, D.key, 1)) == [], "this completes the first backfill, not the second"
 
 
 def test_no_backfill_starts_before_the_tail_is_committed() -> None:
@@ -754,7 +754,7 @@ def test_no_backfill_starts_while_an_earlier_replica_in_the_ensemble_is_disconne
 
 
 def test_no_backfill_starts_while_no_store_has_the_older_frames() -> None:
-    driver = Driver(ranges=(Range(1, ABC), Range(11, (D, E))), wish=Wish(2, 2, STRICT.order), fenced=False)
+    driver = Driver(ranges=(Range(1, ABC), Range(11, (D, E))), wish=ReplicationOptions(2, 2, STRICT.order), fenced=False)
     for member in (D, E):
         driver.up(member)
         assert driver.fenced(member, base=11) == []
@@ -775,7 +775,7 @@ def test_ranges_merge_pairwise_newest_first() -> None:
 
 def test_ensemble_change_waits_for_the_outcome_of_a_merge() -> None:
     driver, _ = merging()
-    driver.told(Filled(1, D.key, 1))
+    driver.told(BackfillDoneEvent(1, D.key, 1))
     driver.up(E)
     assert driver.lost(B) == []
     assert asks_join(driver.settled()) == [(E.key, 1)]
@@ -811,25 +811,27 @@ def test_ranges_never_merge_over_frames_that_a_replica_lacks_G2() -> None:
 
 @pytest.mark.parametrize("code", [Code.DEPOSED, Code.NOT_CHAINED])
 def test_refused_append_stops_the_writer_G9(driver: Driver, code: Code) -> None:
-    (ended,) = driver.told(NotStored(A.key, EPOCH, code, "epoch 5 does"))
-    assert ended == Ended(f"{A.key} refuses epoch 4: epoch 5 does")
+    (ended,) = driver.told(FramesRefusedEvent(A.key, EPOCH, code, "epoch 5 does"))
+    assert ended == WriterStoppedEffect(f"{A.key} refuses epoch 4: epoch 5 does")
 
 
 def test_failed_compare_and_set_stops_the_writer_G9() -> None:
     driver, frame = shrinking()
     driver.everybody_stored(frame, B, C)
-    assert driver.told(Settled(9, "the record is another writer's")) == [Ended("the record is another writer's")]
+    assert driver.told(RecordWriteResultEvent(9, "the record is another writer's")) == [
+        WriterStoppedEffect("the record is another writer's")
+    ]
     assert driver.log.committed == 10
 
 
 def test_failed_compare_and_set_of_a_merge_stops_the_writer_G9() -> None:
     driver, _ = merging()
-    driver.told(Filled(1, D.key, 1))
-    assert kinds(driver.told(Settled(9, "another writer's"))) == ["Ended"]
+    driver.told(BackfillDoneEvent(1, D.key, 1))
+    assert kinds(driver.told(RecordWriteResultEvent(9, "another writer's"))) == ["Ended"]
 
 
 def test_event_for_an_earlier_stage_is_ignored(driver: Driver) -> None:
-    assert driver.told(RecordRead(1, None)) == []
+    assert driver.told(RecordReadEvent(1, None)) == []
 
 
 # ---------------------------------------------------------------------- rule 6: the tail first
@@ -844,7 +846,7 @@ def test_tail_is_sent_unchanged_and_committed_before_the_writer_opens() -> None:
         driver.up(member)
         driver.fenced(member)
     assert driver.everybody_stored(TAIL[2]) == [], "another store may hold a newer frame at this index"
-    assert driver.everybody_stored(OWN) == [Committed(14)]
+    assert driver.everybody_stored(OWN) == [FramesCommittedEffect(14)]
     assert driver.log.committed >= driver.log.open_at
     assert head(driver.propose()).prev_crc == head(OWN).header_crc
 
@@ -854,7 +856,7 @@ def test_replica_that_holds_the_whole_tail_is_not_sent_it_again() -> None:
     for member in ABC:
         driver.up(member)
     effects = [effect for member in ABC for effect in driver.fenced(member, [*HISTORY, *TAKEN])]
-    assert effects == [Committed(14)]
+    assert effects == [FramesCommittedEffect(14)]
 
 
 # ---------------------------------------------------------------------- rule 7: announcing commits
@@ -862,21 +864,21 @@ def test_replica_that_holds_the_whole_tail_is_not_sent_it_again() -> None:
 
 def test_idle_writer_announces_the_last_commit_to_the_stores_once(driver: Driver) -> None:
     driver.everybody_stored(driver.propose())
-    (sent,) = driver.told(Idle())
+    (sent,) = driver.told(IdleEvent())
     header = head(sent.frames[0])
     assert (header.count, header.committed_upto) == (0, 11)
-    assert driver.told(Idle()) == [], "the announcement is in flight"
+    assert driver.told(IdleEvent()) == [], "the announcement is in flight"
     driver.everybody_stored(sent.frames[0])
-    assert driver.told(Idle()) == [], "an empty frame needs no announcement"
+    assert driver.told(IdleEvent()) == [], "an empty frame needs no announcement"
 
 
 def test_epoch_starts_with_a_frame_even_without_writes(driver: Driver) -> None:
-    (sent,) = driver.told(Idle())
+    (sent,) = driver.told(IdleEvent())
     assert head(sent.frames[0]).epoch == EPOCH
 
 
 def test_idle_writer_announces_nothing_while_a_frame_is_in_flight() -> None:
-    assert Driver(tail=TAIL).log.handle(Idle()) == []
+    assert Driver(tail=TAIL).log.handle(IdleEvent()) == []
 
 
 def test_only_replicas_with_the_whole_log_may_be_queried_for_sessions() -> None:
@@ -892,14 +894,14 @@ def test_only_replicas_with_the_whole_log_may_be_queried_for_sessions() -> None:
 
 def test_connected_but_unresponsive_replica_is_reported_G8() -> None:
     driver = Driver()
-    driver.told(Tick(0))
+    driver.told(WriterTickEvent(0))
     frame = driver.propose()
     driver.everybody_stored(frame, A, B)
     assert driver.log.holding_up == []
-    driver.told(Tick(LIMITS.member_lag_ms + 1))
+    driver.told(WriterTickEvent(LIMITS.member_lag_ms + 1))
     assert driver.log.holding_up == [C.name]
     driver.everybody_stored(frame, C)
-    driver.told(Tick(LIMITS.member_lag_ms + 2))
+    driver.told(WriterTickEvent(LIMITS.member_lag_ms + 2))
     assert driver.log.holding_up == []
 
 
@@ -918,11 +920,11 @@ def test_backfill_of_a_store_that_left_the_ensemble_and_rejoined_is_ignored_G2()
     driver.joined(D, 2, driver.frames, base=12)
     driver.settled(VERSION + 2)
     assert D in driver.log.members
-    assert driver.told(Filled(copy.number, D.key, 1)) == []
+    assert driver.told(BackfillDoneEvent(copy.number, D.key, 1)) == []
 
 
 def test_writer_reports_the_number_of_machines_that_hold_each_message_g1() -> None:
     driver = Driver(fenced=False)
     for member, machine in ((A, "one"), (B, "one"), (C, "two"), (D, "three")):
-        driver.told(StoreUp(member, machine))
+        driver.told(StoreUpEvent(member, machine))
     assert (driver.log.copies, driver.log.machines) == (3, 2)

@@ -11,17 +11,17 @@ from hypothesis import strategies as st
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.replication.partition_record import (
-    Member,
     PartitionRecord,
     Range,
+    Replica,
     decode_record,
     encode_record,
     is_member,
     record_key,
-    vouched,
+    recorded_intervals,
 )
 
-A, B, C, D = (Member(f"store-{k}", f"uuid-{k}", 1) for k in range(4))
+A, B, C, D = (Replica(f"store-{k}", f"uuid-{k}", 1) for k in range(4))
 ABC, ABD = (A, B, C), (A, B, D)
 GOOD = PartitionRecord(3, "w", "h:1", (Range(1, ABC), Range(5, ABD), Range(9, ABC)))
 
@@ -33,7 +33,7 @@ def records(draw: Any) -> PartitionRecord:
         st.tuples(st.text(min_size=1), st.text(min_size=1), st.integers(0, 99)),
         min_size=1, max_size=5, unique_by=(lambda m: m[0], lambda m: m[1]),
     )  # fmt: skip
-    ranges = tuple(Range(first, tuple(Member(*m) for m in draw(members))) for first in firsts)
+    ranges = tuple(Range(first, tuple(Replica(*m) for m in draw(members))) for first in firsts)
     return PartitionRecord(draw(st.integers(0, 2**40)), draw(st.text()), draw(st.text()), ranges)
 
 
@@ -79,17 +79,17 @@ def test_record_that_could_not_be_decoded_is_not_encoded() -> None:
 
 
 def test_record_credits_a_store_with_the_closed_ranges_that_list_it() -> None:
-    assert vouched(GOOD.ranges, *C.identity) == [(1, 4)]
-    assert vouched(GOOD.ranges, *D.identity) == [(5, 8)]
-    assert vouched(GOOD.ranges[:1], *A.identity) == []
+    assert recorded_intervals(GOOD.ranges, *C.identity) == [(1, 4)]
+    assert recorded_intervals(GOOD.ranges, *D.identity) == [(5, 8)]
+    assert recorded_intervals(GOOD.ranges[:1], *A.identity) == []
 
 
 def test_adjacent_intervals_are_merged() -> None:
-    assert vouched(GOOD.ranges, *A.identity) == [(1, 8)]
+    assert recorded_intervals(GOOD.ranges, *A.identity) == [(1, 8)]
 
 
 def test_record_credits_another_incarnation_with_no_frames() -> None:
-    assert vouched(GOOD.ranges, A.store, 2) == []
+    assert recorded_intervals(GOOD.ranges, A.store, 2) == []
     assert is_member(A, (A.store, 1))
     assert not is_member(A, (A.store, 2))
     assert not is_member(A, ("another", 1))

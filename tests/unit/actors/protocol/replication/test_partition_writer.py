@@ -9,25 +9,32 @@ from typing import Any
 
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.messages import pack_records
-from trilogue.actors.protocol.replication.ensemble import Wish
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
-from trilogue.actors.protocol.replication.partition_writer import Inspect, Inspected, PartitionWriter, Recovered
-from trilogue.actors.protocol.replication.takeover import AskHeard, Fetch, Fetched, Heard, ReadRecord, RecordRead
-from trilogue.actors.protocol.replication.writer_events import (
-    AskFence,
-    AskJoin,
-    Backfill,
-    Committed,
-    CompareAndSet,
-    Ended,
-    Filled,
-    NotStored,
-    Proposed,
-    SendFrames,
-    Settled,
-    StoreUp,
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
+from trilogue.actors.protocol.replication.partition_writer import Inspect, InspectedEvent, PartitionWriter, RecoveredEffect
+from trilogue.actors.protocol.replication.takeover import (
+    Fetch,
+    FramesFetchedEvent,
+    HeartbeatReportEvent,
+    QueryHeartbeatEffect,
+    ReadRecord,
+    RecordReadEvent,
 )
-from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, Desk, chain, head
+from trilogue.actors.protocol.replication.writer_events import (
+    Backfill,
+    BackfillDoneEvent,
+    FramesCommittedEffect,
+    FramesRefusedEvent,
+    PayloadProposedEvent,
+    RecordWriteResultEvent,
+    SendFenceEffect,
+    SendFrames,
+    SendJoinEffect,
+    StoreUpEvent,
+    WriteRecordEffect,
+    WriterStoppedEffect,
+)
+from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, InMemoryStore, chain, head
 
 ORDER = (A.name, B.name, C.name, D.name)
 
@@ -37,9 +44,9 @@ class Calm:
 
     def __init__(
         self,
-        *desks: Desk,
+        *desks: InMemoryStore,
         record: PartitionRecord | None = None,
-        mute: Member | type[Any] | None = None,
+        mute: Replica | type[Any] | None = None,
         lost: tuple[str, ...] = (),
     ) -> None:
         self.desks = {desk.key: desk for desk in desks}
@@ -50,10 +57,10 @@ class Calm:
         copies = len(record.ranges[-1].members) if record is not None else len(desks)
         stores = tuple(desk.member.name for desk in desks)
         self.machine = PartitionWriter(
-            log_id=LOG_ID, partition=PARTITION, writer="w", address="h:1", stores=stores, wish=Wish(copies, copies, ORDER),
+            log_id=LOG_ID, partition=PARTITION, writer="w", address="h:1", stores=stores, wish=ReplicationOptions(copies, copies, ORDER),
             limits=LIMITS,
         )  # fmt: skip
-        self._carry_out(self.machine.begin([StoreUp(desk.member) for desk in desks], lost))
+        self._carry_out(self.machine.begin([StoreUpEvent(desk.member) for desk in desks], lost))
 
     def feed(self, event: Any) -> None:
         self._carry_out(self.machine.handle(event))
@@ -76,7 +83,7 @@ class Calm:
             for event in self._answers(effect):
                 self.feed(event)
 
-    def _asked(self, effect: Any) -> Member | None:
+    def _asked(self, effect: Any) -> Replica | None:
         desk = self.desks.get(getattr(effect, "store", ""))
         return desk.member if desk is not None else None
 
@@ -84,27 +91,27 @@ class Calm:
         desks, epoch = self.desks, self.machine.epoch
         match effect:
             case ReadRecord():
-                return [RecordRead(*self.register)]
-            case CompareAndSet(version, record):
+                return [RecordReadEvent(*self.register)]
+            case WriteRecordEffect(version, record):
                 self.register = (version + 1, record)
-                return [Settled(version + 1)]
+                return [RecordWriteResultEvent(version + 1)]
             case Inspect(key):
-                return [Inspected(key, desks[key].view())]
-            case AskHeard(key):
-                return [Heard(key, desks[key].epoch, -1)]
-            case AskFence(key, asked):
+                return [InspectedEvent(key, desks[key].view())]
+            case QueryHeartbeatEffect(key):
+                return [HeartbeatReportEvent(key, desks[key].epoch, -1)]
+            case SendFenceEffect(key, asked):
                 return [desks[key].fence(asked, "w")]
             case Fetch(key, first, last):
-                return [Fetched(desks[key].read(first, last))]
+                return [FramesFetchedEvent(desks[key].read(first, last))]
             case SendFrames(stores, frames):
                 return [desks[key].append(epoch, "w", frame) for frame in frames for key in stores]
             case Backfill(number, key, first, last, sources):
                 older = [frame for index in range(last, first - 1, -1) for frame in desks[sources[0]].read(index, index)]
-                return [Filled(number, key, min(desks[key].fill(epoch, "w", [frame])[0] for frame in older))]
+                return [BackfillDoneEvent(number, key, min(desks[key].fill(epoch, "w", [frame])[0] for frame in older))]
         return []
 
 
-def record_of(*ranges: tuple[int, tuple[Member, ...]]) -> PartitionRecord:
+def record_of(*ranges: tuple[int, tuple[Replica, ...]]) -> PartitionRecord:
     """Return the register record that a writer of epoch 1 left behind."""
     return PartitionRecord(1, "writer of 1", "", tuple(Range(first, members) for first, members in ranges))
 
@@ -113,75 +120,75 @@ def record_of(*ranges: tuple[int, tuple[Member, ...]]) -> PartitionRecord:
 
 
 def test_partition_without_a_record_is_created_on_its_initial_stores_and_opens_G11() -> None:
-    calm = Calm(Desk(A), Desk(B), Desk(C))
+    calm = Calm(InMemoryStore(A), InMemoryStore(B), InMemoryStore(C))
     assert isinstance(calm.effects[0], ReadRecord)
     assert {effect.store for effect in calm.found(Inspect)} == {A.key, B.key, C.key}
     assert calm.register == (1, PartitionRecord(1, "w", "h:1", (Range(1, (A, B, C)),)))
-    assert (calm.found(Recovered), calm.machine.why_waiting) == ([Recovered(0)], ("", []))
-    calm.feed(Proposed(pack_records([]), 0))
-    assert calm.found(Committed) == [Committed(1)]
+    assert (calm.found(RecoveredEffect), calm.machine.why_waiting) == ([RecoveredEffect(0)], ("", []))
+    calm.feed(PayloadProposedEvent(pack_records([]), 0))
+    assert calm.found(FramesCommittedEffect) == [FramesCommittedEffect(1)]
 
 
 def test_creation_waits_until_every_initial_store_has_responded_G8() -> None:
-    calm = Calm(Desk(A), Desk(B), Desk(C), mute=C)
+    calm = Calm(InMemoryStore(A), InMemoryStore(B), InMemoryStore(C), mute=C)
     assert (calm.machine.why_waiting, calm.register) == (("asking the stores", [C.name]), (0, None))
     calm.speak()
     assert calm.machine.why_waiting == ("", [])
 
 
 def test_epoch_of_a_new_partition_is_above_all_that_its_stores_have_seen_G9() -> None:
-    assert Calm(Desk(A), Desk(B, epoch=7), Desk(C)).machine.epoch == 8
+    assert Calm(InMemoryStore(A), InMemoryStore(B, epoch=7), InMemoryStore(C)).machine.epoch == 8
 
 
 def test_partition_without_a_record_is_not_created_if_its_stores_hold_frames_G8() -> None:
-    calm = Calm(Desk(A), Desk(B, chain(1, 1), epoch=1), Desk(C))
+    calm = Calm(InMemoryStore(A), InMemoryStore(B, chain(1, 1), epoch=1), InMemoryStore(C))
     assert "store-b had frames" in calm.machine.ended
-    assert calm.found(CompareAndSet) == []
+    assert calm.found(WriteRecordEffect) == []
 
 
 # ---------------------------------------------------------------------- an existing partition
 
 
 def test_replicas_fenced_by_the_takeover_are_not_fenced_again() -> None:
-    calm = Calm(*(Desk(one, chain(1, 1), epoch=1) for one in (A, B, C)), record=record_of((1, (A, B, C))))
+    calm = Calm(*(InMemoryStore(one, chain(1, 1), epoch=1) for one in (A, B, C)), record=record_of((1, (A, B, C))))
     assert calm.machine.why_waiting == ("", [])
-    assert sorted(effect.store for effect in calm.found(AskFence)) == [A.key, B.key, C.key]
+    assert sorted(effect.store for effect in calm.found(SendFenceEffect)) == [A.key, B.key, C.key]
     assert calm.found(Inspect) == []
 
 
 def test_replica_lost_before_the_takeover_is_replaced_without_a_grace_period_G11() -> None:
     def joined(lost: tuple[str, ...]) -> list[str]:
-        desks = Desk(A, chain(1), epoch=1), Desk(B, chain(1), epoch=1), Desk(D)
-        return [one.store for one in Calm(*desks, record=record_of((1, (A, B, C))), lost=lost).found(AskJoin)]
+        desks = InMemoryStore(A, chain(1), epoch=1), InMemoryStore(B, chain(1), epoch=1), InMemoryStore(D)
+        return [one.store for one in Calm(*desks, record=record_of((1, (A, B, C))), lost=lost).found(SendJoinEffect)]
 
     assert joined(()) == []
     assert joined((C.key,)) == [D.key]
 
 
 def test_sessions_are_read_once_and_only_after_the_inherited_tail_is_committed_G2() -> None:
-    desks = Desk(A, chain(1, 1), epoch=1), Desk(B, chain(1), epoch=1)
+    desks = InMemoryStore(A, chain(1, 1), epoch=1), InMemoryStore(B, chain(1), epoch=1)
     calm = Calm(*desks, record=record_of((1, (A, B, C))))
-    assert calm.found(Recovered) == []
-    calm.desks[C.key] = Desk(C, chain(1), epoch=1)
-    calm.feed(StoreUp(C))
-    calm.feed(Proposed(pack_records([]), 0))
-    assert calm.found(Recovered) == [Recovered(3)]
+    assert calm.found(RecoveredEffect) == []
+    calm.desks[C.key] = InMemoryStore(C, chain(1), epoch=1)
+    calm.feed(StoreUpEvent(C))
+    calm.feed(PayloadProposedEvent(pack_records([]), 0))
+    assert calm.found(RecoveredEffect) == [RecoveredEffect(3)]
 
 
 def test_sessions_are_not_read_before_a_replica_holds_the_whole_log_G3() -> None:
     """A replica that is still being backfilled would report "no such session", and seqs would restart at 1."""
     frames = chain(1, 1)
-    new = Desk(B, epoch=1)
-    new.join(1, "writer of 1", AskJoin(B.key, 1, 3, head(frames[-1]).header_crc, ()))
-    calm = Calm(Desk(A, frames, epoch=1), new, record=record_of((1, (A,)), (3, (B,))), mute=Backfill)
+    new = InMemoryStore(B, epoch=1)
+    new.join(1, "writer of 1", SendJoinEffect(B.key, 1, 3, head(frames[-1]).header_crc, ()))
+    calm = Calm(InMemoryStore(A, frames, epoch=1), new, record=record_of((1, (A,)), (3, (B,))), mute=Backfill)
     assert calm.machine.why_waiting == ("copying what its stores lack", [])
-    assert calm.found(Recovered) == []
+    assert calm.found(RecoveredEffect) == []
     calm.speak()
-    assert len(calm.found(Recovered)) == 1
+    assert len(calm.found(RecoveredEffect)) == 1
 
 
 def test_stopped_writer_produces_no_effects_G9() -> None:
-    calm = Calm(Desk(A), Desk(B), Desk(C))
-    calm.feed(NotStored(A.key, 1, Code.DEPOSED, "epoch 2 does"))
-    assert calm.effects[-1] == Ended(f"{A.key} refuses epoch 1: epoch 2 does")
-    assert calm.machine.handle(StoreUp(A)) == calm.machine.check_recovered() == []
+    calm = Calm(InMemoryStore(A), InMemoryStore(B), InMemoryStore(C))
+    calm.feed(FramesRefusedEvent(A.key, 1, Code.DEPOSED, "epoch 2 does"))
+    assert calm.effects[-1] == WriterStoppedEffect(f"{A.key} refuses epoch 1: epoch 2 does")
+    assert calm.machine.handle(StoreUpEvent(A)) == calm.machine.check_recovered() == []

@@ -9,32 +9,32 @@ import pytest
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.wire_messages import FenceAnswer
-from trilogue.actors.protocol.replication.ensemble import Wish
-from trilogue.actors.protocol.replication.partition_record import Member, PartitionRecord, Range
+from trilogue.actors.protocol.format.wire_messages import FenceResponse
+from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
+from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
 from trilogue.actors.protocol.replication.takeover import (
-    AskHeard,
-    FenceRefused,
+    FenceRefusedEvent,
     Fetch,
-    Fetched,
-    Heard,
-    NoRecord,
+    FramesFetchedEvent,
+    HeartbeatReportEvent,
+    NoRecordEffect,
+    QueryHeartbeatEffect,
     ReadRecord,
-    RecordRead,
+    RecordReadEvent,
     Takeover,
-    TookOver,
+    TookOverEffect,
 )
 from trilogue.actors.protocol.replication.writer_events import (
-    AskFence,
     Backfill,
-    CompareAndSet,
-    Ended,
-    Fenced,
-    Filled,
-    Settled,
-    StoreLost,
-    StoreUp,
-    Tick,
+    BackfillDoneEvent,
+    FencedEvent,
+    RecordWriteResultEvent,
+    SendFenceEffect,
+    StoreLostEvent,
+    StoreUpEvent,
+    WriteRecordEffect,
+    WriterStoppedEffect,
+    WriterTickEvent,
 )
 from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, answer, chain, damaged, emptied, head
 
@@ -50,7 +50,7 @@ class Attempt:
 
     def __init__(self, record: PartitionRecord = RECORD) -> None:
         self.record = record
-        wish = Wish(3, 3, tuple(member.name for member in (A, B, C, D)))
+        wish = ReplicationOptions(3, 3, tuple(member.name for member in (A, B, C, D)))
         self.machine = Takeover(
             log_id=LOG_ID, partition=PARTITION, writer="writer", address="h:1", wish=wish, limits=LIMITS
         )  # fmt: skip
@@ -58,45 +58,45 @@ class Attempt:
         self.ticked(10_000)
         assert self.machine.begin() == [ReadRecord()]
 
-    def up(self, *members: Member) -> list[Any]:
-        return [effect for member in members for effect in self.machine.handle(StoreUp(member))]
+    def up(self, *members: Replica) -> list[Any]:
+        return [effect for member in members for effect in self.machine.handle(StoreUpEvent(member))]
 
-    def lost(self, member: Member) -> list[Any]:
-        return self.machine.handle(StoreLost(member.key))
+    def lost(self, member: Replica) -> list[Any]:
+        return self.machine.handle(StoreLostEvent(member.key))
 
     def read(self) -> list[Any]:
-        return self.machine.handle(RecordRead(VERSION, self.record))
+        return self.machine.handle(RecordReadEvent(VERSION, self.record))
 
-    def heard(self, member: Member, silent_ms: int = -1, epoch: int = 4) -> list[Any]:
-        return self.machine.handle(Heard(member.key, epoch, silent_ms))
+    def heard(self, member: Replica, silent_ms: int = -1, epoch: int = 4) -> list[Any]:
+        return self.machine.handle(HeartbeatReportEvent(member.key, epoch, silent_ms))
 
     def ticked(self, more_ms: int) -> list[Any]:
         self.now_ms += more_ms
-        return self.machine.handle(Tick(self.now_ms))
+        return self.machine.handle(WriterTickEvent(self.now_ms))
 
-    def claimed(self, *members: Member) -> list[Any]:
+    def claimed(self, *members: Replica) -> list[Any]:
         """Report the old writer as lost on all connected replicas, and let the claim in the register succeed."""
         self.up(*members)
         self.read()
         effects: list[Any] = [effect for member in members for effect in self.heard(member)]
         if not effects:
             effects = self.ticked(SILENT_MS)
-        assert any(isinstance(effect, CompareAndSet) for effect in effects)
-        return self.machine.handle(Settled(VERSION + 1))
+        assert any(isinstance(effect, WriteRecordEffect) for effect in effects)
+        return self.machine.handle(RecordWriteResultEvent(VERSION + 1))
 
-    def fenced(self, member: Member, frames: Sequence[bytes] = LOG, committed_upto: int = 0, **more: Any) -> list[Any]:
-        return self.machine.handle(Fenced(member.key, answer(frames, committed_upto, **more)))
+    def fenced(self, member: Replica, frames: Sequence[bytes] = LOG, committed_upto: int = 0, **more: Any) -> list[Any]:
+        return self.machine.handle(FencedEvent(member.key, answer(frames, committed_upto, **more)))
 
 
-def took_over(effects: list[Any]) -> TookOver:
+def took_over(effects: list[Any]) -> TookOverEffect:
     (taken,) = effects
-    assert isinstance(taken, TookOver)
+    assert isinstance(taken, TookOverEffect)
     return taken
 
 
 def ended(effects: list[Any]) -> str:
     (end,) = effects
-    assert isinstance(end, Ended)
+    assert isinstance(end, WriterStoppedEffect)
     return end.text
 
 
@@ -106,15 +106,15 @@ def ended(effects: list[Any]) -> str:
 def test_partition_without_a_record_is_reported_as_new() -> None:
     attempt = Attempt()
     attempt.up(*ABC)
-    assert attempt.machine.handle(RecordRead(0, None)) == [NoRecord()]
+    assert attempt.machine.handle(RecordReadEvent(0, None)) == [NoRecordEffect()]
     assert attempt.read() == []
 
 
 def test_stores_of_the_last_range_are_queried_for_the_writers_heartbeat() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(3, ABC))))
     assert attempt.up(A, D) == [], "the record has not been read yet"
-    assert attempt.read() == [AskHeard(A.key)]
-    assert attempt.up(B) == [AskHeard(B.key)]
+    assert attempt.read() == [QueryHeartbeatEffect(A.key)]
+    assert attempt.up(B) == [QueryHeartbeatEffect(B.key)]
     assert attempt.machine.phase == "asking the stores whether its writer is gone"
     assert attempt.machine.waiting_for == [C.name]
 
@@ -126,7 +126,7 @@ def test_epoch_is_above_the_record_and_all_that_the_stores_have_seen_G9() -> Non
     attempt.heard(A, epoch=4)
     attempt.heard(B, epoch=11)
     claim = PartitionRecord(12, "writer", "h:1", RECORD.ranges)
-    assert attempt.heard(C, epoch=0) == [CompareAndSet(VERSION, claim)]
+    assert attempt.heard(C, epoch=0) == [WriteRecordEffect(VERSION, claim)]
     assert attempt.machine.epoch == 12
 
 
@@ -136,7 +136,7 @@ def test_claim_waits_for_every_reachable_store() -> None:
     attempt.read()
     assert attempt.heard(A) == attempt.heard(B) == []
     assert attempt.lost(C) == []
-    assert [type(effect) for effect in attempt.ticked(10)] == [CompareAndSet]
+    assert [type(effect) for effect in attempt.ticked(10)] == [WriteRecordEffect]
 
 
 def test_claim_waits_one_heartbeat_timeout_for_an_unresponsive_replica_g11() -> None:
@@ -145,18 +145,18 @@ def test_claim_waits_one_heartbeat_timeout_for_an_unresponsive_replica_g11() -> 
     attempt.up(*ABC)
     attempt.read()
     assert attempt.heard(A) == attempt.heard(B) == []
-    assert attempt.ticked(SILENT_MS - 1) == [AskHeard(member.key) for member in ABC]
-    assert [type(effect) for effect in attempt.ticked(1)] == [CompareAndSet]
+    assert attempt.ticked(SILENT_MS - 1) == [QueryHeartbeatEffect(member.key) for member in ABC]
+    assert [type(effect) for effect in attempt.ticked(1)] == [WriteRecordEffect]
 
 
 @pytest.mark.parametrize(("machines", "claims"), [("abh", True), ("abc", False), ("hhh", False)])
 def test_claim_does_not_wait_again_for_a_store_on_the_dead_writers_machine_g11(machines: str, claims: bool) -> None:
     attempt = Attempt()
     for member, machine in zip(ABC, machines, strict=True):
-        attempt.machine.handle(StoreUp(member, machine))
+        attempt.machine.handle(StoreUpEvent(member, machine))
     attempt.read()
     assert attempt.heard(A, SILENT_MS) == []
-    assert [type(effect) for effect in attempt.heard(B, SILENT_MS)] == [CompareAndSet] * claims
+    assert [type(effect) for effect in attempt.heard(B, SILENT_MS)] == [WriteRecordEffect] * claims
 
 
 def test_claim_waits_a_limited_time_for_a_majority_of_replicas_to_connect() -> None:
@@ -164,9 +164,9 @@ def test_claim_waits_a_limited_time_for_a_majority_of_replicas_to_connect() -> N
     attempt.up(A)
     attempt.read()
     assert attempt.heard(A) == []
-    assert attempt.ticked(SILENT_MS - 1) == [AskHeard(A.key)]
+    assert attempt.ticked(SILENT_MS - 1) == [QueryHeartbeatEffect(A.key)]
     (claim,) = attempt.ticked(1)
-    assert isinstance(claim, CompareAndSet), "one certain replica is enough (G11)"
+    assert isinstance(claim, WriteRecordEffect), "one certain replica is enough (G11)"
 
 
 def test_writer_with_a_recent_heartbeat_at_one_store_is_not_replaced() -> None:
@@ -175,7 +175,7 @@ def test_writer_with_a_recent_heartbeat_at_one_store_is_not_replaced() -> None:
     attempt.read()
     effects = [*attempt.heard(A), *attempt.heard(B), *attempt.heard(C, silent_ms=SILENT_MS - 1)]
     assert effects == []
-    assert attempt.ticked(2 * SILENT_MS) == [AskHeard(member.key) for member in ABC]
+    assert attempt.ticked(2 * SILENT_MS) == [QueryHeartbeatEffect(member.key) for member in ABC]
     assert ended(attempt.ticked(1)) == "its writer is alive"
     assert attempt.machine.epoch == 0
 
@@ -189,7 +189,7 @@ def test_writer_that_times_out_during_the_check_is_replaced_G11(silent_ms: int) 
         attempt.heard(member, silent_ms=10)
     attempt.ticked(SILENT_MS)
     assert attempt.heard(A, silent_ms) == attempt.heard(B, silent_ms) == []
-    assert isinstance(attempt.heard(C, silent_ms)[0], CompareAndSet)
+    assert isinstance(attempt.heard(C, silent_ms)[0], WriteRecordEffect)
 
 
 def test_store_that_was_never_fenced_does_not_count_as_hearing_a_writer() -> None:
@@ -197,7 +197,7 @@ def test_store_that_was_never_fenced_does_not_count_as_hearing_a_writer() -> Non
     attempt.up(A, B)
     attempt.read()
     attempt.heard(A, silent_ms=0, epoch=0)
-    assert isinstance(attempt.heard(B, silent_ms=0, epoch=0)[0], CompareAndSet)
+    assert isinstance(attempt.heard(B, silent_ms=0, epoch=0)[0], WriteRecordEffect)
 
 
 def test_heartbeat_report_of_a_lost_store_is_discarded() -> None:
@@ -207,7 +207,7 @@ def test_heartbeat_report_of_a_lost_store_is_discarded() -> None:
     attempt.heard(A, silent_ms=0)
     attempt.lost(A)
     attempt.heard(B)
-    assert isinstance(attempt.heard(C)[0], CompareAndSet)
+    assert isinstance(attempt.heard(C)[0], WriteRecordEffect)
 
 
 def test_spare_stores_are_not_consulted() -> None:
@@ -220,7 +220,7 @@ def test_spare_stores_are_not_consulted() -> None:
 def test_new_incarnation_of_a_replica_is_consulted_but_a_new_store_with_its_name_is_not() -> None:
     attempt = Attempt()
     attempt.up(damaged(A), emptied(B))
-    assert attempt.read() == [AskHeard(damaged(A).key)]
+    assert attempt.read() == [QueryHeartbeatEffect(damaged(A).key)]
 
 
 # ---------------------------------------------------------------------- rule 3: the claim, then the fences
@@ -229,9 +229,9 @@ def test_new_incarnation_of_a_replica_is_consulted_but_a_new_store_with_its_name
 def test_fences_follow_the_compare_and_set_and_go_to_the_replicas_of_the_last_range() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(3, ABC))))
     attempt.up(D)
-    assert attempt.claimed(A, B) == [AskFence(A.key, 5), AskFence(B.key, 5)]
+    assert attempt.claimed(A, B) == [SendFenceEffect(A.key, 5), SendFenceEffect(B.key, 5)]
     assert attempt.up(D) == []
-    assert attempt.up(C) == [AskFence(C.key, 5)]
+    assert attempt.up(C) == [SendFenceEffect(C.key, 5)]
 
 
 def test_no_request_is_sent_while_the_claim_is_pending() -> None:
@@ -241,7 +241,7 @@ def test_no_request_is_sent_while_the_claim_is_pending() -> None:
     attempt.heard(A)
     attempt.heard(B)
     assert attempt.up(C) == attempt.ticked(60_000) == attempt.heard(A) == attempt.fenced(A) == []
-    assert attempt.machine.handle(Settled(VERSION + 1)) == [AskFence(member.key, 5) for member in ABC]
+    assert attempt.machine.handle(RecordWriteResultEvent(VERSION + 1)) == [SendFenceEffect(member.key, 5) for member in ABC]
 
 
 def test_failed_compare_and_set_aborts_the_attempt_G9() -> None:
@@ -250,13 +250,13 @@ def test_failed_compare_and_set_aborts_the_attempt_G9() -> None:
     attempt.read()
     attempt.heard(A)
     attempt.heard(B)
-    assert ended(attempt.machine.handle(Settled(VERSION + 3, "another writer's"))) == "another writer's"
+    assert ended(attempt.machine.handle(RecordWriteResultEvent(VERSION + 3, "another writer's"))) == "another writer's"
 
 
 def test_refused_fence_aborts_the_attempt_G9() -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
-    assert "epoch 7 was seen" in ended(attempt.machine.handle(FenceRefused(B.key, "epoch 7 was seen here")))
+    assert "epoch 7 was seen" in ended(attempt.machine.handle(FenceRefusedEvent(B.key, "epoch 7 was seen here")))
 
 
 # ---------------------------------------------------------------------- rule 4: the tail, chosen once
@@ -278,7 +278,7 @@ def test_one_certain_response_is_enough_G11() -> None:
     attempt = Attempt()
     attempt.claimed(B)
     assert attempt.fenced(B, BASE) == [Fetch(B.key, 1, 2)]
-    assert took_over(attempt.machine.handle(Fetched(BASE))).log.open_at == 3, "with a first frame of its own"
+    assert took_over(attempt.machine.handle(FramesFetchedEvent(BASE))).log.open_at == 3, "with a first frame of its own"
 
 
 @pytest.mark.parametrize(
@@ -291,7 +291,7 @@ def test_one_certain_response_is_enough_G11() -> None:
     ],
     ids=["longer", "later epoch", "later epoch beats longer", "two are empty"],
 )
-def test_tail_with_the_highest_epoch_and_index_is_chosen_G2(logs: tuple[list[bytes], ...], source: Member) -> None:
+def test_tail_with_the_highest_epoch_and_index_is_chosen_G2(logs: tuple[list[bytes], ...], source: Replica) -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
     effects = [effect for member, frames in zip(ABC, logs, strict=True) for effect in attempt.fenced(member, frames)]
@@ -305,7 +305,7 @@ def test_frames_that_a_replica_knows_to_be_committed_are_not_fetched() -> None:
     attempt.fenced(A, LOG, committed_upto=2)
     attempt.fenced(B, LOG[:3], committed_upto=1)
     assert attempt.fenced(C, LOG[:3], committed_upto=0) == [Fetch(A.key, 3, 4)]
-    log = took_over(attempt.machine.handle(Fetched(LOG[2:]))).log
+    log = took_over(attempt.machine.handle(FramesFetchedEvent(LOG[2:]))).log
     assert (log.committed, log.last_index, log.open_at) == (2, 5, 5)
 
 
@@ -313,7 +313,7 @@ def test_frames_in_earlier_ranges_are_not_fetched() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, (B, C, D)), Range(4, ABC))))
     attempt.claimed(A)
     assert attempt.fenced(A, LOG, base=4) == [Fetch(A.key, 4, 4)]
-    log = took_over(attempt.machine.handle(Fetched(LOG[3:]))).log
+    log = took_over(attempt.machine.handle(FramesFetchedEvent(LOG[3:]))).log
     assert (log.committed, log.last_index) == (3, 5)
 
 
@@ -343,9 +343,9 @@ def test_uncertain_replicas_are_used_only_when_all_have_responded_G2() -> None:
     attempt.claimed(damaged(A), damaged(B))
     assert attempt.fenced(damaged(A), LONGER, certain=False) == attempt.fenced(damaged(B), BASE, certain=False) == []
     assert attempt.ticked(60_000) == []
-    assert attempt.up(damaged(C)) == [AskFence(damaged(C).key, 5)]
+    assert attempt.up(damaged(C)) == [SendFenceEffect(damaged(C).key, 5)]
     assert attempt.fenced(damaged(C), LATER, certain=False) == [Fetch(damaged(C).key, 1, 3)]
-    assert took_over(attempt.machine.handle(Fetched(LATER))).log.members == ABC, "until they rejoin"
+    assert took_over(attempt.machine.handle(FramesFetchedEvent(LATER))).log.members == ABC, "until they rejoin"
 
 
 def test_uncertain_replicas_backfill_each_other_before_the_tail_is_chosen_G2() -> None:
@@ -358,7 +358,7 @@ def test_uncertain_replicas_backfill_each_other_before_the_tail_is_chosen_G2() -
     fills = attempt.fenced(c, log[:3], certain=False)
     assert fills == [Backfill(1, a.key, 2, 2, (b.key, c.key)), Backfill(2, b.key, 2, 4, (a.key, c.key))]
     for number, store in enumerate((a, b), 1):
-        assert attempt.machine.handle(Filled(number, store.key, 2)) == [AskFence(store.key, 5)]
+        assert attempt.machine.handle(BackfillDoneEvent(number, store.key, 2)) == [SendFenceEffect(store.key, 5)]
     attempt.fenced(b, log, certain=False, base=5)
     assert attempt.fenced(a, log[:4], committed_upto=1, certain=False) == [Fetch(a.key, 2, 4)], (
         "no store has b's missing frames"
@@ -388,7 +388,7 @@ def test_tail_is_chosen_once_G9() -> None:
     attempt.fenced(A, BASE)
     assert attempt.ticked(WAIT_MS) == [Fetch(A.key, 1, 2)]
     assert attempt.fenced(B, LATER) == attempt.up(C) == attempt.fenced(C, LATER) == attempt.ticked(60_000) == []
-    taken = took_over(attempt.machine.handle(Fetched(BASE)))
+    taken = took_over(attempt.machine.handle(FramesFetchedEvent(BASE)))
     assert taken.log.last_index == 3
     assert set(taken.answers) == {A.key}
     assert not attempt.machine.has_fenced(B.key), "it is fenced again, by the log writer"
@@ -397,7 +397,7 @@ def test_tail_is_chosen_once_G9() -> None:
 def test_log_that_ends_below_a_committed_frame_is_reported_as_proof_of_loss_G8() -> None:
     attempt = Attempt()
     attempt.claimed(A)
-    text = ended(attempt.machine.handle(Fenced(A.key, FenceAnswer(5, True, 1, answer(BASE).tail))))
+    text = ended(attempt.machine.handle(FencedEvent(A.key, FenceResponse(5, True, 1, answer(BASE).tail))))
     assert "proof of loss" in text
     assert "trilogue verify" in text
 
@@ -421,9 +421,9 @@ def fetching() -> Attempt:
 
 def test_tail_is_read_page_by_page() -> None:
     attempt = fetching()
-    assert attempt.machine.handle(Fetched(LOG[1:2])) == [Fetch(A.key, 3, 4)]
-    assert attempt.machine.handle(Fetched(LOG[2:3])) == [Fetch(A.key, 4, 4)]
-    assert took_over(attempt.machine.handle(Fetched(LOG[3:]))).log.last_index == 5
+    assert attempt.machine.handle(FramesFetchedEvent(LOG[1:2])) == [Fetch(A.key, 3, 4)]
+    assert attempt.machine.handle(FramesFetchedEvent(LOG[2:3])) == [Fetch(A.key, 4, 4)]
+    assert took_over(attempt.machine.handle(FramesFetchedEvent(LOG[3:]))).log.last_index == 5
 
 
 def foreign(**other: int) -> bytes:
@@ -444,24 +444,24 @@ def foreign(**other: int) -> bytes:
 )  # fmt: skip
 def test_frames_that_were_not_requested_or_do_not_chain_are_refused(frames: list[bytes]) -> None:
     with pytest.raises(ProtocolError):
-        fetching().machine.handle(Fetched(frames))
+        fetching().machine.handle(FramesFetchedEvent(frames))
 
 
 def test_pages_that_do_not_chain_to_each_other_are_refused() -> None:
     attempt = fetching()
-    attempt.machine.handle(Fetched(LOG[1:2]))
+    attempt.machine.handle(FramesFetchedEvent(LOG[1:2]))
     with pytest.raises(ProtocolError):
-        attempt.machine.handle(Fetched(chain(1, 1, 2, salt=b"other")[2:]))
+        attempt.machine.handle(FramesFetchedEvent(chain(1, 1, 2, salt=b"other")[2:]))
 
 
 def test_frames_that_chain_but_differ_from_the_chosen_tail_are_refused_G9() -> None:
     """A writer of a higher epoch may have superseded the frames since. Choosing the tail once fixes their CRCs."""
     with pytest.raises(ProtocolError):
-        fetching().machine.handle(Fetched(chain(7, 7, 7, before=LOG[:1])[1:]))
+        fetching().machine.handle(FramesFetchedEvent(chain(7, 7, 7, before=LOG[:1])[1:]))
 
 
 def test_source_that_returns_no_frames_aborts_the_attempt() -> None:
-    assert "cannot be read" in ended(fetching().machine.handle(Fetched([])))
+    assert "cannot be read" in ended(fetching().machine.handle(FramesFetchedEvent([])))
 
 
 def test_losing_the_source_during_the_fetch_aborts_the_attempt() -> None:
@@ -477,7 +477,7 @@ def test_losing_other_stores_during_the_fetch_is_harmless() -> None:
 def test_unrequested_page_is_ignored() -> None:
     attempt = Attempt()
     attempt.claimed(A)
-    assert attempt.machine.handle(Fetched(LOG)) == []
+    assert attempt.machine.handle(FramesFetchedEvent(LOG)) == []
 
 
 # ---------------------------------------------------------------------- rule 5: then an ordinary writer
@@ -485,10 +485,10 @@ def test_unrequested_page_is_ignored() -> None:
 
 def test_writer_treats_the_tail_as_its_uncommitted_frames_and_sends_them_unchanged() -> None:
     attempt = fetching()
-    log = took_over(attempt.machine.handle(Fetched(LOG[1:]))).log
+    log = took_over(attempt.machine.handle(FramesFetchedEvent(LOG[1:]))).log
     assert (log.epoch, log.version, log.record.ranges) == (5, VERSION + 1, RECORD.ranges)
-    log.handle(StoreUp(B))
-    (sent,) = log.handle(Fenced(B.key, answer(LOG[:1])))
+    log.handle(StoreUpEvent(B))
+    (sent,) = log.handle(FencedEvent(B.key, answer(LOG[:1])))
     assert (sent.stores, sent.frames[:-1]) == ((B.key,), LOG[1:])
 
 
@@ -497,5 +497,5 @@ def test_takeover_succeeds_with_the_longest_possible_tail() -> None:
     attempt = Attempt()
     attempt.claimed(A)
     attempt.fenced(A, frames)
-    log = took_over(attempt.machine.handle(Fetched(frames))).log
+    log = took_over(attempt.machine.handle(FramesFetchedEvent(frames))).log
     assert log.has_room is False

@@ -11,11 +11,16 @@ from hypothesis import strategies as st
 
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.messages import FLOOR, TRIM, Floor, Trim
+from trilogue.actors.protocol.messages import FLOOR, TRIM, LowWatermark, TrimRecord
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_US, TAIL_MESSAGES_MAX, Tails
-from trilogue.actors.protocol.sequencing.mutations import DELETE, REPLACE, Relay
+from trilogue.actors.protocol.sequencing.mutations import DELETE, REPLACE, Mutation
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.actors.protocol.sequencing.sequencer_events import LookedUp, LookUp, Noted, Told
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    LogRecordEvent,
+    LookupEffect,
+    LookupResultEvent,
+    StoredSessionState,
+)
 
 SENDER = "alice/" + "0" * 32
 PLAIN, REPLACED, ERASED = 1, 11, 12
@@ -45,8 +50,10 @@ class Partition:
 
     def commit(self, effects=()):
         for effect in effects:
-            if isinstance(effect, LookUp):
-                self.sequencer.handle(LookedUp(effect.asked, [Told(0, {}, True)] * len(effect.asked), NOW_US))
+            if isinstance(effect, LookupEffect):
+                self.sequencer.handle(
+                    LookupResultEvent(effect.asked, [StoredSessionState(0, {}, True)] * len(effect.asked), NOW_US)
+                )
         assert self.sequencer.waiting
         self.frames += 1
         self.sequencer.cut_frame(self.frames)
@@ -55,7 +62,7 @@ class Partition:
     def relay(self, session, action, **more):
         self.relays += 1
         sender_id = producer_id_of("alice", str(self.relays), 0)
-        self.commit(self.sequencer.relay(None, Relay(session, action, sender_id, 1, **more), NOW_US))
+        self.commit(self.sequencer.relay(None, Mutation(session, action, sender_id, 1, **more), NOW_US))
 
     def send(self, session, count, size):
         log = self.log[session]
@@ -74,7 +81,7 @@ class Partition:
     def trim(self, session, left, _):
         log = self.log[session]
         gone = max(0, len(log) - left)
-        self.commit(self.sequencer.handle(Noted(None, Trim(TRIM, session, gone + 1, NOW_US))))
+        self.commit(self.sequencer.handle(LogRecordEvent(None, TrimRecord(TRIM, session, gone + 1, NOW_US))))
         log[:gone] = [None] * gone
 
     def delete(self, session, *_):
@@ -83,7 +90,7 @@ class Partition:
             log[:] = [None] * len(log)
 
     def floor(self, *_):
-        self.commit(self.sequencer.handle(Noted(None, Floor(FLOOR, self.frames + 1, NOW_US))))
+        self.commit(self.sequencer.handle(LogRecordEvent(None, LowWatermark(FLOOR, self.frames + 1, NOW_US))))
         for log in self.log.values():
             log[:] = [None] * len(log)
 

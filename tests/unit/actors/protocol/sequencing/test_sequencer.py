@@ -20,20 +20,20 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 from trilogue.actors.protocol.messages import RUN, SKIP, Record, pack_records, unpack_records
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    Acked,
-    FrameCommitted,
-    GivenUp,
-    Loaded,
-    LookedUp,
-    LookUp,
-    Readable,
-    Recall,
-    Recalled,
-    Refused,
+    AckedEffect,
+    FrameCommittedEvent,
+    HeadsLoadedEffect,
+    HeadsRequestedEvent,
+    LookupEffect,
+    LookupResultEvent,
+    NumbersAbandonedEvent,
+    ReadableEffect,
+    RecalledEvent,
+    RecallEffect,
+    RefusedEffect,
     Retry,
-    Submitted,
-    Told,
-    Wanted,
+    StoredSessionState,
+    SubmittedEvent,
     check_runs,
 )
 
@@ -63,7 +63,7 @@ class Partition:
         self.uncommitted: list[list[Record]] = []
         self.slow = False
         self.whole_max = 100
-        self.asked: list[LookUp] = []
+        self.asked: list[LookupEffect] = []
         self.now_us = 1000
 
     @property
@@ -77,7 +77,7 @@ class Partition:
         """Respond immediately to all store queries, except recalls for retries."""
         out: list[Any] = []
         for effect in effects:
-            if isinstance(effect, LookUp):
+            if isinstance(effect, LookupEffect):
                 self.asked.append(effect)
             else:
                 out.append(effect)
@@ -89,27 +89,27 @@ class Partition:
             return []
         upto, asked = self.asked.pop(0)
         if asked[most:]:
-            self.asked.insert(0, LookUp(upto, asked[most:]))
+            self.asked.insert(0, LookupEffect(upto, asked[most:]))
         told = [self._state(upto, session, senders) for session, senders, _ in asked[:most]]
-        return self.settle(self.machine.handle(LookedUp(asked[:most], told, self.now_us)))
+        return self.settle(self.machine.handle(LookupResultEvent(asked[:most], told, self.now_us)))
 
-    def _state(self, upto: int, session: str, senders: list[str]) -> Told:
+    def _state(self, upto: int, session: str, senders: list[str]) -> StoredSessionState:
         own = [record for frame in self.frames[:upto] for record in frame if record.session == session]
         last_n = {record.sender_id: _numbers(record)[-1] for record in own}
         whole = len(last_n) <= self.whole_max
         seq = sum(len(record.bodies) for record in own if record.kind == RUN)  # type: ignore[union-attr]
-        return Told(seq, {name: n for name, n in last_n.items() if whole or name in senders}, whole)
+        return StoredSessionState(seq, {name: n for name, n in last_n.items() if whole or name in senders}, whole)
 
     def submit(self, first_n: int, *bodies: bytes, session: str = "s", sender: str = ALICE, source: str = "c") -> list[Any]:
         run = [session, sender, first_n, [5] * len(bodies), list(bodies)]
         check_runs([run], SMALL)
-        return self.do(Submitted(source, [run], self.now_us))
+        return self.do(SubmittedEvent(source, [run], self.now_us))
 
     def give_up(self, n: int, session: str = "s", sender: str = ALICE, source: str = "c") -> list[Any]:
-        return self.do(GivenUp(source, [[session, sender, n]], self.now_us))
+        return self.do(NumbersAbandonedEvent(source, [[session, sender, n]], self.now_us))
 
     def head(self, session: str) -> int:
-        [loaded] = self.do(Wanted("reader", [session]))
+        [loaded] = self.do(HeadsRequestedEvent("reader", [session]))
         return int(loaded.heads[0])
 
     def cut(self) -> None:
@@ -120,14 +120,14 @@ class Partition:
         """Commit the oldest frames, and serve the resulting recalls from the log."""
         self.frames += self.uncommitted[:frames]
         del self.uncommitted[:frames]
-        return self.recall(self.do(FrameCommitted(len(self.frames))))
+        return self.recall(self.do(FrameCommittedEvent(len(self.frames))))
 
     def recall(self, effects: list[Any]) -> list[Any]:
         out: list[Any] = []
         for effect in effects:
-            if isinstance(effect, Recall):
+            if isinstance(effect, RecallEffect):
                 own = [r for r in self.log if (r.session, r.sender_id) == (effect.retry.session, effect.retry.sender_id)]
-                out += self.do(Recalled(effect.retry, own))
+                out += self.do(RecalledEvent(effect.retry, own))
             else:
                 out.append(effect)
         return out
@@ -144,11 +144,11 @@ def partition() -> Partition:
 
 
 def acks(effects: list[Any]) -> list[Any]:
-    return [ack for effect in effects if isinstance(effect, Acked) for ack in effect.acks]
+    return [ack for effect in effects if isinstance(effect, AckedEffect) for ack in effect.acks]
 
 
 def refusals(effects: list[Any]) -> list[Any]:
-    return [refusal for effect in effects if isinstance(effect, Refused) for refusal in effect.refusals]
+    return [refusal for effect in effects if isinstance(effect, RefusedEffect) for refusal in effect.refusals]
 
 
 # ---------------------------------------------------------------------- new runs
@@ -160,7 +160,7 @@ def test_new_run_gets_the_sessions_next_seqs_and_is_acked_when_it_is_committed_G
     assert partition.machine.waiting == 2
     partition.cut()
     answered, readable = partition.commit()
-    assert answered == Acked("c", [("s", ALICE, 1, 2, 1, False), ("s", BOB, 1, 1, 3, False)])
+    assert answered == AckedEffect("c", [("s", ALICE, 1, 2, 1, False), ("s", BOB, 1, 1, 3, False)])
     assert [(run[3], run[4], run[7]) for run in readable.runs] == [(1, 1, [b"a", b"b"]), (1, 3, [b"c"])]
 
 
@@ -170,7 +170,7 @@ def test_no_ack_is_sent_for_an_uncommitted_frame_G1(partition: Partition) -> Non
     partition.submit(2, b"b")
     partition.cut()
     assert [ack[2] for ack in acks(partition.commit())] == [1]
-    assert partition.machine.handle(FrameCommitted(1)) == []
+    assert partition.machine.handle(FrameCommittedEvent(1)) == []
     assert [ack[2] for ack in acks(partition.commit())] == [2]
 
 
@@ -189,7 +189,7 @@ def test_each_source_gets_its_own_acks_and_each_session_its_own_seqs_G3(partitio
     partition.submit(1, b"b", session="t", source="c2")
     partition.submit(2, b"c", source="c1")
     partition.cut()
-    answers = {effect.source: effect.acks for effect in partition.commit() if isinstance(effect, Acked)}
+    answers = {effect.source: effect.acks for effect in partition.commit() if isinstance(effect, AckedEffect)}
     assert answers == {
         "c1": [("s", ALICE, 1, 1, 1, False), ("s", ALICE, 2, 1, 2, False)],
         "c2": [("t", ALICE, 1, 1, 1, False)],
@@ -232,7 +232,9 @@ def test_unknown_sender_must_begin_with_1(partition: Partition) -> None:
 def test_retry_is_acked_with_the_original_seq_G5(partition: Partition) -> None:
     partition.store(1, b"a", b"b")
     partition.store(1, b"x", sender=BOB)
-    assert partition.recall(partition.submit(1, b"a", b"b", source="other")) == [Acked("other", [("s", ALICE, 1, 2, 1, True)])]
+    assert partition.recall(partition.submit(1, b"a", b"b", source="other")) == [
+        AckedEffect("other", [("s", ALICE, 1, 2, 1, True)])
+    ]
     assert partition.machine.waiting == 0
 
 
@@ -250,11 +252,11 @@ def test_retry_waits_for_the_frame_of_its_original_when_the_backlog_spans_severa
     partition.submit(10, b"12345678", source="again")
     partition.cut()
     assert partition.machine.waiting > 0, "the retry's original is in a later frame"
-    assert [effect for effect in partition.commit() if effect == Acked("again", [("s", ALICE, 10, 1, 10, True)])] == []
+    assert [effect for effect in partition.commit() if effect == AckedEffect("again", [("s", ALICE, 10, 1, 10, True)])] == []
     while partition.machine.waiting:
         partition.cut()
         last = partition.commit()
-    assert Acked("again", [("s", ALICE, 10, 1, 10, True)]) in last
+    assert AckedEffect("again", [("s", ALICE, 10, 1, 10, True)]) in last
 
 
 def test_same_retry_twice_from_one_source_gets_one_response(partition: Partition) -> None:
@@ -271,8 +273,8 @@ def test_early_retry_from_the_same_source_is_covered_by_the_original_ack_without
     partition.submit(1, b"a", b"b", b"c")
     partition.cut()
     partition.frames += partition.uncommitted
-    effects = partition.do(FrameCommitted(1))
-    assert not [effect for effect in effects if isinstance(effect, Recall)]
+    effects = partition.do(FrameCommittedEvent(1))
+    assert not [effect for effect in effects if isinstance(effect, RecallEffect)]
     assert acks(effects) == [("s", ALICE, 1, 2, 1, False), ("s", ALICE, 3, 1, 3, False)]
 
 
@@ -323,13 +325,13 @@ def test_conflict_is_reported_only_after_the_original_is_committed(partition: Pa
 def test_retry_is_refused_temporarily_if_no_store_responds_G8(partition: Partition) -> None:
     partition.store(1, b"a")
     (recall,) = partition.submit(1, b"a")
-    (refusal,) = refusals(partition.machine.handle(Recalled(recall.retry, None)))
+    (refusal,) = refusals(partition.machine.handle(RecalledEvent(recall.retry, None)))
     assert (refusal.code, refusal.code.final) == (Code.UNAVAILABLE, False)
 
 
 def test_assigned_number_missing_from_the_log_breaks_an_invariant_G2(partition: Partition) -> None:
     with pytest.raises(InvariantBroken, match="is not in the log"):
-        partition.machine.handle(Recalled(Retry("c", "s", ALICE, 1, [b"a"]), []))
+        partition.machine.handle(RecalledEvent(Retry("c", "s", ALICE, 1, [b"a"]), []))
 
 
 def test_deduplication_takes_precedence_over_other_refusals(partition: Partition) -> None:
@@ -496,7 +498,7 @@ def test_new_writer_continues_an_existing_session_and_recognizes_its_retries_G5(
     before.store(1, b"d", sender=BOB)
     partition = Partition(log=before.frames)
     assert partition.head("s") == 4
-    assert isinstance(partition.submit(3, b"c")[0], Recall)
+    assert isinstance(partition.submit(3, b"c")[0], RecallEffect)
     assert refusals(partition.submit(5, b"x"))[0].expected_n == 4
     assert acks(partition.store(4, b"e")) == [("s", ALICE, 4, 1, 5, False)]
     assert acks(partition.store(2, b"f", sender=BOB)) == [("s", BOB, 2, 1, 6, False)]
@@ -565,7 +567,7 @@ class AgainstAModel(RuleBasedStateMachine):
 
     @rule(sessions=st.lists(st.sampled_from("stu"), min_size=1, max_size=3))
     def want(self, sessions: list[str]) -> None:
-        self.take(self.partition.do(Wanted(tuple(sessions), sessions)))
+        self.take(self.partition.do(HeadsRequestedEvent(tuple(sessions), sessions)))
 
     @rule()
     def cut(self) -> None:
@@ -620,7 +622,7 @@ class AgainstAModel(RuleBasedStateMachine):
                 assert (seq == 0) == (body is None)
                 if seq:
                     assert self.model[session][seq - 1] == (sender, first_n + k, body)
-        for loaded in (effect for effect in effects if isinstance(effect, Loaded)):
+        for loaded in (effect for effect in effects if isinstance(effect, HeadsLoadedEffect)):
             assert loaded.heads == [sum(len(_bodies(r)) for r in log if r.session == name) for name in loaded.waiter]
 
     @invariant()
@@ -658,4 +660,4 @@ def test_only_committed_runs_become_readable_G7(partition: Partition) -> None:
     partition.give_up(2)
     partition.cut()
     effects = partition.commit()
-    assert next(effect for effect in effects if isinstance(effect, Readable)).runs[0][7] == [b"a"]
+    assert next(effect for effect in effects if isinstance(effect, ReadableEffect)).runs[0][7] == [b"a"]

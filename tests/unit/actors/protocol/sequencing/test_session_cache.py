@@ -13,21 +13,21 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    Acked,
-    FrameCommitted,
-    GivenUp,
-    Loaded,
-    LookedUp,
-    LookUp,
-    Recall,
-    Refused,
-    Submitted,
-    Told,
-    Wanted,
+    AckedEffect,
+    FrameCommittedEvent,
+    HeadsLoadedEffect,
+    HeadsRequestedEvent,
+    LookupEffect,
+    LookupResultEvent,
+    NumbersAbandonedEvent,
+    RecallEffect,
+    RefusedEffect,
+    StoredSessionState,
+    SubmittedEvent,
 )
 
 ALICE, BOB, CAROL = (f"{name}/{k:032d}" for k, name in enumerate(("alice", "bob", "carol")))
-NEW = Told(0, {}, True)
+NEW = StoredSessionState(0, {}, True)
 FEW = Limits(sessions_hot_max=2, senders_hot_max=8, session_senders_hot_max=2, loads_at_once_max=1, subscribe_sessions_max=2)
 
 
@@ -37,30 +37,30 @@ class Writer:
     def __init__(self, limits: Limits = FEW) -> None:
         self.machine = Sequencer(0, 1, limits, 10)
         self.frame = 10
-        self.asked: list[LookUp] = []
+        self.asked: list[LookupEffect] = []
 
     def do(self, event: Any) -> list[Any]:
         effects = self.machine.handle(event)
-        self.asked += [effect for effect in effects if isinstance(effect, LookUp)]
-        return [effect for effect in effects if not isinstance(effect, LookUp)]
+        self.asked += [effect for effect in effects if isinstance(effect, LookupEffect)]
+        return [effect for effect in effects if not isinstance(effect, LookupEffect)]
 
     def submit(self, *runs: tuple[str, str, int], source: str = "c") -> list[Any]:
-        return self.do(Submitted(source, [[session, sender, n, [5], [b"x"]] for session, sender, n in runs], 7))
+        return self.do(SubmittedEvent(source, [[session, sender, n, [5], [b"x"]] for session, sender, n in runs], 7))
 
-    def tell(self, *told: Told) -> list[Any]:
+    def tell(self, *told: StoredSessionState) -> list[Any]:
         """Respond to the oldest outstanding store query."""
         order = self.asked.pop(0)
         if order.asked[len(told) :]:
-            self.asked.insert(0, LookUp(order.upto, order.asked[len(told) :]))
-        return self.do(LookedUp(order.asked[: len(told)], list(told), 7))
+            self.asked.insert(0, LookupEffect(order.upto, order.asked[len(told) :]))
+        return self.do(LookupResultEvent(order.asked[: len(told)], list(told), 7))
 
     def commit(self) -> list[Any]:
         self.frame += 1
         if self.machine.waiting:
             self.machine.cut_frame(self.frame)
-        return self.do(FrameCommitted(self.frame))
+        return self.do(FrameCommittedEvent(self.frame))
 
-    def store(self, session: str, sender: str = ALICE, told: Told = NEW) -> None:
+    def store(self, session: str, sender: str = ALICE, told: StoredSessionState = NEW) -> None:
         """Store a first message in an uncached session."""
         assert self.submit((session, sender, told.last_n.get(sender, 0) + 1)) == []
         assert self.tell(told) == []
@@ -73,11 +73,13 @@ def writer() -> Writer:
 
 
 def acked(effects: list[Any]) -> list[tuple[str, str, int, int]]:
-    return [(a[0], a[1], a[2], a[4]) for effect in effects if isinstance(effect, Acked) for a in effect.acks]
+    return [(a[0], a[1], a[2], a[4]) for effect in effects if isinstance(effect, AckedEffect) for a in effect.acks]
 
 
 def refused(effects: list[Any]) -> list[tuple[str, int, Code]]:
-    return [(r.session, r.first_n, Code(r.code)) for effect in effects if isinstance(effect, Refused) for r in effect.refusals]
+    return [
+        (r.session, r.first_n, Code(r.code)) for effect in effects if isinstance(effect, RefusedEffect) for r in effect.refusals
+    ]
 
 
 # ---------------------------------------------------------------------- 1: uncached states are unknown
@@ -87,31 +89,31 @@ def test_uncached_session_gets_no_seq_before_a_store_reports_its_state_G3_G5(wri
     assert writer.submit(("s", ALICE, 4), ("t", BOB, 1)) == []
     assert writer.machine.waiting == 0
     assert writer.machine.parked_bytes > 0
-    assert writer.asked == [LookUp(10, [("s", [ALICE], []), ("t", [BOB], [])])], (
+    assert writer.asked == [LookupEffect(10, [("s", [ALICE], []), ("t", [BOB], [])])], (
         "all states that a submission needs are requested together"
     )
-    assert writer.tell(Told(7, {ALICE: 3}, True), NEW) == []
+    assert writer.tell(StoredSessionState(7, {ALICE: 3}, True), NEW) == []
     assert acked(writer.commit()) == [("s", ALICE, 4, 8), ("t", BOB, 1, 1)]
     assert writer.machine.parked_bytes == 0
 
 
 def test_retry_in_an_uncached_session_is_resolved_from_the_log_regardless_of_age_G5(writer: Writer) -> None:
     writer.submit(("s", ALICE, 2))
-    (recall,) = writer.tell(Told(7, {ALICE: 3}, True))
-    assert isinstance(recall, Recall)
+    (recall,) = writer.tell(StoredSessionState(7, {ALICE: 3}, True))
+    assert isinstance(recall, RecallEffect)
     assert (recall.retry.first_n, writer.machine.waiting) == (2, 0)
 
 
 def test_uncached_session_refuses_a_number_that_leaves_a_gap_G4(writer: Writer) -> None:
     writer.submit(("s", ALICE, 9))
-    (effect,) = writer.tell(Told(7, {ALICE: 3}, True))
+    (effect,) = writer.tell(StoredSessionState(7, {ALICE: 3}, True))
     assert [(r.code, r.expected_n) for r in effect.refusals] == [(Code.OUT_OF_ORDER, 4)]
 
 
 def test_abandoned_number_in_an_uncached_session_also_waits_for_the_state_G3(writer: Writer) -> None:
-    assert writer.do(GivenUp("c", [["s", ALICE, 4]], 7)) == []
+    assert writer.do(NumbersAbandonedEvent("c", [["s", ALICE, 4]], 7)) == []
     writer.submit(("s", ALICE, 5))
-    assert writer.tell(Told(7, {ALICE: 3}, True)) == []
+    assert writer.tell(StoredSessionState(7, {ALICE: 3}, True)) == []
     assert acked(writer.commit()) == [("s", ALICE, 4, 0), ("s", ALICE, 5, 8)]
 
 
@@ -119,14 +121,14 @@ def test_new_sender_skips_the_lookup_only_if_all_senders_are_cached_G5(writer: W
     writer.store("s")
     assert writer.submit(("s", BOB, 1)) == []
     assert (writer.machine.waiting, writer.asked) == (1, []), "all senders of a new session are known"
-    writer.store("t", ALICE, Told(7, {ALICE: 3}, False))
+    writer.store("t", ALICE, StoredSessionState(7, {ALICE: 3}, False))
     writer.submit(("t", BOB, 1))
-    assert writer.asked == [LookUp(10, [("t", [BOB], [])])]
+    assert writer.asked == [LookupEffect(10, [("t", [BOB], [])])]
 
 
 def test_sender_missing_from_the_lookup_result_is_new(writer: Writer) -> None:
     writer.submit(("s", BOB, 1))
-    assert writer.tell(Told(7, {}, False)) == []
+    assert writer.tell(StoredSessionState(7, {}, False)) == []
     assert acked(writer.commit()) == [("s", BOB, 1, 8)]
     assert writer.asked == []
 
@@ -145,7 +147,7 @@ def test_least_recently_used_session_is_evicted_and_reloaded_unchanged_G3_G5(wri
         writer.store(session)
     assert writer.machine.hot_sessions == 2
     writer.submit(("s", ALICE, 2))
-    writer.tell(Told(1, {ALICE: 1}, True))
+    writer.tell(StoredSessionState(1, {ALICE: 1}, True))
     assert acked(writer.commit()) == [("s", ALICE, 2, 2)]
 
 
@@ -165,18 +167,18 @@ def test_session_with_uncommitted_records_is_not_evicted_G1_G3(writer: Writer) -
     writer.machine.cut_frame(11)
     assert writer.machine.hot_sessions == 4
     writer.frame = 10
-    assert len(acked(writer.do(FrameCommitted(11)))) == 4
+    assert len(acked(writer.do(FrameCommittedEvent(11)))) == 4
     assert writer.machine.hot_sessions == 2
 
 
 def test_session_with_a_waiting_run_is_not_evicted(writer: Writer) -> None:
-    writer.store("s", ALICE, Told(7, {ALICE: 3}, False))
+    writer.store("s", ALICE, StoredSessionState(7, {ALICE: 3}, False))
     writer.submit(("s", BOB, 1))
     for session in "tuv":
         writer.submit((session, ALICE, 1))
-        writer.do(LookedUp(writer.asked.pop().asked, [NEW], 7))
+        writer.do(LookupResultEvent(writer.asked.pop().asked, [NEW], 7))
         writer.commit()
-    writer.tell(Told(8, {BOB: 0}, False))
+    writer.tell(StoredSessionState(8, {BOB: 0}, False))
     assert acked(writer.commit()) == [("s", BOB, 1, 9)]
 
 
@@ -198,8 +200,8 @@ def test_oldest_senders_are_evicted_and_looked_up_again_G5(writer: Writer) -> No
     assert writer.submit(("s", CAROL, 2)) == []
     writer.commit()
     writer.submit(("s", ALICE, 2))
-    assert writer.asked == [LookUp(13, [("s", [ALICE], [])])], "frame 13 was the last commit before the eviction"
-    writer.tell(Told(3, {ALICE: 1}, False))
+    assert writer.asked == [LookupEffect(13, [("s", [ALICE], [])])], "frame 13 was the last commit before the eviction"
+    writer.tell(StoredSessionState(3, {ALICE: 1}, False))
     assert acked(writer.commit()) == [("s", ALICE, 2, 5)]
 
 
@@ -209,7 +211,7 @@ def test_sender_with_uncommitted_records_is_not_evicted_G1_G5(writer: Writer) ->
     writer.machine.cut_frame(12)
     writer.submit(("s", ALICE, 3))
     assert writer.asked == []
-    assert writer.do(FrameCommitted(10)) == []
+    assert writer.do(FrameCommittedEvent(10)) == []
     writer.submit(("s", ALICE, 4), ("s", BOB, 2), ("s", CAROL, 2))
     assert writer.asked == []
 
@@ -230,10 +232,10 @@ def test_lookups_cover_only_the_takeover_frames_until_a_modified_state_is_evicte
 
 def test_evicting_an_unmodified_state_does_not_make_lookups_cover_newer_frames(writer: Writer) -> None:
     for session in "stu":
-        writer.do(Wanted("reader", [session]))
-        writer.tell(Told(3, {ALICE: 3}, True))
+        writer.do(HeadsRequestedEvent("reader", [session]))
+        writer.tell(StoredSessionState(3, {ALICE: 3}, True))
         writer.commit()
-    writer.do(Wanted("reader", ["s"]))
+    writer.do(HeadsRequestedEvent("reader", ["s"]))
     assert writer.asked[-1].upto == 10
 
 
@@ -256,22 +258,22 @@ def test_other_sessions_continue_while_one_is_looked_up(writer: Writer) -> None:
 
 
 def test_cached_sender_waits_behind_an_uncached_sender_and_keeps_its_numbers(writer: Writer) -> None:
-    writer.store("s", ALICE, Told(7, {ALICE: 3}, False))
+    writer.store("s", ALICE, StoredSessionState(7, {ALICE: 3}, False))
     writer.submit(("s", ALICE, 5))
     writer.submit(("s", BOB, 1))
     writer.submit(("s", ALICE, 6))
     assert writer.machine.waiting == 1
-    writer.tell(Told(7, {ALICE: 3, BOB: 0}, True))
+    writer.tell(StoredSessionState(7, {ALICE: 3, BOB: 0}, True))
     assert acked(writer.commit()) == [("s", ALICE, 5, 9), ("s", BOB, 1, 10), ("s", ALICE, 6, 11)], "the lookup result is stale"
 
 
 def test_failed_lookup_temporarily_refuses_the_waiting_runs_and_preserves_order_G8(writer: Writer) -> None:
     writer.submit(("s", ALICE, 1), ("s", ALICE, 2))
-    writer.do(GivenUp("c", [["s", BOB, 1]], 7))
-    writer.do(Wanted("reader", ["s"]))
-    effects = writer.do(LookedUp(writer.asked.pop().asked, None, 7))
+    writer.do(NumbersAbandonedEvent("c", [["s", BOB, 1]], 7))
+    writer.do(HeadsRequestedEvent("reader", ["s"]))
+    effects = writer.do(LookupResultEvent(writer.asked.pop().asked, None, 7))
     assert refused(effects) == [("s", 1, Code.UNAVAILABLE), ("s", 2, Code.UNAVAILABLE), ("s", 1, Code.UNAVAILABLE)]
-    assert [effect for effect in effects if isinstance(effect, Loaded)] == [Loaded("reader", None)]
+    assert [effect for effect in effects if isinstance(effect, HeadsLoadedEffect)] == [HeadsLoadedEffect("reader", None)]
     assert (writer.machine.waiting, writer.machine.parked_bytes) == (0, 0)
     writer.store("s")
 
@@ -298,7 +300,7 @@ def test_senders_beyond_the_lookup_limit_are_looked_up_in_batches() -> None:
     rounds = 0
     while writer.asked:
         rounds += 1
-        writer.tell(Told(4, {}, False))
+        writer.tell(StoredSessionState(4, {}, False))
     assert rounds == 5
     assert acked(writer.commit()) == [("s", sender, 1, 5 + k) for k, sender in enumerate(senders)]
 
@@ -308,26 +310,26 @@ def test_senders_beyond_the_lookup_limit_are_looked_up_in_batches() -> None:
 
 def test_reader_gets_the_current_heads_once_its_last_session_is_loaded_G7(writer: Writer) -> None:
     writer.store("s")
-    assert writer.do(Wanted("r", ["s", "t", "u"])) == []
+    assert writer.do(HeadsRequestedEvent("r", ["s", "t", "u"])) == []
     writer.submit(("s", ALICE, 2))
-    assert writer.tell(Told(5, {}, False)) == []
+    assert writer.tell(StoredSessionState(5, {}, False)) == []
     writer.commit()
-    assert writer.tell(Told(6, {}, False)) == [Loaded("r", [2, 5, 6])]
+    assert writer.tell(StoredSessionState(6, {}, False)) == [HeadsLoadedEffect("r", [2, 5, 6])]
     writer.commit()
     assert writer.machine.hot_sessions == 2
-    assert writer.do(Wanted("r", ["u"])) == [Loaded("r", [6])], "a cached head is returned immediately"
+    assert writer.do(HeadsRequestedEvent("r", ["u"])) == [HeadsLoadedEffect("r", [6])], "a cached head is returned immediately"
 
 
 def test_reader_of_a_cached_session_does_not_wait_for_a_sender_lookup(writer: Writer) -> None:
-    writer.store("s", ALICE, Told(7, {ALICE: 3}, False))
+    writer.store("s", ALICE, StoredSessionState(7, {ALICE: 3}, False))
     writer.submit(("s", BOB, 1))
-    assert writer.do(Wanted("r", ["s"])) == [Loaded("r", [8])]
+    assert writer.do(HeadsRequestedEvent("r", ["s"])) == [HeadsLoadedEffect("r", [8])]
 
 
 def test_reader_is_notified_once_of_a_failed_lookup_and_pins_no_session() -> None:
     writer = Writer(replace(FEW, states_names_max=2))
-    writer.do(Wanted("r", ["s", "t", "u"]))
-    assert writer.do(LookedUp(writer.asked.pop(0).asked, None, 7)) == [Loaded("r", None)]
+    writer.do(HeadsRequestedEvent("r", ["s", "t", "u"]))
+    assert writer.do(LookupResultEvent(writer.asked.pop(0).asked, None, 7)) == [HeadsLoadedEffect("r", None)]
     while writer.asked:
         assert writer.tell(NEW) == []
     for session in "vwxy":
@@ -349,7 +351,7 @@ def test_sender_count_stays_correct_through_any_loads_and_evictions(steps: list[
         writer.submit((session, sender, n))
         if writer.asked:
             named = own if is_whole else {name: last for name, last in own.items() if name == sender}
-            writer.tell(Told(sum(own.values()), dict(named), is_whole))
+            writer.tell(StoredSessionState(sum(own.values()), dict(named), is_whole))
         own[sender] = n
         assert [(ack[2], ack[3]) for ack in acked(writer.commit())] == [(n, sum(own.values()))]
         assert writer.machine.count().senders <= 4

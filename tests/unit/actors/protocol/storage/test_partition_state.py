@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from trilogue.actors.journal import ChainBroken, FenceRecord, FrameFilled, FrameFound, JoinRecord, Position
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
-from trilogue.actors.protocol.format.wire_messages import FenceAnswer, TailEntry
+from trilogue.actors.protocol.format.wire_messages import FenceResponse, TailEntry
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState, Row
+from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState, TwoEndedArray
 from trilogue.actors.store.contents import StoreContents
 
 
@@ -184,22 +184,22 @@ def test_g2_any_sequence_of_appends_fences_joins_damage_and_backfills_matches_th
         tail = [TailEntry(f.index, f.epoch, f.header_crc) for f in plain.tail if f.index >= first]
         if plain.base > 1 and first == plain.base:
             tail.insert(0, TailEntry(plain.base - 1, 0, plain.prev))
-        assert state.answer() == FenceAnswer(plain.committed_upto, True, plain.base, tail)
+        assert state.answer() == FenceResponse(plain.committed_upto, True, plain.base, tail)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["append", "before", "behind", "cut", "part"]), st.integers(0, 9)), max_size=30))
 def test_row_behaves_like_a_list_that_grows_at_both_ends(steps: list[tuple[str, int]]) -> None:
-    row, plain = Row(array("I")), list[int]()
+    row, plain = TwoEndedArray(array("I")), list[int]()
     for number, (what, size) in enumerate(steps):
         other = list(range(number, number + size))
         if what == "append":
             row.append(number)
             plain.append(number)
         elif what == "before":
-            row.put_before(Row(array("I", other)))
+            row.put_before(TwoEndedArray(array("I", other)))
             plain = other + plain
         elif what == "behind":
-            row.put_behind(Row(array("I", other)))
+            row.put_behind(TwoEndedArray(array("I", other)))
             plain += other
         elif what == "cut":
             at = min(size, len(plain))
@@ -229,7 +229,7 @@ def test_g2_join_outside_the_chain_keeps_only_committed_frames_and_those_in_the_
     assert state.join(1, 20, 99, [(5, 7), (9, 9)]) == [(1, 2), (5, 7), (9, 9)]
     assert held(state) == [1, 2, 5, 6, 7, 9]
     assert (state.base, state.last_index, state.committed_upto) == (20, 19, 2)
-    assert state.answer() == FenceAnswer(2, True, 20, [TailEntry(19, 0, 99)])
+    assert state.answer() == FenceResponse(2, True, 20, [TailEntry(19, 0, 99)])
 
 
 def test_g9_uncommitted_frames_of_an_old_epoch_are_dropped_by_a_join() -> None:
@@ -261,7 +261,7 @@ def test_joined_store_accepts_frames_from_its_base_onward() -> None:
     assert state.problem(header(10, 1, 5)) == "frame 10 does not chain to the one before"
     for frame in LOG[9:12]:
         state.take(frame)
-    assert state.answer() == FenceAnswer(
+    assert state.answer() == FenceResponse(
         11, True, 10, [TailEntry(11, 1, LOG[10].header_crc), TailEntry(12, 1, LOG[11].header_crc)]
     )
 

@@ -8,18 +8,18 @@ import pytest
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
-from trilogue.actors.protocol.format.wire_messages import Code, FenceAnswer, Say, StoreView, TailEntry
+from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import pack_records
 from trilogue.actors.protocol.storage.partition_state import Fence
 from trilogue.actors.protocol.storage.store_state import (
-    AppendAsked,
-    FenceAsked,
-    FillAsked,
-    JoinAsked,
+    AppendRequestEvent,
+    BackfillRequestEvent,
+    FenceRequestEvent,
+    JoinRequestEvent,
+    RespondEffect,
     StoreState,
-    Tell,
     WriteFence,
     WriteFill,
     WriteFrame,
@@ -55,24 +55,24 @@ class Book:
         self.state = StoreState(LOG_ID, DEFAULT_LIMITS)
 
     def fence(self, epoch: int, writer: str = "w", partition: int = PARTITION) -> list[Any]:
-        return self.state.handle(FenceAsked("source", 9, partition, epoch, writer, "host:1"))
+        return self.state.handle(FenceRequestEvent("source", 9, partition, epoch, writer, "host:1"))
 
     def append(self, *frames: bytes, epoch: int = 1, writer: str = "w", partition: int = PARTITION) -> list[Any]:
-        return self.state.handle(AppendAsked("source", partition, epoch, writer, list(frames)))
+        return self.state.handle(AppendRequestEvent("source", partition, epoch, writer, list(frames)))
 
-    def answer(self, epoch: int, writer: str = "w") -> FenceAnswer:
+    def answer(self, epoch: int, writer: str = "w") -> FenceResponse:
         tell = self.fence(epoch, writer)[-1]
-        assert tell.message[:3] == [Say.REPLY, 9, 0], tell
-        return FenceAnswer(*tell.message[3])
+        assert tell.message[:3] == [MessageType.REPLY, 9, 0], tell
+        return FenceResponse(*tell.message[3])
 
     def join(
         self, number: int, first: int, prev_crc: int, *kept: tuple[int, int], epoch: int = 1, writer: str = "w"
     ) -> list[Any]:
-        asked = JoinAsked("source", 9, PARTITION, epoch, writer, "host:1", number, first, prev_crc, list(kept))
+        asked = JoinRequestEvent("source", 9, PARTITION, epoch, writer, "host:1", number, first, prev_crc, list(kept))
         return self.state.handle(asked)
 
     def fill(self, *frames: bytes, epoch: int = 1, writer: str = "w") -> list[Any]:
-        return self.state.handle(FillAsked("source", 9, PARTITION, epoch, writer, list(frames)))
+        return self.state.handle(BackfillRequestEvent("source", 9, PARTITION, epoch, writer, list(frames)))
 
 
 @pytest.fixture
@@ -83,9 +83,9 @@ def store() -> Book:
 
 
 def refusal(effects: list[Any]) -> Code:
-    assert [type(effect) for effect in effects] == [Tell]
+    assert [type(effect) for effect in effects] == [RespondEffect]
     message = effects[0].message
-    return Code(message[2] if message[0] == Say.REPLY else message[3])
+    return Code(message[2] if message[0] == MessageType.REPLY else message[3])
 
 
 # ---------------------------------------------------------------------- fences
@@ -94,7 +94,7 @@ def refusal(effects: list[Any]) -> Code:
 def test_fence_is_written_and_its_response_waits_for_the_sync() -> None:
     write, tell = Book().fence(1)
     assert write == WriteFence(PARTITION, Fence(1, "w", "host:1"))
-    assert tell == Tell("source", [Say.REPLY, 9, 0, [0, True, 1, []]], after_sync=True)
+    assert tell == RespondEffect("source", [MessageType.REPLY, 9, 0, [0, True, 1, []]], after_sync=True)
 
 
 def test_fence_with_a_lower_or_equal_epoch_of_another_writer_is_refused_G9() -> None:
@@ -117,7 +117,7 @@ def test_repeated_identical_fence_is_accepted_and_written_again() -> None:
 def test_refused_fence_changes_nothing(store: Book) -> None:
     store.append(F1)
     assert refusal(store.fence(1, "other")) == Code.DEPOSED
-    assert [type(effect) for effect in store.append(F2)] == [WriteFrame, Tell]
+    assert [type(effect) for effect in store.append(F2)] == [WriteFrame, RespondEffect]
 
 
 def test_epoch_of_a_frame_blocks_lower_fences_like_the_epoch_of_a_fence() -> None:
@@ -127,13 +127,13 @@ def test_epoch_of_a_frame_blocks_lower_fences_like_the_epoch_of_a_fence() -> Non
     again = StoreState(LOG_ID, DEFAULT_LIMITS)
     again.replay_frame(decode_frame(frame(1, 5), 1000))
     assert again.view(PARTITION) == StoreView(5, 1)
-    effects = again.handle(FenceAsked("source", 9, PARTITION, 5, "other", ""))
+    effects = again.handle(FenceRequestEvent("source", 9, PARTITION, 5, "other", ""))
     assert refusal(list(effects)) == Code.DEPOSED
 
 
 def test_fence_response_covers_all_accepted_frames_from_the_last_committed_frame(store: Book) -> None:
     store.append(F1, F2, F3)
-    assert store.answer(2) == FenceAnswer(
+    assert store.answer(2) == FenceResponse(
         1, True, 1, [TailEntry(1, 1, crc(F1)), TailEntry(2, 1, crc(F2)), TailEntry(3, 1, crc(F3))]
     )
     store.append(frame(4, 2, F3, 3), epoch=2)
@@ -152,7 +152,7 @@ def test_append_is_written_and_its_confirmation_waits_for_the_sync_G1(store: Boo
     assert store.append(F1, F2) == [
         WriteFrame(PARTITION, 1, F1),
         WriteFrame(PARTITION, 2, F2),
-        Tell("source", [Say.STORED, PARTITION, 1, 2, crc(F2)], after_sync=True),
+        RespondEffect("source", [MessageType.STORED, PARTITION, 1, 2, crc(F2)], after_sync=True),
     ]
 
 
@@ -176,14 +176,14 @@ def test_unfenced_store_refuses_every_append() -> None:
 
 def test_repeated_frame_is_confirmed_without_being_written_again(store: Book) -> None:
     store.append(F1, F2)
-    assert store.append(F1) == [Tell("source", [Say.STORED, PARTITION, 1, 1, crc(F1)], after_sync=True)]
+    assert store.append(F1) == [RespondEffect("source", [MessageType.STORED, PARTITION, 1, 1, crc(F1)], after_sync=True)]
     assert store.append(F2, F3)[0] == WriteFrame(PARTITION, 3, F3)
 
 
 @pytest.mark.parametrize("frames", [[F2], [F3], [frame(1, 1), F3], [frame(2, 1, F3)]])
 def test_frame_that_does_not_chain_is_refused_and_not_stored(store: Book, frames: list[bytes]) -> None:
     tell = store.append(*frames)[-1]
-    assert tell.message[:4] == [Say.NOT_STORED, PARTITION, 1, Code.NOT_CHAINED]
+    assert tell.message[:4] == [MessageType.NOT_STORED, PARTITION, 1, Code.NOT_CHAINED]
     assert not tell.after_sync
     assert store.state.view(PARTITION).last_index <= 1
 
@@ -227,8 +227,8 @@ def test_epoch_of_frames_never_decreases(store: Book) -> None:
 def test_frames_of_earlier_epochs_are_accepted_from_a_later_writer(store: Book) -> None:
     store.fence(9, "later")
     effects = store.append(F1, F2, epoch=9, writer="later")
-    assert [type(effect) for effect in effects] == [WriteFrame, WriteFrame, Tell]
-    assert effects[-1].message == [Say.STORED, PARTITION, 9, 2, crc(F2)]
+    assert [type(effect) for effect in effects] == [WriteFrame, WriteFrame, RespondEffect]
+    assert effects[-1].message == [MessageType.STORED, PARTITION, 9, 2, crc(F2)]
 
 
 # ---------------------------------------------------------------------- malformed frames
@@ -279,7 +279,7 @@ def test_rebuilt_store_holds_and_refuses_the_same_as_before() -> None:
     store = replayed(Fence(1, "w", "a"), F1, F2, Fence(4, "x", "b"))
     assert refusal(store.append(F3)) == Code.DEPOSED
     assert refusal(store.fence(4, "w")) == Code.DEPOSED
-    assert store.answer(4, "x") == FenceAnswer(1, True, 1, [TailEntry(1, 1, crc(F1)), TailEntry(2, 1, crc(F2))])
+    assert store.answer(4, "x") == FenceResponse(1, True, 1, [TailEntry(1, 1, crc(F1)), TailEntry(2, 1, crc(F2))])
 
 
 def test_store_with_a_damaged_tail_is_uncertain_until_it_is_joined_again() -> None:
@@ -318,7 +318,7 @@ def test_join_is_written_with_the_kept_intervals_and_its_response_waits_for_the_
     write, tell = store.join(1, 50, 7, (3, 4), epoch=2)
     fence = Fence(2, "w", "host:1")
     assert write == WriteJoin(PARTITION, fence, 1, 50, 7, [(3, 4)], kept=[], base=50)
-    assert tell == Tell("source", [Say.REPLY, 9, 0, [0, True, 50, [TailEntry(49, 0, 7)]]], after_sync=True)
+    assert tell == RespondEffect("source", [MessageType.REPLY, 9, 0, [0, True, 50, [TailEntry(49, 0, 7)]]], after_sync=True)
     assert refusal(store.fence(2, "another")) == Code.DEPOSED
     assert refusal(store.append(frame(1, 1), epoch=1)) == Code.DEPOSED
 
@@ -335,15 +335,15 @@ def test_repeated_join_gets_a_response_again_and_a_stale_join_is_refused(store: 
     store.append(F1, F2)
     store.join(2, 3, crc(F2))
     store.append(F3)
-    (tell,) = [effect for effect in store.join(2, 3, 99) if isinstance(effect, Tell)]
+    (tell,) = [effect for effect in store.join(2, 3, 99) if isinstance(effect, RespondEffect)]
     assert (tell.message[2], tell.after_sync) == (0, True)
     assert refusal(store.join(1, 50, 7)) == Code.NOT_CHAINED
     assert store.answer(1).tail[-1].frame_index == 3, "nothing was truncated"
 
 
-def lacks(base: int, index: int = 0, wanted: int = 0) -> Tell:
+def lacks(base: int, index: int = 0, wanted: int = 0) -> RespondEffect:
     """Return the expected response to FILL: the chain's base, and the index and CRC of the next missing frame."""
-    return Tell("source", [Say.REPLY, 9, 0, [base, index, wanted]], after_sync=True)
+    return RespondEffect("source", [MessageType.REPLY, 9, 0, [base, index, wanted]], after_sync=True)
 
 
 def test_g2_joined_store_accepts_frames_from_its_base_and_is_backfilled_below_it() -> None:
@@ -367,7 +367,9 @@ def test_g2_corrupted_frame_is_repaired_only_by_the_same_frame(store: Book) -> N
     for other in (F1, F3, frame(2, 1, F1, 0, b"another")):
         assert store.fill(other) == [lacks(1, 2, crc(F2))]
     assert store.fill(F2) == [WriteFill(PARTITION, 2, F2, base=1), lacks(1)]
-    assert store.append(F3) == [Tell("source", [Say.STORED, PARTITION, 1, 3, crc(F3)], after_sync=True)], "no truncation"
+    assert store.append(F3) == [RespondEffect("source", [MessageType.STORED, PARTITION, 1, 3, crc(F3)], after_sync=True)], (
+        "no truncation"
+    )
 
 
 def test_only_the_fenced_writer_may_backfill_G9() -> None:

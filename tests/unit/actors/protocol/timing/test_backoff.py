@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.actors.protocol.limits import RECONNECT_MS
-from trilogue.actors.protocol.timing.backoff import Pace, attempts_max, reconnect_after_s, retry_after_s
+from trilogue.actors.protocol.timing.backoff import ReconnectPacer, attempts_max, reconnect_after_s, retry_after_s
 
 
 def test_an_unanswered_message_is_sent_again_after_1_3_5_then_every_5_seconds() -> None:
@@ -40,7 +40,7 @@ def test_reconnect_delay_is_at_most_a_second_and_at_least_half_its_step(attempt:
     assert step / 2 <= reconnect_after_s(attempt, jitter) <= step
 
 
-def begun_within(pace: Pace, began: float, seconds: float, jitters: list[float]) -> int:
+def begun_within(pace: ReconnectPacer, began: float, seconds: float, jitters: list[float]) -> int:
     """Count the attempts that start before `began + seconds` if the client always wants to connect."""
     now = began
     for count, jitter in enumerate(itertools.cycle(jitters)):
@@ -56,19 +56,19 @@ JITTERS = st.lists(st.floats(0, 1, exclude_max=True), min_size=1, max_size=30)
 
 @given(st.floats(0, 60), JITTERS)
 def test_unanswered_connection_attempts_stay_within_the_bound(seconds: float, jitters: list[float]) -> None:
-    assert 1 <= begun_within(Pace(), 100.0, seconds, jitters) <= attempts_max(seconds)
+    assert 1 <= begun_within(ReconnectPacer(), 100.0, seconds, jitters) <= attempts_max(seconds)
 
 
 def test_the_bound_matches_the_documented_formula() -> None:
     assert [attempts_max(seconds) for seconds in (0.0, 0.73, 5.0, 60.0)] == [1, 15, 23, 133]
     for tenths in range(8, 600):
         assert attempts_max(tenths / 10) <= 15 + 2 * (tenths / 10 - 0.73) + 1e-9
-    assert 17 <= begun_within(Pace(), 0.0, 5.0, [0.5]) <= 21
+    assert 17 <= begun_within(ReconnectPacer(), 0.0, 5.0, [0.5]) <= 21
 
 
 @given(st.integers(1, 43), JITTERS)
 def test_each_5_s_outage_of_a_flapping_network_costs_at_most_the_bound_for_5_s(flaps: int, jitters: list[float]) -> None:
-    pace = Pace()
+    pace = ReconnectPacer()
     for flap in range(flaps):
         began = begun_within(pace, 7.0 * flap, 5.0, jitters)
         assert began <= attempts_max(5.0)
@@ -76,7 +76,7 @@ def test_each_5_s_outage_of_a_flapping_network_costs_at_most_the_bound_for_5_s(f
 
 
 def test_a_response_allows_the_next_connection_immediately() -> None:
-    pace = Pace()
+    pace = ReconnectPacer()
     for now in range(100):
         pace.began(float(now), 0.0)
     assert pace.wait_s(99.0) == 1.0

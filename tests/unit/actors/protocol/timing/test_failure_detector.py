@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.timing.failure_detector import AwakeTime, Silence
+from trilogue.actors.protocol.timing.failure_detector import AwakeTime, FailureDetector
 
 SILENT_MS, SIGN_EVERY_MS = 700, 200
 
 
-def peer(*signs_ms: int) -> Silence:
+def peer(*signs_ms: int) -> FailureDetector:
     """Return the detector for a peer whose heartbeats arrived at time 0 and at `signs_ms`."""
-    silence = Silence(SILENT_MS, SIGN_EVERY_MS, DEFAULT_LIMITS, 0)
+    silence = FailureDetector(SILENT_MS, SIGN_EVERY_MS, DEFAULT_LIMITS, 0)
     for now_ms in signs_ms:
         silence.heard(now_ms)
     return silence
 
 
-def gone_after_ms(silence: Silence, since_ms: int) -> int:
+def gone_after_ms(silence: FailureDetector, since_ms: int) -> int:
     """Return the ms after `since_ms` at which the peer is considered dead."""
     return next(ms for ms in range(60_000) if silence.is_gone(since_ms + ms))
 
@@ -44,7 +44,7 @@ def test_old_delays_do_not_extend_the_timeout() -> None:
 
 def test_a_stalled_detector_counts_only_the_time_in_which_it_was_running() -> None:
     awake = AwakeTime(0, look_ms=100)
-    silence = Silence(SILENT_MS, SIGN_EVERY_MS, DEFAULT_LIMITS, awake.ms)
+    silence = FailureDetector(SILENT_MS, SIGN_EVERY_MS, DEFAULT_LIMITS, awake.ms)
     for now_ms in (100, 5_000, 9_000):  # The intended polling interval is 100 ms.
         awake.pass_to(now_ms)
     assert not silence.is_gone(awake.ms)

@@ -6,8 +6,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import LEAPS, Leaps
-from trilogue.actors.protocol.timing.log_clock import AHEAD_SLOWER, LogClock, Reading, SteadyClock, ago, agreed, surely_ago
+from trilogue.actors.protocol.messages import LEAPS, ClockJumps
+from trilogue.actors.protocol.timing.log_clock import (
+    AHEAD_SLOWER,
+    ClockReading,
+    LogClock,
+    SteadyClock,
+    ago,
+    expiry_cutoff_us,
+    median_reading,
+)
 
 S = 1_000_000
 MINUTE, HOUR, DAY, YEAR = 60 * S, 3600 * S, 24 * 3600 * S, 365 * 24 * 3600 * S
@@ -51,16 +59,16 @@ def test_an_unset_clock_is_accepted_as_soon_as_it_is_set() -> None:
 
 
 def test_one_wrong_clock_of_three_is_outvoted() -> None:
-    right, wrong = Reading(TODAY), Reading(TODAY + YEAR)
-    assert agreed([right, wrong, Reading(TODAY + 1)]) == Reading(TODAY + 1)
-    assert agreed([wrong, right]) == right, "the earlier of two readings wins"
+    right, wrong = ClockReading(TODAY), ClockReading(TODAY + YEAR)
+    assert median_reading([right, wrong, ClockReading(TODAY + 1)]) == ClockReading(TODAY + 1)
+    assert median_reading([wrong, right]) == right, "the earlier of two readings wins"
 
 
 # ---------------------------------------------------------------------- the log's clock
 
 
 def test_a_new_writer_starts_from_the_time_of_its_stores() -> None:
-    clock = LogClock(TODAY - DAY, (), Reading(TODAY), 7, LIMITS)
+    clock = LogClock(TODAY - DAY, (), ClockReading(TODAY), 7, LIMITS)
     assert clock.now_us(7) == TODAY
     assert clock.now_us(7 + HOUR) == TODAY + HOUR, "a machine that slept for an hour"
     assert clock.ago(DAY, 7) == TODAY - DAY
@@ -69,9 +77,9 @@ def test_a_new_writer_starts_from_the_time_of_its_stores() -> None:
 
 def test_log_written_by_a_clock_that_was_ahead_expires_nothing_early_and_keeps_advancing() -> None:
     last = TODAY + YEAR
-    clock = LogClock(last, (), Reading(TODAY), 0, LIMITS)
+    clock = LogClock(last, (), ClockReading(TODAY), 0, LIMITS)
     told = clock.look(TODAY, 0)
-    assert told == Leaps(LEAPS, ((TODAY, last),), last)
+    assert told == ClockJumps(LEAPS, ((TODAY, last),), last)
     assert clock.ago(MINUTE, 0) == TODAY - MINUTE, "what was stored a minute ago is a minute old"
     assert clock.ahead_us(0) == YEAR
     passed = 10 * MINUTE
@@ -81,17 +89,17 @@ def test_log_written_by_a_clock_that_was_ahead_expires_nothing_early_and_keeps_a
 
 def test_store_expires_nothing_early_from_a_future_log_before_a_writer_logs_the_clock_jump() -> None:
     last = TODAY + YEAR
-    assert surely_ago((), last, TODAY, DAY) == TODAY - DAY
-    assert surely_ago(((TODAY, last),), last + 2 * DAY, TODAY + 2 * DAY, DAY) == last + DAY
-    assert surely_ago((), TODAY, last, DAY) == TODAY - DAY, "the store's own clock is wrong"
+    assert expiry_cutoff_us((), last, TODAY, DAY) == TODAY - DAY
+    assert expiry_cutoff_us(((TODAY, last),), last + 2 * DAY, TODAY + 2 * DAY, DAY) == last + DAY
+    assert expiry_cutoff_us((), TODAY, last, DAY) == TODAY - DAY, "the store's own clock is wrong"
 
 
 def test_next_writer_of_a_future_log_adds_no_clock_jump_and_computes_the_same_ages() -> None:
-    first = LogClock(TODAY + YEAR, (), Reading(TODAY), 0, LIMITS)
+    first = LogClock(TODAY + YEAR, (), ClockReading(TODAY), 0, LIMITS)
     leaps = first.look(TODAY, 0)
     assert leaps is not None
     last = first.now_us(DAY)
-    second = LogClock(last, leaps.leaps, Reading(TODAY + DAY), 0, LIMITS)
+    second = LogClock(last, leaps.leaps, ClockReading(TODAY + DAY), 0, LIMITS)
     assert second.look(TODAY + DAY, 0) is None
     assert second.ago(HOUR, 0) == first.ago(HOUR, DAY)
     assert second.ago(3 * DAY, 0) == first.ago(3 * DAY, DAY) < TODAY
@@ -99,9 +107,9 @@ def test_next_writer_of_a_future_log_adds_no_clock_jump_and_computes_the_same_ag
 
 def test_correcting_a_clock_that_was_behind_ages_nothing() -> None:
     """A machine without a clock battery boots with the time of its last shutdown, and NTP then adds the weekend."""
-    clock = LogClock(TODAY, (), Reading(TODAY), 0, LIMITS)
+    clock = LogClock(TODAY, (), ClockReading(TODAY), 0, LIMITS)
     told = clock.look(TODAY + 3 * DAY + HOUR, HOUR)
-    assert told == Leaps(LEAPS, ((TODAY + HOUR, TODAY + 3 * DAY + HOUR),), TODAY + 3 * DAY + HOUR)
+    assert told == ClockJumps(LEAPS, ((TODAY + HOUR, TODAY + 3 * DAY + HOUR),), TODAY + 3 * DAY + HOUR)
     assert clock.now_us(HOUR) == TODAY + 3 * DAY + HOUR
     assert clock.ago(DAY, HOUR) == TODAY + HOUR - DAY
 
@@ -111,7 +119,7 @@ def test_clock_jump_accepted_while_there_was_no_writer_ages_nothing() -> None:
     store = SteadyClock(TODAY, 0, LIMITS)
     store.read(TODAY + 3 * DAY, 0)
     reading = store.read(TODAY + 3 * DAY + STANDS, STANDS)
-    assert reading == Reading(TODAY + 3 * DAY + STANDS, TODAY + STANDS, TODAY + 3 * DAY + STANDS)
+    assert reading == ClockReading(TODAY + 3 * DAY + STANDS, TODAY + STANDS, TODAY + 3 * DAY + STANDS)
     clock = LogClock(TODAY + STANDS - MINUTE, (), reading, STANDS, LIMITS)
     assert clock.ago(HOUR, STANDS) == TODAY + STANDS - HOUR
     after = LogClock(clock.now_us(STANDS), ((TODAY + STANDS, TODAY + 3 * DAY + STANDS),), reading, STANDS, LIMITS)
@@ -119,14 +127,14 @@ def test_clock_jump_accepted_while_there_was_no_writer_ages_nothing() -> None:
 
 
 def test_unset_clock_neither_stalls_log_time_nor_makes_records_younger() -> None:
-    clock = LogClock(TODAY, (), Reading(UNSET), 0, LIMITS)
+    clock = LogClock(TODAY, (), ClockReading(UNSET), 0, LIMITS)
     assert clock.look(UNSET + S, S) is None
     assert clock.now_us(HOUR) == TODAY + HOUR
     assert clock.ago(DAY, HOUR) == TODAY + HOUR - DAY
 
 
 def test_clock_set_back_by_an_hour_catches_up_with_log_time_within_a_day() -> None:
-    clock = LogClock(0, (), Reading(TODAY), 0, LIMITS)
+    clock = LogClock(0, (), ClockReading(TODAY), 0, LIMITS)
     clock.look(TODAY - HOUR, 0)
     assert clock.ahead_us(0) == HOUR
     assert 0 < clock.ahead_us(19 * HOUR) < HOUR
@@ -135,7 +143,7 @@ def test_clock_set_back_by_an_hour_catches_up_with_log_time_within_a_day() -> No
 
 
 def test_number_of_clock_jumps_is_bounded_and_merging_them_ages_nothing() -> None:
-    clock = LogClock(0, (), Reading(TODAY), 0, LIMITS)
+    clock = LogClock(0, (), ClockReading(TODAY), 0, LIMITS)
     for hour in range(1, 30):
         told = clock.look(TODAY + hour * (DAY + HOUR), hour * HOUR)
         assert told is not None
@@ -155,13 +163,13 @@ def lives(draw: st.DrawFn) -> list[tuple[int, int, bool]]:
 def test_under_one_writer_ages_are_never_overstated_and_log_time_never_goes_backwards(
     life: list[tuple[int, int, bool]],
 ) -> None:
-    clock, began, real, leaps = LogClock(0, (), Reading(TODAY), 0, LIMITS), 0, 0, ()
+    clock, began, real, leaps = LogClock(0, (), ClockReading(TODAY), 0, LIMITS), 0, 0, ()
     stored: list[tuple[int, int]] = [(0, clock.now_us(0))]
     for passed, wrong, taken_over in life:
         real += passed
         last = stored[-1][1]
         if taken_over:
-            clock, began = LogClock(last, leaps, Reading(TODAY + real + wrong), real, LIMITS), len(stored)
+            clock, began = LogClock(last, leaps, ClockReading(TODAY + real + wrong), real, LIMITS), len(stored)
         if (told := clock.look(TODAY + real + wrong, real)) is not None:
             leaps = told.leaps
             assert told.stored_at_us >= last

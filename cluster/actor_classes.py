@@ -448,8 +448,8 @@ class Deployment:
         self._hosts |= moved
         self._searched &= there
 
-    def _actor(self, cls: type, name: str, node: str, is_wish: bool, *arguments: Any) -> Any:
-        """Create an actor of class `cls` on `node`. If `is_wish`, the affinity is soft and Ray may choose another node."""
+    def _actor(self, cls: type, name: str, node: str, is_options: bool, *arguments: Any) -> Any:
+        """Create an actor of class `cls` on `node`. If `is_options`, the affinity is soft and Ray may choose another node."""
         import ray
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -457,7 +457,7 @@ class Deployment:
         remote: Any = ray.remote(num_cpus=0)(cls)
         more = {
             "namespace": record.namespace,
-            "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=node, soft=is_wish),
+            "scheduling_strategy": NodeAffinitySchedulingStrategy(node_id=node, soft=is_options),
             **({} if cls is Supervisor else {"num_cpus": record.cpus, "memory": record.memory}),
         }
         return remote.options(name=name, **{**OPTIONS, **more}).remote(*arguments)

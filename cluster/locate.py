@@ -157,24 +157,24 @@ async def connection_to(address: str, trust: Trust | str) -> AsyncIterator[Conne
 
 
 async def ask(
-    address: str, trust: Trust | str, say: MessageType, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
+    address: str, trust: Trust | str, message_type: MessageType, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
 ) -> Any:
     """Send one request and return the response. Raises `Unavailable` (also if refused), `NotAuthorized`, `ProtocolError`."""
     async with connection_to(address, trust) as connection:
         try:
-            return await connection.request(say, *items, timeout_ms=timeout_ms)
+            return await connection.request(message_type, *items, timeout_ms=timeout_ms)
         except Refused as refusal:
             raise Unavailable(refusal.text) from None
 
 
 async def ask_all(
-    addresses: Iterable[str], trust: Trust | str, say: MessageType, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
+    addresses: Iterable[str], trust: Trust | str, message_type: MessageType, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
 ) -> dict[str, Any]:
     """Send the same request to all addresses concurrently, and return {address: response or `TrilogueError`}."""
 
     async def one(address: str) -> Any:
         try:
-            return await ask(address, trust, say, timeout_ms=timeout_ms)
+            return await ask(address, trust, message_type, timeout_ms=timeout_ms)
         except TrilogueError as error:
             return error
 

@@ -42,7 +42,9 @@ async def gather(known: LocatedSystem) -> dict[str, Any]:
     found = known.addresses
     # Follow the addresses in the responses: actors may have moved, or the caller may know only one address.
     for _ in range(HOPS):
-        new, told = await asyncio.gather(*(ask_all(found, known.trust, say) for say in (MessageType.STATUS, MessageType.WHERE)))
+        new, told = await asyncio.gather(
+            *(ask_all(found, known.trust, message_type) for message_type in (MessageType.STATUS, MessageType.WHERE))
+        )
         answers |= new
         routes += filter(is_answer, told.values())
         there = {address: answer for address, answer in answers.items() if is_answer(answer)}

@@ -56,7 +56,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.sqlite import FileKind, OtherFile, open_sqlite
 
 FILE: Final = "index.db"
-NO_LEAPS: Final = msgpack.packb([])
+NO_JUMPS: Final = msgpack.packb([])
 PAGE_BYTES: Final = 8192
 CACHE_KIB: Final = 8192
 PART_ENTRIES: Final = 40
@@ -197,13 +197,13 @@ class Segment(NamedTuple):
     frame_crc: int
     last_stored_at_us: int
     floor: int
-    packed_leaps: bytes = NO_LEAPS
+    packed_jumps: bytes = NO_JUMPS
 
     @property
-    def leaps(self) -> Times:
+    def jumps(self) -> Times:
         """The jumps of the log clock up to the end of this segment."""
-        leaps: Times = msgpack.unpackb(self.packed_leaps)
-        return leaps
+        jumps: Times = msgpack.unpackb(self.packed_jumps)
+        return jumps
 
     @property
     def row(self) -> tuple[int | bytes, ...]:
@@ -503,7 +503,7 @@ class DiskIndexWriter:
 
     def flush(self, partition: int, recent: Recent) -> Job:
         """Write `recent` as the partition's newest segment. `recent` must not change until the job has finished."""
-        newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, recent.floor, msgpack.packb(recent.leaps)
+        newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, recent.floor, msgpack.packb(recent.jumps)
         segment = Segment(self._new_id(), partition, 0, *newest)
         names = yield from _sorted(recent.sessions)
         sessions = recent.sessions
@@ -537,7 +537,7 @@ class DiskIndexWriter:
 
     def _merge(self, old: list[Segment]) -> Job:
         new = old[-1]._replace(id=self._new_id(), level=old[0].level + 1)
-        keys_over_us = expiry_cutoff_us(new.leaps, new.last_stored_at_us, wall_us(), self._key_honoured_us)
+        keys_over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._key_honoured_us)
         for table in _TABLES:
             after: str | None = ""
             while after is not None:

@@ -79,7 +79,7 @@ class PartitionIndex:
         self._catalogue = catalogue
         newest = catalogue.newest(partition)
         self.recent = (
-            Recent(newest.upto, newest.last_stored_at_us, newest.floor, newest.leaps) if newest is not None else Recent(0, 0)
+            Recent(newest.upto, newest.last_stored_at_us, newest.floor, newest.jumps) if newest is not None else Recent(0, 0)
         )
         self.leaving: Recent | None = None  # The entries that are being flushed to disk.
 
@@ -103,7 +103,7 @@ class PartitionIndex:
         """Start a flush: move `recent` to `leaving`, start a new `recent`, and return `leaving`."""
         assert self.leaving is None
         self.leaving = self.recent
-        self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.floor, self.leaving.leaps)
+        self.recent = Recent(self.leaving.upto, self.leaving.last_stored_at_us, self.leaving.floor, self.leaving.jumps)
         self.recent.news, self.leaving.news = self.leaving.news, []  # Pending trim notifications are not flushed.
         return self.leaving
 
@@ -134,7 +134,7 @@ class PartitionIndex:
             found.append(state)
             size += STATE_ITEM_BYTES + sum(STATE_ITEM_BYTES + 4 * len(sender_id) for sender_id in state[1])
             size += sum(KEY_ITEM_BYTES + 4 * len(key) for key in state[3])
-        return [self.recent.last_stored_at_us, self.upto, found, self.recent.leaps]
+        return [self.recent.last_stored_at_us, self.upto, found, self.recent.jumps]
 
     def _state(self, session: str, asked: list[str], keys: list[str], senders_max: int) -> list[Any]:
         catalogue, memory = self._catalogue, self._in_memory(session)

@@ -109,8 +109,8 @@ class Recent:
         "edits",
         "floor",
         "frame_crc",
+        "jumps",
         "last_stored_at_us",
-        "leaps",
         "news",
         "properties",
         "sessions",
@@ -119,12 +119,12 @@ class Recent:
         "upto",
     )
 
-    def __init__(self, after: int, last_stored_at_us: int, floor: int = 0, leaps: Times = ()) -> None:
+    def __init__(self, after: int, last_stored_at_us: int, floor: int = 0, jumps: Times = ()) -> None:
         self.upto = after
         self._is_first = after == 0  # True if there are no earlier frames.
         self.frame_crc = 0  # The CRC of the frame at `upto`.
         self.last_stored_at_us = last_stored_at_us
-        self.leaps = leaps  # Jumps of the log clock.
+        self.jumps = jumps  # Jumps of the log clock.
         self.sessions: dict[str, RecentSession] = {}
         self.trims: dict[str, int] = {}  # session -> the seq below which its messages are trimmed
         self.properties: dict[str, Properties] = {}
@@ -217,7 +217,7 @@ class Recent:
             entry = EditEntry(record.seq, int(record.body is None), record.revision, frame_index, *where)
             return self._take_edit(record.session, entry)
         if isinstance(record, ClockJumps):
-            self.leaps = record.leaps
+            self.jumps = record.jumps
             return 0
         if isinstance(record, LowWatermark):
             self.floor = max(self.floor, record.upto)

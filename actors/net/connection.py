@@ -290,7 +290,7 @@ class Connection(asyncio.Protocol):
         if self._is_held and answers < 0 and self._owed == self.answers_max - 1:
             self._loop.call_soon(self._go_on)
 
-    async def request(self, say: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
+    async def request(self, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
         """Send a request and return its response.
 
         Raises `Refused`, `Forbidden`, or `Unavailable` if no response arrived, in which case the request may have been
@@ -298,21 +298,21 @@ class Connection(asyncio.Protocol):
         """
         if self.closed:
             raise Unavailable(f"the connection to {self.peer} is closed: {self._reason or 'try again'}")
-        if self.version < SINCE.get(say, 0):
-            raise Unavailable(f"{self.peer} is too old for {say.name}: upgrade trilogue there")
+        if self.version < SINCE.get(message_type, 0):
+            raise Unavailable(f"{self.peer} is too old for {message_type.name}: upgrade trilogue there")
         request_id = next(self._ids)
         future: asyncio.Future[Any] = self._loop.create_future()
         due_s = self._loop.time() + (timeout_ms or self._limits.request_timeout_ms) / 1000
-        self._requests[request_id] = future, say, due_s
+        self._requests[request_id] = future, message_type, due_s
         self._late.at(due_s)
         try:
             if len(self._requests) == 1 and not self._was_concurrent:
-                self.send([say, request_id, *items])
+                self.send([message_type, request_id, *items])
             else:
                 self._was_concurrent = len(self._requests) > 1
                 if not self._gathered:
                     self._loop.call_soon(self._flush)
-                self._gather(pack([say, request_id, *items]))
+                self._gather(pack([message_type, request_id, *items]))
             return await future
         finally:
             self._requests.pop(request_id, None)
@@ -321,11 +321,13 @@ class Connection(asyncio.Protocol):
     def _fail_late_requests(self) -> None:
         """Fail the requests that have timed out. They share one timer, since a timer each would double a request's cost."""
         now_s = self._loop.time() + 0.001  # uvloop's timers have a resolution of 1 ms
-        for future, say, due_s in self._requests.values():
+        for future, message_type, due_s in self._requests.values():
             if due_s > now_s:
                 self._late.at(due_s)
             elif not future.done():
-                future.set_exception(Unavailable(f"{self.peer} did not answer {say.name} in time: is it overloaded? try again"))
+                future.set_exception(
+                    Unavailable(f"{self.peer} did not answer {message_type.name} in time: is it overloaded? try again")
+                )
 
     async def drained(self) -> None:
         """Wait until the socket is writable again or the connection is closed."""

@@ -39,7 +39,7 @@ FLOOR = 4
 TRIM = 5
 KEYED = 6
 GONE = 7
-LEAPS = 8
+JUMPS = 8
 REVISED = 9
 EDIT = 10
 REPLACED = 11
@@ -149,7 +149,7 @@ class ClockJumps(NamedTuple):
     """Sets the log's list of clock jumps, earliest first (``log_clock``)."""
 
     kind: int
-    leaps: Sequence[Sequence[int]]
+    jumps: Sequence[Sequence[int]]
     stored_at_us: int
 
 
@@ -213,7 +213,7 @@ _ALIAS_TYPES = [int, str, str, int, int, int, bytes]
 _KEYED_TYPES = [*_RUN_TYPES, list]
 _TRIM_TYPES = [int, str, int, int]
 _FLOOR_TYPES = [int, int, int]
-_LEAPS_TYPES = [int, list, int]
+_JUMPS_TYPES = [int, list, int]
 _GONE_TYPES = [int, str, str, int, int, int, int, list]
 _KEYED_GONE_TYPES = [int, str, bytes]
 _REVISED_TYPES = [int, str, list, int]
@@ -264,7 +264,7 @@ def unpack_record(item: Any) -> Record:
             return _new(TrimRecord, item)
         elif types == _FLOOR_TYPES and item[0] == FLOOR and item[1] > 0:
             return _new(LowWatermark, item)
-        elif types == _LEAPS_TYPES and item[0] == LEAPS and all(map(_is_clock_jump, item[1])):
+        elif types == _JUMPS_TYPES and item[0] == JUMPS and all(map(_is_clock_jump, item[1])):
             return _new(ClockJumps, item)
         elif types == _REVISED_TYPES and item[0] == REVISED and [*map(type, item[2])] == _PROPERTIES_TYPES:
             return Revised(REVISED, item[1], Properties(*item[2]), item[3])

@@ -49,7 +49,7 @@ from trilogue.actors.protocol.register.proposal import (
     VoteEvent,
 )
 from trilogue.actors.protocol.register.voter_set import (
-    CHARTER_KEY,
+    VOTER_SET_KEY,
     KnownVoterSets,
     VoterSet,
     decode_voter_set,
@@ -68,7 +68,7 @@ Done = TypeVar("Done")
 class VoterSurvey(NamedTuple):
     """The result of polling all stores: the newest voter set, each store's acceptor id, and the stores with an outdated set."""
 
-    charter: VoterSet | None
+    voter_set: VoterSet | None
     acceptors: dict[str, str]
     behind: tuple[str, ...]
 
@@ -88,7 +88,7 @@ class RegisterClient:
         voter set. Create a new client after each process start, so that its ballots are unique."""
         require(founders, "a register has founders")
         self._founders, self._connection_of, self._limits, self._others = tuple(founders), connection_of, limits, others
-        self._charters = KnownVoterSets()
+        self._voter_sets = KnownVoterSets()
         self._ballots = Ballots(uuid.uuid4().hex)
         self._problems: dict[str, str] = {}
         self._numbers: dict[str, int] = {}  # the newest voter set number that each store has reported
@@ -115,37 +115,37 @@ class RegisterClient:
         assert not isinstance(outcome, ValueFound)
         return outcome
 
-    def learn(self, charter: VoterSet) -> None:
+    def learn(self, voter_set: VoterSet) -> None:
         """Cache a decided voter set learned from another process, which saves requesting it from a store."""
-        self._charters.learn(charter)
+        self._voter_sets.learn(voter_set)
 
-    async def charter(self, *, timeout_ms: int | None = None) -> VoterSet:
+    async def voter_set(self, *, timeout_ms: int | None = None) -> VoterSet:
         """Return the newest known voter set, discovering or creating one if none is known. Raises `Unavailable`."""
         return await self._bounded("find its voter set", self._known(), timeout_ms)
 
     async def survey(self) -> VoterSurvey:
         """Poll every store once for its newest voter set. Never creates a voter set."""
         acceptors = await self._learn(self._everyone(), 0)
-        newest = self._charters.newest
+        newest = self._voter_sets.newest
         behind = tuple(name for name in acceptors if newest is not None and self._numbers.get(name, 0) < newest.number)
         return VoterSurvey(newest, acceptors, behind)
 
-    async def tell(self, charter: VoterSet, stores: Iterable[str]) -> frozenset[str]:
+    async def tell(self, voter_set: VoterSet, stores: Iterable[str]) -> frozenset[str]:
         """Send a decided voter set to these stores, and return the names of the stores that confirmed it."""
-        return frozenset(await self._of_each(stores, MessageType.FOUND, charter.number, charter.acceptors))
+        return frozenset(await self._of_each(stores, MessageType.FOUND, voter_set.number, voter_set.acceptors))
 
     async def settle(self, keys: Iterable[str], *, timeout_ms: int | None = None) -> None:
         """Finish migrating these keys to the current voter set. Raises `Unavailable`."""
         await self._bounded("move its keys", self._move_keys(tuple(map(check_key, keys))), timeout_ms)
 
-    async def adopt(self, charter: VoterSet) -> None:
+    async def adopt(self, voter_set: VoterSet) -> None:
         """Adopt a voter set created by a rescue, and send it to all its stores. Raises `Unavailable` if any does not
         respond."""
-        told = await self.tell(charter, charter.acceptors)
-        if missing := sorted(set(charter.acceptors) - told):
+        told = await self.tell(voter_set, voter_set.acceptors)
+        if missing := sorted(set(voter_set.acceptors) - told):
             reasons = ", ".join(f"{name} ({self._problems.get(name, 'not connected')})" for name in missing)
             raise Unavailable(f"the new voter set could not be sent to {reasons}: run it again")
-        self._charters.learn(charter)
+        self._voter_sets.learn(voter_set)
 
     async def restore(
         self, key: str, version: int, data: bytes, *, timeout_ms: int | None = None
@@ -155,7 +155,7 @@ class RegisterClient:
         assert not isinstance(outcome, ValueFound)
         return outcome
 
-    async def move_charter(self, stores: Sequence[str], keys: Iterable[str], *, timeout_ms: int | None = None) -> VoterSet:
+    async def move_voter_set(self, stores: Sequence[str], keys: Iterable[str], *, timeout_ms: int | None = None) -> VoterSet:
         """Make `stores` the next voter set, and return the set that was decided. `keys` are all keys in use, even absent ones.
 
         If another process changed the voter set concurrently, the result may have other stores, and the caller should retry.
@@ -171,9 +171,11 @@ class RegisterClient:
             raise Unavailable(f"the metadata quorum could not {what} in time: {self._missing()}") from None
 
     def _missing(self) -> str:
-        charter = self._charters.newest
-        names = sorted(charter.acceptors) if charter is not None else list(self._founders)
-        needed = f"voter set {charter.number} needs {charter.majority}" if charter is not None else "founding it needs all"
+        voter_set = self._voter_sets.newest
+        names = sorted(voter_set.acceptors) if voter_set is not None else list(self._founders)
+        needed = (
+            f"voter set {voter_set.number} needs {voter_set.majority}" if voter_set is not None else "founding it needs all"
+        )
         away = [name for name in names if self._connection_of(name) is None]
         reasons = {**self._problems, **dict.fromkeys(away, "not connected")}
         lacking = ", ".join(f"{name} ({reason})" for name, reason in sorted(reasons.items())) or "none is missing: try again"
@@ -183,7 +185,7 @@ class RegisterClient:
 
     async def _operate(self, key: str, operation: Operation, pinned: int = 0) -> Outcome:
         await self._known()
-        proposal = Proposal(key, operation, self._charters, self._ballots, pinned)
+        proposal = Proposal(key, operation, self._voter_sets, self._ballots, pinned)
         events: asyncio.Queue[Event] = asyncio.Queue()
         effects = proposal.start()
         fruitless = 0
@@ -209,7 +211,7 @@ class RegisterClient:
                 effects = proposal.handle(await events.get())
 
     def _ask_all(self, ask: SendPrepareEffect | SendAcceptEffect, events: asyncio.Queue[Event]) -> None:
-        for name in ask.charter.acceptors:
+        for name in ask.voter_set.acceptors:
             connection = self._connection_of(name)
             if connection is None or connection.closed:
                 events.put_nowait(AcceptorFailedEvent(ask.ask, name))
@@ -227,7 +229,7 @@ class RegisterClient:
             except Refused as refusal:
                 if refusal.code != Code.CANNOT_TELL:
                     raise
-                await self._request(connection, MessageType.FOUND, ask.charter.number, ask.charter.acceptors)
+                await self._request(connection, MessageType.FOUND, ask.voter_set.number, ask.voter_set.acceptors)
                 vote = await self._vote(ask, connection)
             event = VoteEvent(ask.ask, name, vote)
             self._problems.pop(name, None)
@@ -237,14 +239,14 @@ class RegisterClient:
             events.put_nowait(event)
 
     async def _vote(self, ask: SendPrepareEffect | SendAcceptEffect, connection: Connection) -> Vote:
-        number, ballot = ask.charter.number, ask.ballot
+        number, ballot = ask.voter_set.number, ask.ballot
         if isinstance(ask, SendPrepareEffect):
             answer = await self._request(connection, MessageType.PREPARE, number, ask.key, *ballot)
             return vote_from_prepare(answer, self._limits.register_data_bytes_max)
         return vote_from_accept(await self._request(connection, MessageType.ACCEPT, number, ask.key, *ballot, list(ask.value)))
 
-    async def _request(self, connection: Connection, say: MessageType, *items: Any) -> Any:
-        return await connection.request(say, *items, timeout_ms=self._limits.register_round_ms)
+    async def _request(self, connection: Connection, message_type: MessageType, *items: Any) -> Any:
+        return await connection.request(message_type, *items, timeout_ms=self._limits.register_round_ms)
 
     def _wait_s(self, fruitless: int) -> float:
         """Return the backoff delay after `fruitless` failed rounds."""
@@ -258,13 +260,13 @@ class RegisterClient:
 
     async def _known(self) -> VoterSet:
         """Return the newest known voter set. If none is known, discover or create one, with no timeout."""
-        return self._charters.newest or await self._until_done(self._find_or_found)
+        return self._voter_sets.newest or await self._until_done(self._find_or_found)
 
     async def _find(self, number: int) -> None:
         """Request voter set `number` from all stores and cache the first response. Its acceptors and the next set's know it."""
 
         async def ask(connection: Connection) -> VoterSet:
-            match await self._request(connection, MessageType.CHARTER, number):
+            match await self._request(connection, MessageType.VOTER_SET, number):
                 case [str(), int(known), members] if known == number:
                     return voter_set_from(known, members)
             raise Unavailable(f"it does not know voter set {number}")
@@ -272,18 +274,18 @@ class RegisterClient:
         links = [link for link in map(self._connection_of, self._everyone()) if link is not None and not link.closed]
         asks = [partial(ask, link) for link in links]
         try:
-            self._charters.learn(await first_response(asks, self._limits.hedge_ms / 1000, at_once=len(asks)))
+            self._voter_sets.learn(await first_response(asks, self._limits.hedge_ms / 1000, at_once=len(asks)))
         except (Unavailable, Refused):
             await asyncio.sleep(self._limits.register_backoff_longest_ms / 1000)
 
     def _everyone(self) -> list[str]:
-        newest = self._charters.newest
+        newest = self._voter_sets.newest
         members = newest.acceptors if newest is not None else {}
         return list(dict.fromkeys([*members, *self._founders, *self._others()]))
 
     async def _learn(self, names: Iterable[str], number: int) -> dict[str, str]:
         """Request and cache voter set `number` (0 for the newest) from these stores. Return acceptor ids by store name."""
-        told = await self._of_each(names, MessageType.CHARTER, *([number] if number else []))
+        told = await self._of_each(names, MessageType.VOTER_SET, *([number] if number else []))
         acceptors: dict[str, str] = {}
         for name, answer in told.items():
             match answer:
@@ -292,7 +294,7 @@ class RegisterClient:
                     known = 0
                 case [str(acceptor), known, members] if acceptor:
                     acceptors[name] = acceptor
-                    self._charters.learn(voter_set_from(known, members))
+                    self._voter_sets.learn(voter_set_from(known, members))
                 case _:
                     self._problems[name] = "its response to CHARTER has an unknown shape"
                     continue
@@ -300,10 +302,10 @@ class RegisterClient:
                 self._numbers[name] = known
         return acceptors
 
-    async def _of_each(self, names: Iterable[str], say: MessageType, *items: Any) -> dict[str, Any]:
+    async def _of_each(self, names: Iterable[str], message_type: MessageType, *items: Any) -> dict[str, Any]:
         """Send a request to each store and return the responses by store name, omitting stores that fail."""
         connections = {name: c for name in names if (c := self._connection_of(name)) is not None and not c.closed}
-        work = (self._request(connection, say, *items) for connection in connections.values())
+        work = (self._request(connection, message_type, *items) for connection in connections.values())
         answers = await asyncio.gather(*work, return_exceptions=True)
         told: dict[str, Any] = {}
         for name, answer in zip(connections, answers, strict=True):
@@ -318,16 +320,16 @@ class RegisterClient:
     async def _find_or_found(self) -> VoterSet:
         """Try once to discover a voter set or to create voter set 1 (rule 3). Raises `Unavailable`."""
         acceptors = await self._learn(self._everyone(), 0)
-        if self._charters.newest is None:
+        if self._voter_sets.newest is None:
             founding = {name: acceptors[name] for name in self._founders if name in acceptors}
             if len(founding) < len(self._founders):
                 raise Unavailable("a store of the initial voter set does not respond")
-            charter = following(VoterSet(0, {}), founding)
-            if len(await self.tell(charter, self._founders)) < len(self._founders):
+            voter_set = following(VoterSet(0, {}), founding)
+            if len(await self.tell(voter_set, self._founders)) < len(self._founders):
                 raise Unavailable("a store has not accepted the initial voter set")
-            self._charters.learn(charter)
-        assert self._charters.newest is not None
-        return self._charters.newest
+            self._voter_sets.learn(voter_set)
+        assert self._voter_sets.newest is not None
+        return self._voter_sets.newest
 
     # ------------------------------------------------------------------ changing the voter set
 
@@ -337,17 +339,17 @@ class RegisterClient:
         present = await self._known()
         await self._move_keys(keys)
         wanted = await self._acceptors_of(stores, present)
-        newest = self._charters.newest
+        newest = self._voter_sets.newest
         if newest is not None and (newest != present or wanted == present.acceptors):
             return newest
         change = RegisterCompareAndSet(0, encode_voter_set(following(present, wanted)))
-        outcome = await self._operate(CHARTER_KEY, change, pinned=present.number)
+        outcome = await self._operate(VOTER_SET_KEY, change, pinned=present.number)
         chosen = following(present, wanted)
         if isinstance(outcome, VersionConflict):
             assert outcome.data is not None
             chosen = decode_voter_set(outcome.data)
         await self._tell(present, chosen)
-        self._charters.learn(chosen)
+        self._voter_sets.learn(chosen)
         await self._move_keys(keys)
         return chosen
 

@@ -107,19 +107,19 @@ class ReplicatedLog:
         self._links.connect_to(self._config.stores)
         spawn(self._warm_up(), "voter set discovery")
 
-    def learn(self, charter: VoterSet) -> None:
+    def learn(self, voter_set: VoterSet) -> None:
         """Cache the register's voter set, which would be slow to discover just after a machine has become unresponsive."""
-        self._register.learn(charter)
+        self._register.learn(voter_set)
 
     def change(self, config: SessionConfig) -> None:
         """Apply a new configuration, which may change the stores or the desired replicas."""
         self._config = config
         self._links.connect_to(config.stores)
         if self._attempt is not None:
-            self._feed(OptionsChangedEvent(self._wish(self.partition)))
+            self._feed(OptionsChangedEvent(self._options(self.partition)))
             self._note()
 
-    def _wish(self, partition: int) -> ReplicationOptions:
+    def _options(self, partition: int) -> ReplicationOptions:
         config = self._config
         preferred = config.ensemble(partition)
         order = (*preferred, *(store for store in config.stores if store not in preferred))
@@ -139,7 +139,7 @@ class ReplicatedLog:
             writer=self.writer,
             address=self._own_address(),
             stores=config.ensemble(partition),
-            wish=self._wish(partition),
+            options=self._options(partition),
             limits=self._limits,
         )
         order = WriterIdentity(attempt, partition, self.writer, self._own_address())
@@ -225,7 +225,7 @@ class ReplicatedLog:
         """Notify the stores of the commit position. Called when there has been nothing to write for a while."""
         self._feed(IdleEvent())
 
-    async def ask(self, say: MessageType, *items: Any) -> Any:
+    async def ask(self, message_type: MessageType, *items: Any) -> Any:
         """Send a read-only request to a store with the whole log, and to another if it fails or takes over `hedge_ms`.
 
         Raises `Unavailable` if no store responds.
@@ -233,7 +233,9 @@ class ReplicatedLog:
         links = self._links.by_key
         connected = [links[key] for key in (self._log.whole if self._log is not None else ()) if key in links]
         try:
-            return await first_response((partial(one.request, say, *items) for one in connected), self._limits.hedge_ms / 1000)
+            return await first_response(
+                (partial(one.request, message_type, *items) for one in connected), self._limits.hedge_ms / 1000
+            )
         except (Unavailable, Refused) as error:
             error.__traceback__ = None  # break the reference cycle, which would keep `items` alive until a collection
             why = error if connected else self.why_waiting()
@@ -262,7 +264,7 @@ class ReplicatedLog:
     async def _warm_up(self) -> None:
         while True:
             try:
-                await self._register.charter()
+                await self._register.voter_set()
                 return
             except (Unavailable, ProtocolError) as error:
                 logger.info("the voter set of the metadata quorum is not known yet: %s", error)

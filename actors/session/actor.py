@@ -119,7 +119,7 @@ class SessionActor:
             lambda: self._time.now_us(), self._holders, self._tails,
         )  # fmt: skip
         self._log = ReplicatedLog(config, book, self, lambda: self._server.address)
-        self._time = LogTime(self._log, config.limits, self._log_leaps)
+        self._time = LogTime(self._log, config.limits, self._log_jumps)
         self._lookups = Lookups(self._log, config.limits, self._looked_up, self._time.now_us)
         self._retention = Retention(config, self._old, self._note, self._time)
         self._loop = asyncio.get_running_loop()
@@ -197,10 +197,10 @@ class SessionActor:
 
     async def log_recovered(self, upto: int) -> None:
         """Open the partition. Each session's state is loaded from a store on first use."""
-        last_us, leaps = await self._lookups.time_at_end(upto, self.log_waits)
-        clock_us = await self._time.begin(last_us, leaps)
+        last_us, jumps = await self._lookups.time_at_end(upto, self.log_waits)
+        clock_us = await self._time.begin(last_us, jumps)
         self._sequencer = Sequencer(
-            self._partition, self._config.partitions, self._limits, upto, last_us, leaps,
+            self._partition, self._config.partitions, self._limits, upto, last_us, jumps,
             lambda: 0 < self._log.stores_version < LARGE_BODIES_SINCE, self._tails,
         )  # fmt: skip
         self._feeds = Feeds(self._partition, self._limits)
@@ -313,8 +313,8 @@ class SessionActor:
         self._feed(self._feeds.lost(connection, self._now_ms()))
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
-        say = message[0]
-        if say == SUBMIT and len(message) == 2 and type(message[1]) is list:
+        message_type = message[0]
+        if message_type == SUBMIT and len(message) == 2 and type(message[1]) is list:
             runs = message[1]
             sequencer = self._sequencer
             submit = sequencer.submit_any if check_runs(runs, self._limits) else sequencer.submit
@@ -335,16 +335,16 @@ class SessionActor:
                 self._loop.call_soon(self._cut)
             return
         # fast path, ahead of the slow `match` below
-        if say in _PAGES and self._open and len(message) > 1 and type(message[1]) is int:
-            self._reads.on_request(connection, say, message[1], message[2:])
+        if message_type in _PAGES and self._open and len(message) > 1 and type(message[1]) is int:
+            self._reads.on_request(connection, message_type, message[1], message[2:])
             return
-        if say == WRITE and self._open and [*map(type, message)] == [int, int, list]:
+        if message_type == WRITE and self._open and [*map(type, message)] == [int, int, list]:
             self._write(connection, *message[1:])
             return
-        if say == RELAY and self._open and [*map(type, message)] == [int, int, list]:
+        if message_type == RELAY and self._open and [*map(type, message)] == [int, int, list]:
             self._on_relay(connection, message[1], mutation_of(message[2], self._limits))
             return
-        if say == FEED and self._open and [*map(type, message)] in _FEED_TYPES and message[6] > 0:
+        if message_type == FEED and self._open and [*map(type, message)] in _FEED_TYPES and message[6] > 0:
             _, request, above, *seat = message
             self._feed(self._feeds.ask(connection, request, WorkerSlot(*seat), above, self._log.committed, self._now_ms()))
             return
@@ -353,9 +353,9 @@ class SessionActor:
                 min(messages, size) >= 0 < max(messages, size) < 1 << 32
             ):
                 self._readers.credit(connection, number, messages, size)
-            case [MessageType.PLAN, int(changes), str(supervisor), int(charter), {**acceptors}, *plan]:
-                if charter:
-                    self._log.learn(voter_set_from(charter, acceptors))
+            case [MessageType.PLAN, int(changes), str(supervisor), int(voter_set), {**acceptors}, *plan]:
+                if voter_set:
+                    self._log.learn(voter_set_from(voter_set, acceptors))
                 if changes >= self._changes:
                     self._changes, self._supervisor = changes, supervisor
                     self._change(plan)
@@ -364,7 +364,7 @@ class SessionActor:
             case [MessageType.GIVE_UP, list(numbers)]:
                 self._give_up(connection, numbers)
             case [int(), int(request), *arguments]:
-                self._on_request(connection, say, request, arguments)
+                self._on_request(connection, message_type, request, arguments)
             case _:
                 raise ProtocolError("a message of unknown shape to a SessionActor")
 
@@ -414,31 +414,31 @@ class SessionActor:
         self._handle(NumbersAbandonedEvent(connection, self._allowed(connection, numbers), self._time.now_us()))
         self._schedule_cut()
 
-    def _on_request(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> None:
-        if say == MessageType.PING:
+    def _on_request(self, connection: Connection, message_type: int, request: int, arguments: list[Any]) -> None:
+        if message_type == MessageType.PING:
             connection.reply(request, ["session", self._config.name, self._partition, self._log.epoch, self._state()])
             return
-        if say == MessageType.TAKE:
+        if message_type == MessageType.TAKE:
             self._take(connection, request, arguments)
             return
-        if say == MessageType.STATUS:
+        if message_type == MessageType.STATUS:
             respond_later(connection, request, self.status)
             return
-        if say == MessageType.LOGS:
+        if message_type == MessageType.LOGS:
             respond_with_logs(connection, request, arguments)
             return
-        if say == MessageType.WHERE:
+        if message_type == MessageType.WHERE:
             respond_later(connection, request, self._where)
             return
         if not self._open:
             connection.refuse(request, Code.UNAVAILABLE, f"the partition is not open: {self._waiting_text}")
             return
-        match say, arguments:
+        match message_type, arguments:
             case MessageType.DISMISS, [str(group), bool(alone)]:
                 self._feed(self._feeds.dismiss(group, connection if alone else None, self._now_ms()))
                 connection.reply(request, None)
             case _:
-                self._reads.on_request(connection, say, request, arguments)
+                self._reads.on_request(connection, message_type, request, arguments)
 
     def _feed(self, answers: list[FeedResponse]) -> None:
         for connection, request, *answer in answers:
@@ -535,7 +535,7 @@ class SessionActor:
             {"cluster": self._config.cluster_id, "partitions": self._config.partitions, "addresses": addresses}
         )
 
-    def _log_leaps(self, record: ClockJumps) -> None:
+    def _log_jumps(self, record: ClockJumps) -> None:
         """Append a clock-jump record without waiting for its commit. All later submissions are ordered after it."""
         self._handle(LogRecordEvent(self._loop.create_future(), record))
         self._schedule_cut()

@@ -37,19 +37,19 @@ class LogTime:
         """Seconds by which log time is ahead of the stores' clocks."""
         return round(self._clock.ahead_us(boot_us()) / 1_000_000, 1)
 
-    async def begin(self, last_us: int, leaps: Times) -> int:
+    async def begin(self, last_us: int, jumps: Times) -> int:
         """Resume from the end of the log, given the time of its last record and its recorded clock jumps.
 
         Returns the stores' time, which the caller passes to `look` as soon as clock jumps can be logged.
         """
         reading = await retry_until(math.inf, self._log.read_clocks)
-        self._clock = LogClock(last_us, leaps, reading, boot_us(), self._limits)
+        self._clock = LogClock(last_us, jumps, reading, boot_us(), self._limits)
         return reading.clock_us
 
     def look(self, clock_us: int) -> None:
         """Adjust to the stores' time `clock_us`, and log a clock jump if there was one."""
-        if (leaps := self._clock.look(clock_us, boot_us())) is not None:
-            self._tell(leaps)
+        if (jumps := self._clock.look(clock_us, boot_us())) is not None:
+            self._tell(jumps)
 
     async def run(self) -> None:
         """Poll the stores' clocks. Never returns."""

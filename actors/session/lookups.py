@@ -47,12 +47,12 @@ class Lookups:
 
     async def time_at_end(self, upto: int, waits: Callable[[str], None]) -> tuple[int, Times]:
         """Return the time of the log's last record in µs, and the log's clock jumps. `upto` is its last frame, committed."""
-        last_stored_at_us, covered, _, leaps = await retry_until(
+        last_stored_at_us, covered, _, jumps = await retry_until(
             math.inf, partial(self._ask, upto, []), lambda error: waits(str(error))
         )
         if covered != upto:
             _end(covered)
-        return last_stored_at_us, leaps
+        return last_stored_at_us, jumps
 
     def look_up(self, order: LookupEffect) -> None:
         """Execute the lookup in the background."""
@@ -86,8 +86,8 @@ class Lookups:
     async def _ask(self, upto: int, asked: list[SessionStateQuery]) -> tuple[int, int, list[StoredSessionState], Times]:
         answer = await self._log.ask(MessageType.STATES, self._log.partition, upto, asked)
         match answer:
-            case [int(last_stored_at_us), int(covered), list(states), list(leaps)]:
-                return last_stored_at_us, covered, list(map(_parse_session_state, states)), leaps
+            case [int(last_stored_at_us), int(covered), list(states), list(jumps)]:
+                return last_stored_at_us, covered, list(map(_parse_session_state, states)), jumps
         raise ProtocolError("a store's response to STATES has an unknown shape")
 
 

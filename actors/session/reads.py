@@ -63,12 +63,12 @@ class Reads:
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
         self._beginning: set[tuple[Connection, int, int]] = set()  # subscriptions whose sessions are being looked up
 
-    def on_request(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> None:
+    def on_request(self, connection: Connection, message_type: int, request: int, arguments: list[Any]) -> None:
         """Serve a request. Raises `ProtocolError` if it is malformed."""
-        if self._answer_from_cache(connection, say, request, arguments):
+        if self._answer_from_cache(connection, message_type, request, arguments):
             return
         try:
-            match say, arguments:
+            match message_type, arguments:
                 case MessageType.HISTORY, [session, after, limit]:
                     self._check_read(session, after, limit)
                     respond_later(connection, request, lambda: self._history(session, after, limit))
@@ -94,7 +94,7 @@ class Reads:
                     connection.owes(1)
                     spawn(self._subscribe(connection, request, number, places), "a subscription")
                 case _:
-                    raise ProtocolError(f"a SessionActor knows no request {say} of this shape")
+                    raise ProtocolError(f"a SessionActor knows no request {message_type} of this shape")
         except InvalidSession as error:
             connection.refuse(request, Code.INVALID_SESSION, str(error))
         except UsageError as error:
@@ -135,13 +135,13 @@ class Reads:
 
     # ------------------------------------------------------------------ responses
 
-    def _answer_from_cache(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> bool:
+    def _answer_from_cache(self, connection: Connection, message_type: int, request: int, arguments: list[Any]) -> bool:
         """Serve a valid HISTORY or NEWEST from the cache, or return False. Only validated session names are ever cached."""
         limits, types = self._limits, [*map(type, arguments)]
         size = limits.history_bytes_max
-        if say == _NEWEST and types == [str, int]:
+        if message_type == _NEWEST and types == [str, int]:
             (session, limit), after = arguments, None
-        elif say == _HISTORY and types in ([str, int, int], [str, int, int, int]) and arguments[1] >= 0:
+        elif message_type == _HISTORY and types in ([str, int, int], [str, int, int, int]) and arguments[1] >= 0:
             session, after, limit, *sizes = arguments
             size = min([size, *sizes])
         else:

@@ -56,7 +56,9 @@ from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 
-VOTES: Final = frozenset((int(MessageType.CHARTER), int(MessageType.FOUND), int(MessageType.PREPARE), int(MessageType.ACCEPT)))
+VOTES: Final = frozenset(
+    (int(MessageType.VOTER_SET), int(MessageType.FOUND), int(MessageType.PREPARE), int(MessageType.ACCEPT))
+)
 """The request types that an acceptor serves."""
 FILE: Final = "register.db"
 _HEAD: Final = b"SQLite format 3\0"
@@ -74,10 +76,10 @@ class Acceptor:
     """An open acceptor. Call its methods from the event loop; file access happens in a dedicated thread."""
 
     def __init__(
-        self, path: Path, database: sqlite3.Connection, acceptor: str, charters: KnownVoterSets, limits: Limits
+        self, path: Path, database: sqlite3.Connection, acceptor: str, voter_sets: KnownVoterSets, limits: Limits
     ) -> None:
         self.id = acceptor
-        self._path, self._database, self._charters, self._limits = path, database, charters, limits
+        self._path, self._database, self._voter_sets, self._limits = path, database, voter_sets, limits
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="acceptor")
         self._waiting: list[tuple[_Work, asyncio.Future[Any]]] = []
         self._busy = False
@@ -107,19 +109,19 @@ class Acceptor:
         except OSError as error:
             raise DirectoryUnusable(f"{path} cannot be opened ({error}): make it readable and writable") from error
         try:
-            acceptor, charters = _load(path, database, cluster)
+            acceptor, voter_sets = _load(path, database, cluster)
         except sqlite3.Error as error:
             database.close()
             raise _disk_error(path, error) from error
         except BaseException:
             database.close()
             raise
-        return cls(path, database, acceptor, charters, limits)
+        return cls(path, database, acceptor, voter_sets, limits)
 
     @property
-    def charter(self) -> VoterSet | None:
+    def voter_set(self) -> VoterSet | None:
         """The newest voter set known to this acceptor, or None."""
-        return self._charters.newest
+        return self._voter_sets.newest
 
     @property
     def damage(self) -> str:
@@ -128,7 +130,7 @@ class Acceptor:
 
     def status(self) -> dict[str, Any]:
         """Return the acceptor's state for status output."""
-        newest = self._charters.newest
+        newest = self._voter_sets.newest
         return {
             "acceptor": self.id,
             "charter": newest.number if newest is not None else 0,
@@ -144,9 +146,9 @@ class Acceptor:
 
     # ------------------------------------------------------------------ requests
 
-    def serve(self, connection: Connection, request: int, say: int, arguments: list[Any]) -> None:
+    def serve(self, connection: Connection, request: int, message_type: int, arguments: list[Any]) -> None:
         """Serve one of the `VOTES` requests in the background. Raises `ProtocolError` immediately if it is malformed."""
-        work = self._work(say, arguments)
+        work = self._work(message_type, arguments)
 
         async def answer() -> None:
             try:
@@ -158,22 +160,22 @@ class Acceptor:
 
         spawn(answer(), "answer of the acceptor")
 
-    async def answer(self, say: int, arguments: list[Any]) -> Any:
+    async def answer(self, message_type: int, arguments: list[Any]) -> Any:
         """Like `serve`, but return the response. Raises `ProtocolError`, `Refused` or `Corrupt`."""
-        return await self._do(self._work(say, arguments))
+        return await self._do(self._work(message_type, arguments))
 
-    def _work(self, say: int, arguments: list[Any]) -> _Work:
+    def _work(self, message_type: int, arguments: list[Any]) -> _Work:
         """Validate a request's arguments and return the function that executes it in the acceptor's thread."""
         data_bytes_max = self._limits.register_data_bytes_max
-        match [say, *arguments]:
-            case [MessageType.CHARTER]:
-                return lambda: self._charter(0)
-            case [MessageType.CHARTER, asked]:
+        match [message_type, *arguments]:
+            case [MessageType.VOTER_SET]:
+                return lambda: self._voter_set(0)
+            case [MessageType.VOTER_SET, asked]:
                 number = check_number(asked)
-                return lambda: self._charter(number)
+                return lambda: self._voter_set(number)
             case [MessageType.FOUND, number, acceptors]:
-                charter = voter_set_from(number, acceptors)
-                return lambda: self._found(charter)
+                voter_set = voter_set_from(number, acceptors)
+                return lambda: self._found(voter_set)
             case [MessageType.PREPARE, asked, name, n, proposer]:
                 number, key, ballot = check_number(asked), check_key(name), ballot_from([n, proposer])
                 return lambda: self._prepare(number, key, ballot)
@@ -181,7 +183,7 @@ class Acceptor:
                 number, key, ballot = check_number(asked), check_key(name), ballot_from([n, proposer])
                 value = value_from(fields, data_bytes_max)
                 return lambda: self._accept(number, key, ballot, value)
-        raise ProtocolError(f"an acceptor knows no request {say} of this shape")
+        raise ProtocolError(f"an acceptor knows no request {message_type} of this shape")
 
     async def _do(self, work: _Work) -> Any:
         if self._over is not None:
@@ -239,26 +241,26 @@ class Acceptor:
                 self._over = error
                 return [error for _ in works]
             raise
-        for charter in learned:
-            self._charters.learn(charter)
+        for voter_set in learned:
+            self._voter_sets.learn(voter_set)
         return results
 
-    def _charter(self, number: int) -> list[Any]:
-        charter = self._charters.get(number) if number else self._charters.newest
-        return [self.id, charter.number, charter.acceptors] if charter is not None else [self.id, 0, {}]
+    def _voter_set(self, number: int) -> list[Any]:
+        voter_set = self._voter_sets.get(number) if number else self._voter_sets.newest
+        return [self.id, voter_set.number, voter_set.acceptors] if voter_set is not None else [self.id, 0, {}]
 
-    def _found(self, charter: VoterSet) -> None:
-        known = self._known(charter.number)
-        if known is not None and known != charter:
-            raise Refused(Code.CANNOT_TELL, f"voter set {charter.number} was founded by other acceptors: fetch it again")
+    def _found(self, voter_set: VoterSet) -> None:
+        known = self._known(voter_set.number)
+        if known is not None and known != voter_set:
+            raise Refused(Code.CANNOT_TELL, f"voter set {voter_set.number} was founded by other acceptors: fetch it again")
         if known is None:
-            data = encode_voter_set(charter)
-            self._database.execute("INSERT INTO charters VALUES (?, ?, ?)", (charter.number, data, crc32(data)))
-            self._learned.append(charter)
+            data = encode_voter_set(voter_set)
+            self._database.execute("INSERT INTO charters VALUES (?, ?, ?)", (voter_set.number, data, crc32(data)))
+            self._learned.append(voter_set)
 
     def _known(self, number: int) -> VoterSet | None:
         """Return the voter set with this number, including one added by the running transaction, or None."""
-        return self._charters.get(number) or next((c for c in self._learned if c.number == number), None)
+        return self._voter_sets.get(number) or next((c for c in self._learned if c.number == number), None)
 
     def _prepare(self, number: int, key: str, ballot: Ballot) -> list[Any]:
         if ballot != NO_BALLOT:
@@ -275,8 +277,8 @@ class Acceptor:
 
     def _check_era(self, number: int) -> None:
         """Refuse to vote in a voter set of an earlier era (rule 5)."""
-        known = [c for c in (self._charters.newest, *self._learned) if c is not None]
-        newest = max(known, key=lambda charter: charter.number, default=None)
+        known = [c for c in (self._voter_sets.newest, *self._learned) if c is not None]
+        newest = max(known, key=lambda voter_set: voter_set.number, default=None)
         if is_retired_era(number, newest):
             raise Refused(Code.DEPOSED, f"voter set {number} is disabled: a rescue has replaced it")
 
@@ -312,15 +314,15 @@ def _load(path: Path, database: sqlite3.Connection, cluster: str) -> tuple[str, 
         raise _corrupt(path, f"it names {len(rows)} acceptors")
     if rows[0][1] != cluster:
         raise WrongCluster(f"{path} belongs to cluster {rows[0][1]}, not to {cluster}: give this cluster another directory")
-    charters = KnownVoterSets()
+    voter_sets = KnownVoterSets()
     for number, data, crc in database.execute("SELECT number, charter, crc FROM charters ORDER BY number"):
-        charter = decode_voter_set(data) if crc32(data) == crc else None
-        if charter is None or charter.number != number:
+        voter_set = decode_voter_set(data) if crc32(data) == crc else None
+        if voter_set is None or voter_set.number != number:
             raise _corrupt(path, f"voter set {number} fails its check")
-        charters.learn(charter)
+        voter_sets.learn(voter_set)
     for number, key, data, crc in database.execute("SELECT charter, key, cell, crc FROM cells"):
         _cell_from(path, number, key, data, crc)
-    return rows[0][0], charters
+    return rows[0][0], voter_sets
 
 
 def _cell_from(path: Path, number: int, key: str, data: bytes, crc: int) -> AcceptorCell:

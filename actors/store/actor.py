@@ -312,57 +312,59 @@ class StoreActor:
                 return
         raise ProtocolError("a message of unknown shape to a store")
 
-    def _on_request(self, connection: Connection, say: int, request: int, arguments: list[Any]) -> None:
-        if say == MessageType.PING:
+    def _on_request(self, connection: Connection, message_type: int, request: int, arguments: list[Any]) -> None:
+        if message_type == MessageType.PING:
             connection.reply(request, ["store", self._config.name])
-        elif say == MessageType.STATUS:
+        elif message_type == MessageType.STATUS:
             respond_later(connection, request, self.status)
-        elif say == MessageType.LOGS:
+        elif message_type == MessageType.LOGS:
             respond_with_logs(connection, request, arguments)
-        elif say == MessageType.CHECKUP:
+        elif message_type == MessageType.CHECKUP:
             respond_later(connection, request, lambda: asyncio.to_thread(checkup, self._config.directory, self._config.tls))
-        elif say == MessageType.CLOCK:
+        elif message_type == MessageType.CLOCK:
             connection.reply(request, list(self._clock.read(wall_us(), boot_us())))
-        elif say in VOTES:
-            self._on_vote(connection, request, say, arguments)
-        elif say == MessageType.WHERE:
+        elif message_type in VOTES:
+            self._on_vote(connection, request, message_type, arguments)
+        elif message_type == MessageType.WHERE:
             if arguments and isinstance(arguments[0], dict):
                 self._actors = {str(name): str(address) for name, address in arguments[0].items()}
             connection.reply(request, self._route())
         elif self._journal is None:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
-        elif say == MessageType.PARTITIONS:
+        elif message_type == MessageType.PARTITIONS:
             connection.reply(request, self._held.partitions())
-        elif say == MessageType.INSPECT and len(arguments) == 1 and arguments[0] in range(self._partitions):
+        elif message_type == MessageType.INSPECT and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, list(self._held.state.view(arguments[0])))
-        elif say == MessageType.HEARD and len(arguments) == 1 and arguments[0] in range(self._partitions):
+        elif message_type == MessageType.HEARD and len(arguments) == 1 and arguments[0] in range(self._partitions):
             # Wait two loop iterations, so that messages the writer sent while this store was busy are read first.
             self._loop.call_soon(self._loop.call_soon, self._tell_heard, connection, request, arguments[0])
-        elif say == MessageType.LACKS and len(arguments) == 1 and arguments[0] in range(self._partitions):
+        elif message_type == MessageType.LACKS and len(arguments) == 1 and arguments[0] in range(self._partitions):
             connection.reply(request, self._held.state.lacks(arguments[0]))
-        elif say in READS and (reader := self._reader) is not None:
-            read = reader.reading(say, arguments)
+        elif message_type in READS and (reader := self._reader) is not None:
+            read = reader.reading(message_type, arguments)
             if connection.principal is not None:
-                read = partial(self._read_for_principal, read, say, *arguments[:2])
-            respond_later(connection, request, lambda: reader.answer(read, connection if say == MessageType.RECORDS else None))
+                read = partial(self._read_for_principal, read, message_type, *arguments[:2])
+            respond_later(
+                connection, request, lambda: reader.answer(read, connection if message_type == MessageType.RECORDS else None)
+            )
         else:
-            raise ProtocolError(f"a store knows no request {say} of this shape")
+            raise ProtocolError(f"a store knows no request {message_type} of this shape")
 
-    def _read_for_principal(self, read: Callable[[], Any], say: int, partition: int, upto: int) -> Any:
+    def _read_for_principal(self, read: Callable[[], Any], message_type: int, partition: int, upto: int) -> Any:
         """Serve a principal's read without trusting its `upto`, because only committed frames may be indexed."""
         if not 0 <= partition < self._partitions or upto > self._held.committed_upto(partition):
             raise Unavailable(
                 f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
             )
-        if say != MessageType.SESSIONS:
+        if message_type != MessageType.SESSIONS:
             return read()
         sessions, above = read()
         above = next((f"{prefix}\U0010ffff" for prefix in HIDDEN if above.startswith(prefix)), above)
         return [[one for one in sessions if not one[0].startswith(HIDDEN)], above]
 
-    def _on_vote(self, connection: Connection, request: int, say: int, arguments: list[Any]) -> None:
+    def _on_vote(self, connection: Connection, request: int, message_type: int, arguments: list[Any]) -> None:
         if self._acceptor is not None:
-            self._acceptor.serve(connection, request, say, arguments)
+            self._acceptor.serve(connection, request, message_type, arguments)
         elif self._acceptor_problem is not None:
             connection.refuse(request, Code.CORRUPT, str(self._acceptor_problem))
         else:

@@ -293,7 +293,7 @@ class Compactor:
             if partition not in gone:
                 gone[partition] = index.gone()
             is_gone, recent = gone[partition], index.recent
-            keys_from_us = expiry_cutoff_us(recent.leaps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
+            keys_from_us = expiry_cutoff_us(recent.jumps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
             return compact_frame(frame, lambda item: is_held and is_gone(frame_index, item), keys_from_us, index.erased)
 
         return left_of

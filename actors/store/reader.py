@@ -122,9 +122,9 @@ class StoreReader:
                     return await loop.run_in_executor(self._thread, read)
         return await loop.run_in_executor(self._thread, read)
 
-    def reading(self, say: int, arguments: list[Any]) -> Callable[[], Any]:
+    def reading(self, message_type: int, arguments: list[Any]) -> Callable[[], Any]:
         """Return the function that serves a read request. Raises `ProtocolError` if the request is malformed."""
-        match say, arguments:
+        match message_type, arguments:
             case MessageType.FRAMES, [int(partition), int(first), int(last)]:
                 return lambda: self._frames(partition, first, last)
             case MessageType.OUTLINE, [int(partition), int(index), int(crc)]:
@@ -136,7 +136,7 @@ class StoreReader:
                     partition, upto, lambda index, _: index.states(_within_time_slice(sessions), senders_max, page_bytes)
                 )
             case MessageType.RUNS, [int(), int(), str(), int(), int()]:
-                return self.reading(say, [*arguments, self._limits.history_bytes_max])
+                return self.reading(message_type, [*arguments, self._limits.history_bytes_max])
             case MessageType.RUNS, [int(partition), int(upto), str(session), int(after), int(limit), int(size)]:
                 page_bytes = min(size, self._limits.history_bytes_max)
                 return lambda: self._ask(
@@ -164,7 +164,7 @@ class StoreReader:
                 return lambda: self._ask(
                     partition, upto, lambda index, read: index.recall(session, sender_id, first_n, last_n, read, page_bytes)
                 )
-        raise ProtocolError(f"a read {say} of unknown shape")
+        raise ProtocolError(f"a read {message_type} of unknown shape")
 
     def keep_warm(self, partition: int, warm: bool) -> None:
         """Record whether the partition's next writer would query this store first (rule 4)."""

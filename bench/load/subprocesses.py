@@ -58,7 +58,7 @@ class Parent:
         """Start a phase of `total` steps (0 if unknown). The caller counts completed steps in `done`."""
         self.phase, self.done, self.total = phase, 0, total
 
-    def say(self, word: object) -> None:
+    def message_type(self, word: object) -> None:
         """Send an object to the parent immediately. Exits this process if the parent has died."""
         try:
             self._pipe.send(word)
@@ -94,7 +94,7 @@ class Parent:
         while True:
             await asyncio.sleep(limits.TELL_S)
             if self.phase:
-                self.say(ProgressUpdate(self.phase, self.done, self.total, self.acked_upto_ns))
+                self.message_type(ProgressUpdate(self.phase, self.done, self.total, self.acked_upto_ns))
 
 
 class BenchSubprocess:
@@ -189,4 +189,4 @@ def main(descriptor: int) -> None:
         result = SubprocessResult(None, error)
     except TrilogueError as error:
         result = SubprocessResult(None, Unavailable(f"{type(error).__name__}: {error}"))
-    parent.say(result)
+    parent.message_type(result)

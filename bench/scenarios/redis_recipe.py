@@ -255,13 +255,13 @@ async def send_until_killed(parent: Parent, job: SenderJob) -> None:
 
             def reached(step: str, n: int = n) -> None:
                 if n == job.halt_at and step == job.halt_step:
-                    parent.say(("halted", n))
+                    parent.message_type(("halted", n))
                     while not parent.is_enough:
                         time.sleep(limits.TICK_S)
 
-            parent.say(("handed", n))
+            parent.message_type(("handed", n))
             (stored,) = await recipe.store([RecipeMessage(CRASHES, n, bodies([n])[0])], reached)
-            parent.say(("duplicate" if stored.duplicate else "stored", n))
+            parent.message_type(("duplicate" if stored.duplicate else "stored", n))
 
 
 @dataclass(slots=True)

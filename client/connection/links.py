@@ -192,7 +192,7 @@ class PartitionLink:
                 raise Unavailable(self.why()) from None
         return self.connection
 
-    async def ask(self, connection: Connection, read: Read[Result], say: MessageType, *items: Any) -> Result:
+    async def ask(self, connection: Connection, read: Read[Result], message_type: MessageType, *items: Any) -> Result:
         """Send a request on a connection from `readable`, and return the response as converted by `read`.
 
         Raises `Unavailable` if a retry may succeed. Closes the connection if the partition has moved or the response is
@@ -201,7 +201,7 @@ class PartitionLink:
         self._requests += 1
         try:
             self._watch()
-            answer = await connection.request(say, *items)
+            answer = await connection.request(message_type, *items)
         except Refused as refused:
             if has_moved(refused.code):
                 self.leave(connection, refused.text)
@@ -217,17 +217,17 @@ class PartitionLink:
             self.leave(connection, str(error))
             raise
         except (ValueError, TypeError) as error:
-            why = f"the response to {say.name} has an unknown shape: {error}"
+            why = f"the response to {message_type.name} has an unknown shape: {error}"
             self.leave(connection, why)
             raise Unavailable(why) from None
 
-    async def poll(self, wait_ms: int, say: MessageType, *items: Any) -> Any:
+    async def poll(self, wait_ms: int, message_type: MessageType, *items: Any) -> Any:
         """Send a long poll that may take `wait_ms`, so a late response triggers no look-up. Raises `Unavailable`."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
         self._polls += 1
         try:
             self._watch()
-            answer = await connection.request(say, *items, timeout_ms=wait_ms + self._limits.request_timeout_ms)
+            answer = await connection.request(message_type, *items, timeout_ms=wait_ms + self._limits.request_timeout_ms)
         except Refused as refused:
             raise Unavailable(refused.text) from None
         finally:
@@ -576,7 +576,7 @@ class Links:
         self,
         where: str | int,
         read: Read[Result],
-        say: MessageType,
+        message_type: MessageType,
         *items: Any,
         check: Callable[[Connection], None] | None = None,
     ) -> Result:
@@ -592,13 +592,13 @@ class Links:
             connection = await link.readable(deadline)
             if check is not None:
                 check(connection)
-            return await link.ask(connection, read, say, *items)
+            return await link.ask(connection, read, message_type, *items)
 
         try:
             return await retry_until(deadline, once)
         except Unavailable as error:
             what = f"partition {where}" if isinstance(where, int) else f"session {where!r}"
-            raise Unavailable(f"{say.name} of {what} failed: {error}; try again later") from None
+            raise Unavailable(f"{message_type.name} of {what} failed: {error}; try again later") from None
 
     def close(self, error: TrilogueError) -> None:
         """Close all connections and fail pending requests with `error`. Call this after the tasks have stopped."""

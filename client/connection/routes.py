@@ -241,7 +241,7 @@ class Routes:
 
     # ------------------------------------------------------------------ requests
 
-    async def ask(self, address: str, say: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
+    async def ask(self, address: str, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
         """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`."""
         self._questions += 1
         try:
@@ -250,7 +250,7 @@ class Routes:
                 connection = await self._tasks.share(f"a connection to {address}", partial(self._connect, address))
             heard = connection.heard
             try:
-                answer = await connection.request(say, *items, timeout_ms=timeout_ms)
+                answer = await connection.request(message_type, *items, timeout_ms=timeout_ms)
             except Unavailable:
                 if connection.heard == heard:
                     connection.close()  # Nothing arrived during the whole request, so the peer is unresponsive.

@@ -203,15 +203,15 @@ class PartitionStores:
         self._failed: set[str] = set()
         self._naming = asyncio.Lock()
 
-    async def ask(self, read: Read[Result], say: MessageType, *items: Any) -> Result:
+    async def ask(self, read: Read[Result], message_type: MessageType, *items: Any) -> Result:
         """Retry a request until `read` accepts the response, and return its result. Raises `Unavailable` at the deadline."""
 
         async def once() -> Result:
             named = None
             try:
                 named = await self._known()
-                upto = () if say == MessageType.FRAMES else named[:1]  # A FRAMES request carries its own upper bound.
-                self.serving, answer = await self._first_answer(named[1], say, self._partition, *upto, *items)
+                upto = () if message_type == MessageType.FRAMES else named[:1]  # A FRAMES request carries its own upper bound.
+                self.serving, answer = await self._first_answer(named[1], message_type, self._partition, *upto, *items)
                 try:
                     return read(answer)
                 except Unavailable:
@@ -229,7 +229,7 @@ class PartitionStores:
         try:
             return await retry_until(self._links.deadline(), once)
         except Unavailable as error:
-            raise Unavailable(f"{say.name} of partition {self._partition} failed: {error}; try again later") from None
+            raise Unavailable(f"{message_type.name} of partition {self._partition} failed: {error}; try again later") from None
 
     async def committed(self) -> int:
         """Return the last committed frame, which is the upper bound of all requests."""

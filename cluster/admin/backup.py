@@ -108,20 +108,20 @@ async def _found_register(directory: Path, record: ClusterRecord, status: dict[s
     name = uuid.uuid4().hex
     acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)
     try:
-        charter = rescued(status["register"]["charter"], {ONLY: name})
-        await acceptor.answer(MessageType.FOUND, [charter.number, charter.acceptors])
+        voter_set = rescued(status["register"]["charter"], {ONLY: name})
+        await acceptor.answer(MessageType.FOUND, [voter_set.number, voter_set.acceptors])
         vacant = Replica(NEXT, VACANT + uuid.uuid4().hex, 0)
         members = (member, vacant) if record.min_copies > 1 else (member,)
         for partition in range(record.partitions):
             # above any writer that started during the backup
             epoch = int(status["partitions"][partition]["epoch"]) + EPOCH_STEP
             written = encode_record(PartitionRecord(epoch, f"backup {name}", "", (Range(1, members),)))
-            await _vote(acceptor, charter, record_key(partition), written)
+            await _vote(acceptor, voter_set, record_key(partition), written)
     finally:
         await asyncio.to_thread(acceptor.close)
 
 
-async def _vote(acceptor: Acceptor, charter: VoterSet, key: str, data: bytes) -> None:
+async def _vote(acceptor: Acceptor, voter_set: VoterSet, key: str, data: bytes) -> None:
     ballot = 1, acceptor.id
-    await acceptor.answer(MessageType.PREPARE, [charter.number, key, *ballot])
-    await acceptor.answer(MessageType.ACCEPT, [charter.number, key, *ballot, [1, data, False]])
+    await acceptor.answer(MessageType.PREPARE, [voter_set.number, key, *ballot])
+    await acceptor.answer(MessageType.ACCEPT, [voter_set.number, key, *ballot, [1, data, False]])

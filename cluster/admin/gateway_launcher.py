@@ -67,22 +67,22 @@ def parse_up_http_options(
     return parse_gateway_options(http, keys, origins, audiences, issuers, leeway_s) if http and http != "off" else None
 
 
-async def serve(known: LocatedSystem, wish: GatewayOptions, on_ready: Callable[[str], object]) -> None:
+async def serve(known: LocatedSystem, options: GatewayOptions, on_ready: Callable[[str], object]) -> None:
     """Run the gateway until cancelled."""
     from trilogue.cluster.gateway import Gateway, server
 
     await check_system_responds(known)
     settle_process()
     gateway = Gateway(
-        keys=wish.keys, origins=wish.origins, client=known.client, audiences=wish.audiences, issuers=wish.issuers,
-        leeway_s=wish.leeway_s,
+        keys=options.keys, origins=options.origins, client=known.client, audiences=options.audiences, issuers=options.issuers,
+        leeway_s=options.leeway_s,
     )  # fmt: skip
-    with server.bind(wish.host, wish.port) as listener:
+    with server.bind(options.host, options.port) as listener:
         await server.serve(gateway, listener, on_ready)
 
 
-def replace_gateway_actor(run: RunFile, wish: GatewayOptions | None) -> str:
-    """Replace this machine's gateway and return the new URL, or only stop it if `wish` is None. Raises `LaunchError`."""
+def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
+    """Replace this machine's gateway and return the new URL, or only stop it if `options` is None. Raises `LaunchError`."""
     from trilogue.cluster.on_ray.head import head_environment, join
 
     if "ray" not in sys.modules or not sys.modules["ray"].is_initialized():  # `join` must be the first to import Ray.
@@ -95,10 +95,10 @@ def replace_gateway_actor(run: RunFile, wish: GatewayOptions | None) -> str:
     assert record is not None
     with contextlib.suppress(ValueError):
         ray.kill(ray.get_actor(GATEWAYS + node, record.namespace), no_restart=True)
-        wait_for(lambda: wish is None or _is_free(wish), DEFAULT_LIMITS.ray_restart_ms)
-    if wish is None:
+        wait_for(lambda: options is None or _is_free(options), DEFAULT_LIMITS.ray_restart_ms)
+    if options is None:
         return ""
-    actor = create_gateway(record, node, run.data, *wish._replace(port=_free_port(wish)))
+    actor = create_gateway(record, node, run.data, *options._replace(port=_free_port(options)))
     try:
         url: Any = ray.get(actor.ready.remote(), timeout=DEFAULT_LIMITS.ray_notice_ms / 1000)
     except ray.exceptions.RayError:
@@ -107,17 +107,17 @@ def replace_gateway_actor(run: RunFile, wish: GatewayOptions | None) -> str:
     return str(url)
 
 
-def _free_port(wish: GatewayOptions) -> int:
+def _free_port(options: GatewayOptions) -> int:
     from trilogue.cluster.gateway.server import bind
 
     try:
-        with bind(wish.host, wish.port) as listener:
+        with bind(options.host, options.port) as listener:
             return int(listener.getsockname()[1])
     except LaunchError as error:
         raise LaunchError(f"the system is up, but {error}") from None
 
 
-def _is_free(wish: GatewayOptions) -> bool:
+def _is_free(options: GatewayOptions) -> bool:
     with contextlib.suppress(LaunchError):
-        return bool(_free_port(wish))
+        return bool(_free_port(options))
     return False

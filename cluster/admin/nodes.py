@@ -53,7 +53,7 @@ def machines_of(status: dict[str, Any]) -> list[dict[str, Any]]:
     return found
 
 
-async def request_supervisor(known: LocatedSystem, say: MessageType, *items: Any) -> Any:
+async def request_supervisor(known: LocatedSystem, message_type: MessageType, *items: Any) -> Any:
     """Send a request to the leading Supervisor, and retry if it exits or moves. Raises `Unavailable`, also on a refusal."""
     known.trust.need_all_rights("change the system")
     wait_ms = 2 * DEFAULT_LIMITS.machine_answer_ms  # The Supervisor persists the change on every machine.
@@ -63,7 +63,7 @@ async def request_supervisor(known: LocatedSystem, say: MessageType, *items: Any
         if not supervisor:
             raise Unavailable("no Supervisor responds, and changes need one: try again shortly")
         async with connection_to(supervisor["address"], known.trust) as connection:
-            return await connection.request(say, *items, timeout_ms=wait_ms)
+            return await connection.request(message_type, *items, timeout_ms=wait_ms)
 
     await check_system_responds(known)
     try:

@@ -46,7 +46,7 @@ EPOCH_STEP: Final = 1 << 20
 """How far above the highest known epoch a rescue fences: enough to exceed any epoch that only the lost stores knew."""
 VERSION_STEP: Final = 1 << 40
 FENCE_ATTEMPTS: Final = 5
-CHARTERS_BACK: Final = 64
+VOTER_SETS_BACK: Final = 64
 UNFINISHED_MS: Final = 2_500
 
 Progress = Callable[[str], None]
@@ -55,7 +55,7 @@ Progress = Callable[[str], None]
 class RescueFacts(NamedTuple):
     """The findings that the operator must confirm before anything is changed."""
 
-    charter: VoterSet
+    voter_set: VoterSet
     votes: tuple[str, ...]  # the voters whose register state is intact
     lost: tuple[str, ...]
     left: tuple[str, ...]
@@ -154,18 +154,18 @@ class Rescue:
     async def look(self) -> RescueFacts:
         """Inspect the surviving stores. Raises `Unavailable` if a rescue is unnecessary or impossible."""
         survey = await self._register.survey()
-        charter = survey.charter
-        if charter is None:
+        voter_set = survey.voter_set
+        if voter_set is None:
             raise Unavailable("no responding store knows of a metadata quorum: it never existed, or too much is lost")
         self._acceptors = survey.acceptors
-        resumed = await self._check_lost(charter)
-        await self._check_left(charter)
-        records = await self._old_records(charter)
+        resumed = await self._check_lost(voter_set)
+        await self._check_left(voter_set)
+        records = await self._old_records(voter_set)
         self._check_records(records)
         uncertain = await self._look_at_partitions(records)
         return RescueFacts(
-            charter=charter,
-            votes=tuple(name for name in charter.acceptors if self._has_vote(charter, name)),
+            voter_set=voter_set,
+            votes=tuple(name for name in voter_set.acceptors if self._has_vote(voter_set, name)),
             lost=self._lost,
             left=self._left,
             fresh=tuple(name for name in self._lost if name in self._acceptors),
@@ -175,14 +175,14 @@ class Rescue:
             resumed=resumed,
         )
 
-    def _has_vote(self, charter: VoterSet, name: str) -> bool:
-        return self._acceptors.get(name) == charter.acceptors[name]
+    def _has_vote(self, voter_set: VoterSet, name: str) -> bool:
+        return self._acceptors.get(name) == voter_set.acceptors[name]
 
-    async def _check_lost(self, charter: VoterSet) -> bool:
+    async def _check_lost(self, voter_set: VoterSet) -> bool:
         """Check rules 1 and 2. Return true if an earlier rescue was interrupted."""
-        votes = [name for name in charter.acceptors if self._has_vote(charter, name)]
-        enough = len(votes) >= charter.majority
-        if enough and is_first(charter.number) and charter.number > 1 and not await self._is_complete():
+        votes = [name for name in voter_set.acceptors if self._has_vote(voter_set, name)]
+        enough = len(votes) >= voter_set.majority
+        if enough and is_first(voter_set.number) and voter_set.number > 1 and not await self._is_complete():
             return True  # A store named as lost may be in the new voter set: it is a replacement with the same name.
         for name in self._lost:
             if name in votes:
@@ -190,8 +190,8 @@ class Rescue:
         if not enough:
             return False
         raise Unavailable(
-            f"nothing to rescue: {len(votes)} of the {len(charter.acceptors)} stores of the metadata quorum respond "
-            f"({', '.join(votes)}), and {charter.majority} are enough; lost stores are replaced automatically"
+            f"nothing to rescue: {len(votes)} of the {len(voter_set.acceptors)} stores of the metadata quorum respond "
+            f"({', '.join(votes)}), and {voter_set.majority} are enough; lost stores are replaced automatically"
         )
 
     async def _is_complete(self) -> bool:
@@ -204,7 +204,7 @@ class Rescue:
     def _keys(self) -> list[str]:
         return [record_key(partition) for partition in range(self._layout.partitions)]
 
-    async def _check_left(self, charter: VoterSet) -> None:
+    async def _check_left(self, voter_set: VoterSet) -> None:
         """Raise `Unavailable` unless every surviving store responds and, if it is a voter, has kept its identity."""
         for name in self._left:
             connection = self._connections.get(name)
@@ -217,16 +217,16 @@ class Rescue:
             if not isinstance(info.get("store"), str) or not isinstance(info.get("incarnation"), int):
                 raise Unavailable(f"{name} is not open yet, or refuses to serve (`trilogue status` shows why): fix that first")
             self._members[name] = Replica(name, info["store"], info["incarnation"])
-            if name in charter.acceptors and name in self._acceptors and not self._has_vote(charter, name):
+            if name in voter_set.acceptors and name in self._acceptors and not self._has_vote(voter_set, name):
                 raise Unavailable(f"{name} is no longer the same store, because its directory was emptied: add --lost {name}")
         if not self._left:
             raise Unavailable("no store has survived: there is no data to recover")
 
-    async def _old_records(self, charter: VoterSet) -> dict[int, PartitionRecord]:
+    async def _old_records(self, voter_set: VoterSet) -> dict[int, PartitionRecord]:
         """Return the newest partition records that the surviving stores accepted. Lost stores may have had newer ones."""
         found: dict[int, PartitionRecord] = {}
-        first = max(1, charter.number // ERA * ERA, charter.number - CHARTERS_BACK)
-        for number in range(charter.number, first - 1, -1):
+        first = max(1, voter_set.number // ERA * ERA, voter_set.number - VOTER_SETS_BACK)
+        for number in range(voter_set.number, first - 1, -1):
             asked = [p for p in range(self._layout.partitions) if p not in found]
             cells = await asyncio.gather(*(self._accepted(number, record_key(partition)) for partition in asked))
             found |= {p: decode_record(data) for p, data in zip(asked, cells, strict=True) if data}
@@ -289,18 +289,18 @@ class Rescue:
             vacant = Replica(self._lost[0] if self._lost else "nobody", VACANT + uuid.uuid4().hex, 0)
             recoveries[partition] = recover(holdings, self._layout.copies, self._layout.min_copies, vacant)
         self._check_recoveries(recoveries, accept_loss=accept_loss)
-        charter = facts.charter if facts.resumed else rescued(facts.charter.number, self._keepers(facts))
-        progress(f"forming the new metadata quorum (voter set {charter.number}) on {', '.join(charter.acceptors)}")
-        await self._register.adopt(charter)
-        await self._register.tell(charter, self._connections)
+        voter_set = facts.voter_set if facts.resumed else rescued(facts.voter_set.number, self._keepers(facts))
+        progress(f"forming the new metadata quorum (voter set {voter_set.number}) on {', '.join(voter_set.acceptors)}")
+        await self._register.adopt(voter_set)
+        await self._register.tell(voter_set, self._connections)
         kept = set()
         for partition, recovery in recoveries.items():
             progress(f"restoring the record of partition {partition} of {self._layout.partitions}")
             record = PartitionRecord(epochs[partition], writer, self._addresses.get(partition, ""), recovery.ranges)
-            version = charter.number // ERA * VERSION_STEP
+            version = voter_set.number // ERA * VERSION_STEP
             if isinstance(await self._register.restore(record_key(partition), version, encode_record(record)), VersionConflict):
                 kept.add(partition)  # An earlier rescue already restored this record.
-        return self._report(facts, charter, recoveries, kept)
+        return self._report(facts, voter_set, recoveries, kept)
 
     def _keepers(self, facts: RescueFacts) -> dict[str, str]:
         """Choose the new voters: first the intact old voters, then other surviving stores, then empty replacements."""
@@ -323,9 +323,9 @@ class Rescue:
             return epoch, answers
         raise Unavailable(f"partition {partition} cannot be fenced, because writers keep taking it over: run the rescue again")
 
-    async def _of_all_left(self, say: MessageType, *items: Any) -> dict[str, Any]:
+    async def _of_all_left(self, message_type: MessageType, *items: Any) -> dict[str, Any]:
         """Send a request to every surviving store, and return the responses by name. Raises `Unavailable` or `Refused`."""
-        answers = await asyncio.gather(*(self._connections[name].request(say, *items) for name in self._left))
+        answers = await asyncio.gather(*(self._connections[name].request(message_type, *items) for name in self._left))
         return dict(zip(self._left, answers, strict=True))
 
     async def _holdings(self, partition: int, answers: dict[str, FenceResponse]) -> list[SurvivingLog]:
@@ -366,14 +366,14 @@ class Rescue:
                 )
 
     def _report(
-        self, facts: RescueFacts, charter: VoterSet, recoveries: dict[int, Recovery], kept: Iterable[int]
+        self, facts: RescueFacts, voter_set: VoterSet, recoveries: dict[int, Recovery], kept: Iterable[int]
     ) -> dict[str, Any]:
         # A store that refuses to serve still responds, but reports no identity.
         there = [name for name, connection in self._connections.items() if "store" in connection.peer_info]
         return {
             "ok": not any(one.holes for one in recoveries.values()),
-            "charter": charter.number,
-            "keepers": list(charter.acceptors),
+            "charter": voter_set.number,
+            "keepers": list(voter_set.acceptors),
             "lost": list(facts.lost),
             "left": list(facts.left),
             "whole": facts.whole,

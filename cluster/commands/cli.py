@@ -156,7 +156,7 @@ def up(
         _deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
-    wish = gateway.parse_up_http_options(http, http_key, http_origin, http_audience, http_issuer, http_leeway)
+    options = gateway.parse_up_http_options(http, http_key, http_origin, http_audience, http_issuer, http_leeway)
     settings = settings_of(
         partitions=partitions, copies=copies, stores=store or stores, spare_sessions=spare_sessions, min_copies=min_copies,
         keep_for=keep_for, keep_bytes=keep_bytes, data=data, listen=listen, allow_tmpfs=allow_tmpfs, name=name, on=on,
@@ -171,7 +171,7 @@ def up(
     with reporting_interruption("starting the system", left), show.progress() as progress:
         outcome = up_down.up(settings, ray_address, timeout, progress)
         if http:
-            outcome = outcome._replace(http=gateway.replace_gateway_actor(outcome.run, wish))
+            outcome = outcome._replace(http=gateway.replace_gateway_actor(outcome.run, options))
     end_with(outcome.report, json, lambda _: show.started(outcome), True)
 
 
@@ -536,8 +536,8 @@ def rescue(
 
     known = locate(address, data)
     known.trust.need_all_rights("rescue the system")
-    with reporting_interruption("rescuing the system", "repeat the command to continue"), show.lines() as say:
-        report = finish(bring_back(known, lost or [], confirm, say, accept_loss=accept_loss))
+    with reporting_interruption("rescuing the system", "repeat the command to continue"), show.lines() as message_type:
+        report = finish(bring_back(known, lost or [], confirm, message_type, accept_loss=accept_loss))
     if report is None:
         raise Unavailable("nothing was changed")
     end_with(report, json, lambda _: show.rescued(report, named_by(address, data)), report["ok"])

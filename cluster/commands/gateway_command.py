@@ -46,7 +46,7 @@ def gateway(
     from trilogue.cluster.admin.gateway_launcher import parse_gateway_options, serve
     from trilogue.cluster.locate import locate
 
-    wish, known = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
+    options, known = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway), locate(address, data)
     logging.basicConfig(format="%(asctime)s %(message)s")
     with contextlib.suppress(KeyboardInterrupt):
-        finish(serve(known, wish, lambda url: typer.echo(f"the gateway and its chat page are at {url}")), uvloop.run)
+        finish(serve(known, options, lambda url: typer.echo(f"the gateway and its chat page are at {url}")), uvloop.run)

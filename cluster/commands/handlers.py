@@ -182,24 +182,24 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
 
 
 def _show(groups: list[dict[str, Any]], named: Named) -> None:
-    say = OutputConsole().write_line
+    message_type = OutputConsole().write_line
     if not groups:
-        say("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
+        message_type("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
     for one in groups:
-        say(one["group"], "bold")
+        message_type(one["group"], "bold")
         for worker, partitions in one["workers"].items():
             has = f"partition{'s' * (len(partitions) > 1)} {', '.join(map(str, partitions))}" if partitions else "a spare"
-            say(f"  worker  {worker}: {has}")
+            message_type(f"  worker  {worker}: {has}")
         if not one["workers"]:
-            say(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")
-        say(f"  behind  {_behind_in_words(one['behind'])}")
+            message_type(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")
+        message_type(f"  behind  {_behind_in_words(one['behind'])}")
         for warning in one["warnings"]:
-            say(f"  warning {warning}", "yellow")
+            message_type(f"  warning {warning}", "yellow")
         for parked in one["parked"][:PROBLEMS_SHOWN]:
             for line, style in _parked_in_words(one["group"], parked, named):
-                say(line, style)
+                message_type(line, style)
         if (more := len(one["parked"]) - PROBLEMS_SHOWN) > 0:
-            say(
+            message_type(
                 f"  parked  {more:,} more: --json lists them; `{shell_command_line('handlers', 'retry', *named, one['group'], '--all')}`"
             )
 

@@ -72,13 +72,13 @@ def progress() -> Iterator[Callable[[str], None]]:
         return
     said = ""
 
-    def say(what: str) -> None:
+    def message_type(what: str) -> None:
         nonlocal said
         if what != said:
             said = what
             paper.write_line(what)
 
-    yield say
+    yield message_type
 
 
 @contextmanager
@@ -438,11 +438,11 @@ def rescue_confirmation(facts: RescueFacts) -> None:
     from trilogue.cluster.admin.rescue import describe_possible_loss
 
     console = OutputConsole(stderr=True)
-    keepers, votes = ", ".join(facts.charter.acceptors), ", ".join(facts.votes) or "none"
+    keepers, votes = ", ".join(facts.voter_set.acceptors), ", ".join(facts.votes) or "none"
     lost = ", ".join(facts.lost) or "none"
     unseen = [name for name in facts.lost if name not in facts.fresh]
     for line in (
-        f"metadata quorum, according to the surviving stores: {keepers} (voter set {facts.charter.number}); "
+        f"metadata quorum, according to the surviving stores: {keepers} (voter set {facts.voter_set.number}); "
         f"voters with intact state: {votes}",
         f"declared permanently lost with --lost: {lost}"
         + (f"; already replaced by empty stores with the same name: {', '.join(facts.fresh)}" * bool(facts.fresh)),

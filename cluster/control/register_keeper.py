@@ -39,19 +39,19 @@ logger = logging.getLogger(__name__)
 class VoterSetHealth(NamedTuple):
     """The health of the voter set: the voters that respond, and those considered `gone`, each with the reason."""
 
-    charter: VoterSet
+    voter_set: VoterSet
     answering: tuple[str, ...]
     gone: dict[str, str]
 
     @property
     def may_lose(self) -> int:
         """How many more voters can be lost without losing the majority. Negative if no majority responds now."""
-        return len(self.answering) - self.charter.majority
+        return len(self.answering) - self.voter_set.majority
 
     @property
     def lost(self) -> bool:
         """Whether so many voters are gone that the majority will not recover without an operator."""
-        return len(self.charter.acceptors) - len(self.gone) < self.charter.majority
+        return len(self.voter_set.acceptors) - len(self.gone) < self.voter_set.majority
 
 
 class VoterSetWatch:
@@ -70,17 +70,17 @@ class VoterSetWatch:
         self._stores, self._leaving = tuple(stores), leaving
 
     def look(
-        self, charter: VoterSet, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
+        self, voter_set: VoterSet, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
     ) -> tuple[str, ...] | None:
         """Return the new voters, or None if no change is needed. `acceptors` maps each store that just responded to its
         acceptor id, and `machines` maps stores to their machines where known."""
         self._awake.pass_to(now_ms)
         self._heard_ms |= dict.fromkeys(acceptors, self._awake.ms)
         self._back_ms = {name: self._back_ms.get(name, self._awake.ms) for name in acceptors}
-        self.health = health = self._health(charter, acceptors)
+        self.health = health = self._health(voter_set, acceptors)
         if health.may_lose < 0:
             return None
-        wanted = list(charter.acceptors)
+        wanted = list(voter_set.acceptors)
         spares = [name for name in self._stores if name in acceptors and name not in (*wanted, *self._leaving)]
 
         def on_its_machine(name: str) -> int:
@@ -116,15 +116,15 @@ class VoterSetWatch:
             changed = True
         return tuple(wanted) if changed else None
 
-    def _health(self, charter: VoterSet, acceptors: Mapping[str, str]) -> VoterSetHealth:
+    def _health(self, voter_set: VoterSet, acceptors: Mapping[str, str]) -> VoterSetHealth:
         gone: dict[str, str] = {}
-        for name, acceptor in charter.acceptors.items():
+        for name, acceptor in voter_set.acceptors.items():
             if acceptors.get(name, acceptor) != acceptor:
                 gone[name] = "its directory was emptied"
             elif self._awake.ms - self._heard_ms.setdefault(name, self._awake.ms) >= self._gone_ms:
                 gone[name] = "it does not answer"
-        answering = tuple(name for name, acceptor in charter.acceptors.items() if acceptors.get(name) == acceptor)
-        return VoterSetHealth(charter, answering, gone)
+        answering = tuple(name for name, acceptor in voter_set.acceptors.items() if acceptors.get(name) == acceptor)
+        return VoterSetHealth(voter_set, answering, gone)
 
 
 class RegisterKeeper:
@@ -156,9 +156,9 @@ class RegisterKeeper:
         self._news.set()
 
     @property
-    def charter(self) -> VoterSet:
+    def voter_set(self) -> VoterSet:
         """The newest voter set seen so far. Its number is 0 if none has been seen."""
-        return self._watch.health.charter if self._watch.health is not None else VoterSet(0, {})
+        return self._watch.health.voter_set if self._watch.health is not None else VoterSet(0, {})
 
     def look_soon(self) -> None:
         """Poll without waiting for the interval, because a store has just connected."""
@@ -168,8 +168,8 @@ class RegisterKeeper:
         """Return the register's part of `trilogue status`. `VoterSetHealth` defines `describe_possible_loss` and `lost`."""
         health = self._watch.health
         return {
-            "charter": health.charter.number if health is not None else 0,
-            "stores": list(health.charter.acceptors) if health is not None else [],
+            "charter": health.voter_set.number if health is not None else 0,
+            "stores": list(health.voter_set.acceptors) if health is not None else [],
             "answering": list(health.answering) if health is not None else [],
             "gone": health.gone if health is not None else {},
             "may_lose": health.may_lose if health is not None else None,
@@ -197,22 +197,22 @@ class RegisterKeeper:
                 continue
 
     async def _look(self) -> None:
-        charter, acceptors, behind = await self._register.survey()
+        voter_set, acceptors, behind = await self._register.survey()
         self.has_looked = True
-        if charter is None:
+        if voter_set is None:
             return  # The first writer has not created the register yet.
-        await self._register.tell(charter, behind)
+        await self._register.tell(voter_set, behind)
         machines = {name: link.machine for name in acceptors if (link := self._connection_to(name)) is not None}
-        wanted = self._watch.look(charter, acceptors, self._now_ms(), machines)
+        wanted = self._watch.look(voter_set, acceptors, self._now_ms(), machines)
         health = self._watch.health
         assert health is not None
         if wanted is not None:
             logger.info("the metadata quorum moves to %s; gone: %s", ", ".join(wanted), ", ".join(health.gone) or "none")
-            charter = await self._register.move_charter(wanted, self._keys, timeout_ms=self._limits.register_move_ms)
+            voter_set = await self._register.move_voter_set(wanted, self._keys, timeout_ms=self._limits.register_move_ms)
             self._moves += 1
-            self._watch.look(charter, acceptors, self._now_ms(), machines)
-        elif charter.number != self.settled and health.may_lose >= 0:
+            self._watch.look(voter_set, acceptors, self._now_ms(), machines)
+        elif voter_set.number != self.settled and health.may_lose >= 0:
             await self._register.settle(self._keys, timeout_ms=self._limits.register_move_ms)
         else:
             return
-        self.settled = charter.number
+        self.settled = voter_set.number

@@ -146,7 +146,7 @@ class Supervisor:
         self._knows_all = self._rests = False
         self._told_leaving: frozenset[str] = frozenset()
         self._told_retired: frozenset[str] = frozenset()
-        self._told_charter = self._register.charter
+        self._told_voter_set = self._register.voter_set
         self._told_places: dict[str, str] = {}
         info = {"role": SUPERVISOR, "name": name, "cluster": record.cluster, "pid": os.getpid()}
         self._trust = Trust(desired.token, f"{desired.data}/token", record.tls, record.mutual)
@@ -188,7 +188,7 @@ class Supervisor:
             self._look_who_leads()
             self._handle(AssignmentTickEvent(self._now_ms()))
             # A takeover with a stale voter set may wait 2 s for a lost machine.
-            if self._register.charter != self._told_charter:
+            if self._register.voter_set != self._told_voter_set:
                 self._tell_all()
 
     # ------------------------------------------------------------------ leadership
@@ -226,13 +226,13 @@ class Supervisor:
                         await self._tell_other(self._desired.record)
             await asyncio.sleep(aligned_delay_s(self._limits.supervisor_ping_ms / 1000))
 
-    async def _pass_on(self, say: MessageType, items: list[Any]) -> Any:
+    async def _pass_on(self, message_type: MessageType, items: list[Any]) -> Any:
         """Forward a request to the leading Supervisor and return the response. Raises `Unavailable`, also if refused."""
         other = next(map(self._connection_to, self._others), None)
         if other is None:
             raise Unavailable("no Supervisor leads at this moment: try again")
         try:
-            return await other.request(say, *items, timeout_ms=2 * self._limits.machine_answer_ms)
+            return await other.request(message_type, *items, timeout_ms=2 * self._limits.machine_answer_ms)
         except RequestRefused as refusal:
             raise Unavailable(refusal.text) from None
 
@@ -345,7 +345,7 @@ class Supervisor:
     def _tell_all(self) -> None:
         """Send the current desired state to the register keeper, the assignment and every SessionActor."""
         self._told_leaving, self._told_retired = self._leaving_stores, self._retired_stores
-        self._told_charter = self._register.charter
+        self._told_voter_set = self._register.voter_set
         self._register.change(self._stores, self._told_leaving)
         self._tell_assignment()
         for name in self._sessions:
@@ -389,7 +389,7 @@ class Supervisor:
         record, leaving = self._desired.record, sorted(self._told_leaving)
         if self._leads and (link := self._connection_to(name)) is not None:
             stores = [store for store in self._stores if store not in self._told_retired]
-            known = record.changes, self._server.address, *self._told_charter, stores, leaving
+            known = record.changes, self._server.address, *self._told_voter_set, stores, leaving
             link.send([MessageType.PLAN, *known, record.copies, record.min_copies, record.keep_s, record.keep_bytes])
 
     @property
@@ -424,7 +424,7 @@ class Supervisor:
 
     async def _needed(self) -> set[str] | None:
         """Return the stores that vote or hold part of a log, or None if a partition is not open and may need any store."""
-        needed = {*self._register.charter.acceptors}
+        needed = {*self._register.voter_set.acceptors}
         for number, one in enumerate(self._assignment.serving()):
             owner = self._connection_to(one.owner)
             if owner is None:

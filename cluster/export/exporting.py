@@ -64,7 +64,7 @@ class ExportSelection(NamedTuple):
 
 
 async def export(
-    known: LocatedSystem, where: str, chosen: ExportSelection, say: Progress, limits: Limits = DEFAULT_LIMITS
+    known: LocatedSystem, where: str, chosen: ExportSelection, message_type: Progress, limits: Limits = DEFAULT_LIMITS
 ) -> dict[str, Any]:
     """Run an export and return the `--json` report. Raises `UsageError`, `Unavailable`, `WrongCluster`, `OSError`."""
     for session in chosen.sessions:
@@ -80,9 +80,9 @@ async def export(
             raise UsageError(f"there is no partition {chosen.partition}: they are 0 to {partitions - 1}")
         await asyncio.to_thread(_check, target, tables.cluster, partitions)
         with target.lock() as is_alone:
-            await asyncio.to_thread(migrate, target, _parquet, say)
+            await asyncio.to_thread(migrate, target, _parquet, message_type)
             manifest = await asyncio.to_thread(begin, target, tables.cluster, partitions, is_alone=is_alone)
-            work = _Work(target, manifest, tables, chosen, say, limits)
+            work = _Work(target, manifest, tables, chosen, message_type, limits)
             if not is_alone:
                 await work.remove_leftovers()
             wanted = range(partitions) if chosen.partition is None else [chosen.partition]
@@ -132,9 +132,15 @@ class _Work:
     """One export run, with counters for what it has written."""
 
     def __init__(
-        self, target: ExportTarget, manifest: Manifest, tables: Tables, chosen: ExportSelection, say: Progress, limits: Limits
+        self,
+        target: ExportTarget,
+        manifest: Manifest,
+        tables: Tables,
+        chosen: ExportSelection,
+        message_type: Progress,
+        limits: Limits,
     ) -> None:
-        self._target, self._tables, self._chosen, self._say, self._limits = target, tables, chosen, say, limits
+        self._target, self._tables, self._chosen, self._say, self._limits = target, tables, chosen, message_type, limits
         self.manifest = manifest
         self.messages = self.sessions = self.files = self.body_bytes = self.edited = 0
 

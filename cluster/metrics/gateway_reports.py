@@ -81,8 +81,8 @@ class Reporter:
                     self._supervisors = found
                     return
 
-    async def _request(self, address: str, say: MessageType, *items: Any) -> Any:
+    async def _request(self, address: str, message_type: MessageType, *items: Any) -> Any:
         with contextlib.suppress(TrilogueError, Refused, TimeoutError):
             async with asyncio.timeout(self._limits.ask_timeout_ms / 1000):
-                return await self._routes.ask(address, say, *items)
+                return await self._routes.ask(address, message_type, *items)
         return None

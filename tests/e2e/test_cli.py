@@ -356,7 +356,8 @@ def test_send_to_stopped_stores_reports_that_the_message_may_have_been_stored_an
     assert [json.loads(line)["text"] for line in lines] == ["one", "two"]
 
 
-def test_a_backup_of_a_running_system_is_complete_and_starts_a_new_system_g2(running: Shell, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_backup_of_a_running_system_is_complete_and_starts_a_new_system(running: Shell, tmp_path: Path) -> None:
     """Messages sent during the backup may be missing. All earlier ones are present, and seqs continue after them."""
     for number in range(1, 4):
         running("send", "kept", f"text {number}", "--sender", "alice")

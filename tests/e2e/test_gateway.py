@@ -172,7 +172,8 @@ def abuse(port: int) -> dict[str, set[int]]:
     return {name: {*map(answer, some)} for name, some in asked.items()}
 
 
-def test_each_abuse_gets_one_clear_refusal_while_a_normal_member_is_still_served_g11(system: LocalSystem) -> None:
+@pytest.mark.guarantee("G11")
+def test_each_abuse_gets_one_clear_refusal_while_a_normal_member_is_still_served(system: LocalSystem) -> None:
     """Run with `-s` to see the normal member's latencies."""
 
     def wait_ms() -> float:
@@ -216,7 +217,8 @@ def test_documented_ray_serve_program_runs_unchanged(system: LocalSystem) -> Non
 
 
 @pytest.mark.long
-def test_gateway_benchmark_runs_and_passes_its_checks_g7(system: LocalSystem) -> None:
+@pytest.mark.guarantee("G7")
+def test_gateway_benchmark_runs_and_passes_its_checks(system: LocalSystem) -> None:
     options = "--messages 100 --idle 20 --readers 20 --sessions 50 --seconds 1 --data bench --json all.json --plot all.png"
     command = [sys.executable, "-m", "trilogue.cluster", "bench", "gateway", *options.split()]
     subprocess.run(command, env=system.environment, cwd=system.root, check=True)

@@ -102,7 +102,8 @@ def test_a_limited_token_can_run_the_commands_that_its_rights_allow(trilogue: An
     assert {"clock", "fsync", "open files", "versions", "Ray", "ports", "certificate"} <= {one["topic"] for one in found}
 
 
-def test_tokens_and_certificates_are_rotated_under_load_without_an_error_g3_g4_g5(system: LocalSystem, trilogue: Any) -> None:
+@pytest.mark.guarantee("G3", "G4", "G5")
+def test_tokens_and_certificates_are_rotated_under_load_without_an_error(system: LocalSystem, trilogue: Any) -> None:
     old, tls = system.token, "certs/ours/clients/ann"
     new_anns = "tokens new ann --read busy --write busy --to ann"
     trilogue(new_anns)

@@ -56,7 +56,8 @@ async def intrude(token: str, tls: str, *addresses: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_invalid_half_open_and_never_reading_connections_do_not_affect_other_clients_g11(tmp_path: Path, has_tls: bool) -> None:
+@pytest.mark.guarantee("G11")
+def test_invalid_half_open_and_never_reading_connections_do_not_affect_other_clients(tmp_path: Path, has_tls: bool) -> None:
     tls = str(issue(tmp_path)) if has_tls else ""
 
     async def waits_s(client: Client, goes_on: Callable[[int], bool]) -> list[float]:

@@ -154,7 +154,8 @@ def building(system: LocalSystem) -> Building:
     return Building(system)
 
 
-def test_damaging_each_store_at_a_different_location_while_stopped_or_running_loses_nothing_g2_g11(
+@pytest.mark.guarantee("G2", "G11")
+def test_damaging_each_store_at_a_different_location_while_stopped_or_running_loses_nothing(
     building: Building,
 ) -> None:
     system = building.system
@@ -168,7 +169,8 @@ def test_damaging_each_store_at_a_different_location_while_stopped_or_running_lo
 
 
 @pytest.mark.long
-def test_every_kind_of_damage_is_repaired_even_after_a_second_crash_g2_g11(building: Building) -> None:
+@pytest.mark.guarantee("G2", "G11")
+def test_every_kind_of_damage_is_repaired_even_after_a_second_crash(building: Building) -> None:
     system, dice = building.system, building.random
     for kind in A_WHOLE_STORE * 2:
         building.write()

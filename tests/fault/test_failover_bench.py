@@ -27,7 +27,8 @@ def place() -> Iterator[Path]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def test_bench_failover_kills_the_active_writer_measures_stalls_and_loses_nothing_g2_g3_g4_g5_g11(place: Path) -> None:
+@pytest.mark.guarantee("G2", "G3", "G4", "G5", "G11")
+def test_bench_failover_kills_the_active_writer_measures_stalls_and_loses_nothing(place: Path) -> None:
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     environment = {**kept, "XDG_STATE_HOME": str(place / "state"), "XDG_DATA_HOME": str(place / "share")}
     done = subprocess.run(

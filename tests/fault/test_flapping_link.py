@@ -109,7 +109,8 @@ def started(system: BareSystem) -> BareSystem:
     return system
 
 
-def test_a_flapping_link_causes_no_loss_duplicates_or_reordering_g4_g5(system: BareSystem, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G4", "G5")
+def test_a_flapping_link_causes_no_loss_duplicates_or_reordering(system: BareSystem, tmp_path: Path) -> None:
     with started(system):
         report = asyncio.run(flap(system, tmp_path / "ann.db", flaps=2, up_s=0.7, down_s=2.5))
         judge(report, len(system.addresses), 2.5)
@@ -117,9 +118,8 @@ def test_a_flapping_link_causes_no_loss_duplicates_or_reordering_g4_g5(system: B
 
 
 @pytest.mark.long
-def test_a_link_that_flaps_for_5_minutes_causes_no_loss_duplicates_or_reordering_g4_g5(
-    system: BareSystem, tmp_path: Path
-) -> None:
+@pytest.mark.guarantee("G4", "G5")
+def test_a_link_that_flaps_for_5_minutes_causes_no_loss_duplicates_or_reordering(system: BareSystem, tmp_path: Path) -> None:
     with started(system):
         report = asyncio.run(flap(system, tmp_path / "ann.db", flaps=43, up_s=2.0, down_s=5.0))
         judge(report, len(system.addresses), 5.0)

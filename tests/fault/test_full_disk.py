@@ -57,7 +57,8 @@ def campaign(small_disk: LocalSystem, new_campaign: Callable[[LocalSystem, int],
         yield campaign
 
 
-def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_returns_when_space_is_freed_g1_g2_g5_g8_g11(
+@pytest.mark.guarantee("G1", "G2", "G5", "G8", "G11")
+def test_a_store_with_a_full_disk_is_replaced_serves_reads_and_returns_when_space_is_freed(
     campaign: Campaign,
 ) -> None:
     system = campaign.system

@@ -93,13 +93,13 @@ def test_exactly_the_listed_conformance_tests_pass(system: LocalSystem, gateway:
 
 
 @pytest.mark.long
-def test_the_suite_passes_while_writers_are_killed_g1_g3_g5_g7(system: LocalSystem, gateway: LocalGateway) -> None:
+@pytest.mark.guarantee("G1", "G3", "G5", "G7")
+def test_the_suite_passes_while_writers_are_killed(system: LocalSystem, gateway: LocalGateway) -> None:
     assert {name: why for name, why in suite(system, gateway, PASSING, kills=True).items() if why} == {}
 
 
-def test_the_official_client_loses_and_duplicates_nothing_in_failovers_g4_g5_g7(
-    system: LocalSystem, gateway: LocalGateway
-) -> None:
+@pytest.mark.guarantee("G4", "G5", "G7")
+def test_the_official_client_loses_and_duplicates_nothing_in_failovers(system: LocalSystem, gateway: LocalGateway) -> None:
     [session], pipes = system.sessions_of(0, 1), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with gateway.http() as http, node("official_client.mjs", f"{gateway.url}/v1/stream/{session}", **pipes) as process:
 
@@ -127,7 +127,8 @@ def insist(http: httpx.Client, method: str, path: str, **more: Any) -> httpx.Res
 
 
 @pytest.mark.parametrize(("sessions", "kills"), [(300, 4), pytest.param(10_000, 20, marks=pytest.mark.long)])
-def test_unread_counts_are_exact_while_writers_stores_and_the_gateway_are_killed_g2_g5(
+@pytest.mark.guarantee("G2", "G5")
+def test_unread_counts_are_exact_while_writers_stores_and_the_gateway_are_killed(
     system: LocalSystem, gateway: LocalGateway, sessions: int, kills: int
 ) -> None:
     heads, dice, over = {f"{sessions}/{k}": 1 for k in range(sessions)}, random.Random(1), threading.Event()

@@ -14,7 +14,8 @@ from local_system.system import directory_on_disk
 
 
 @pytest.mark.long
-def test_bench_handlers_kills_a_worker_and_verifies_every_state_g5() -> None:
+@pytest.mark.guarantee("G5")
+def test_bench_handlers_kills_a_worker_and_verifies_every_state() -> None:
     place = directory_on_disk("trilogue-handlers-")
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     options = "--messages 5000 --probes 50 --kills 1 --seconds 1 --data data --json all.json --plot all.png"

@@ -63,7 +63,8 @@ class RestartingWorker:
 @pytest.mark.parametrize(
     ("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), pytest.param(3_000, 200, 40, 20, marks=pytest.mark.long)]
 )
-def test_states_match_their_sessions_sends_are_stored_once_and_step_results_never_change_g5(
+@pytest.mark.guarantee("G5")
+def test_states_match_their_sessions_sends_are_stored_once_and_step_results_never_change(
     sessions: int, kills: int, stops: int, actors: int
 ) -> None:
     print(f"TRILOGUE_FAULT_SEED={(seed := seed_of_this_run())}")

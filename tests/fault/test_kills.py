@@ -18,27 +18,29 @@ from local_system.redis_system import RedisSystem
 
 
 @pytest.mark.parametrize("kind", ["session", "store", "supervisor"])
-def test_killing_an_actor_under_load_causes_no_loss_duplicates_or_reordering_g2_g3_g4_g5_g6_g7_g11(
-    campaign: Campaign, kind: str
-) -> None:
+@pytest.mark.guarantee("G2", "G3", "G4", "G5", "G6", "G7", "G11")
+def test_killing_an_actor_under_load_causes_no_loss_duplicates_or_reordering(campaign: Campaign, kind: str) -> None:
     campaign.until_acked(100)
     campaign.kill_actor(campaign.victim(kind))
     campaign.check()
 
 
-def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed_g2_g3_g5_g9_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
+def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed(campaign: Campaign) -> None:
     campaign.until_acked(50)
     pause_owner(campaign, 0)
     campaign.check()
 
 
-def test_a_store_whose_directory_is_deleted_is_replaced_and_recreated_g1_g2_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2", "G11")
+def test_a_store_whose_directory_is_deleted_is_replaced_and_recreated(campaign: Campaign) -> None:
     campaign.until_acked(50)
     campaign.delete_store(campaign.victim("store"))
     campaign.check()
 
 
-def test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reordering_g2_g3_g4_g5_g10_g11(
+@pytest.mark.guarantee("G2", "G3", "G4", "G5", "G10", "G11")
+def test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reordering(
     campaign: Campaign,
 ) -> None:
     campaign.until_acked(100)
@@ -46,14 +48,16 @@ def test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reorderin
     campaign.check()
 
 
-def test_killing_a_sender_loses_no_message_in_its_outbox_g4_g5_g10(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G4", "G5", "G10")
+def test_killing_a_sender_loses_no_message_in_its_outbox(campaign: Campaign) -> None:
     for name in ("alice", "gateway"):
         campaign.until_acked(100)
         campaign.kill_program(name)
     campaign.check()
 
 
-def test_after_all_kills_verify_finds_nothing_and_down_leaves_nothing_but_the_data_g1_g2(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2")
+def test_after_all_kills_verify_finds_nothing_and_down_leaves_nothing_but_the_data(campaign: Campaign) -> None:
     campaign.finish()
     report = campaign.system.verify()
     campaign.system.down()

@@ -31,31 +31,36 @@ def _judged_in_the_end(campaign: Campaign) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", ["session", "store", "supervisor"])
-def test_ten_kills_of_each_kind_of_actor_lose_nothing_g2_g3_g4_g5_g11(campaign: Campaign, kind: str) -> None:
+@pytest.mark.guarantee("G2", "G3", "G4", "G5", "G11")
+def test_ten_kills_of_each_kind_of_actor_lose_nothing(campaign: Campaign, kind: str) -> None:
     for _ in range(KILLS):
         campaign.until_acked(campaign.random.randrange(200))
         campaign.kill_actor(campaign.victim(kind))
 
 
-def test_a_sender_killed_five_times_resends_its_outbox_after_each_restart_g4_g5_g10(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G4", "G5", "G10")
+def test_a_sender_killed_five_times_resends_its_outbox_after_each_restart(campaign: Campaign) -> None:
     for _ in range(KILLS // 2):
         campaign.until_acked(campaign.random.randrange(200))
         campaign.kill_program(campaign.random.choice(["alice", "gateway", "memory"]))
 
 
-def test_several_actors_killed_simultaneously_recover_g2_g5_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G2", "G5", "G11")
+def test_several_actors_killed_simultaneously_recover(campaign: Campaign) -> None:
     for count in (2, 3, None):
         campaign.until_acked(campaign.random.randrange(100))
         actors = sorted(campaign.system.status()["actors"])
         campaign.kill_actors(campaign.random.sample(actors, count or len(actors)))
 
 
-def test_an_actor_killed_again_during_its_restart_recovers_g2_g5_g9_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G2", "G5", "G9", "G11")
+def test_an_actor_killed_again_during_its_restart_recovers(campaign: Campaign) -> None:
     for kind in ("session", "store"):
         kill_newborn(campaign, campaign.victim(kind))
 
 
-def test_store_directories_deleted_one_after_another_are_backfilled_g1_g2_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2", "G11")
+def test_store_directories_deleted_one_after_another_are_backfilled(campaign: Campaign) -> None:
     deleted = 0
     for _ in range(4):
         campaign.until_acked(campaign.random.randrange(200))
@@ -67,36 +72,42 @@ def test_store_directories_deleted_one_after_another_are_backfilled_g1_g2_g11(ca
 
 
 @pytest.mark.parametrize("process", ["raylet", "gcs_server"])
-def test_up_recovers_from_a_killed_ray_process_g2_g5_g11(campaign: Campaign, process: str) -> None:
+@pytest.mark.guarantee("G2", "G5", "G11")
+def test_up_recovers_from_a_killed_ray_process(campaign: Campaign, process: str) -> None:
     campaign.until_acked(50)
     campaign.kill_part_of_ray(process)
 
 
-def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed_g2_g3_g5_g9_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
+def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed(campaign: Campaign) -> None:
     for partition in (0, 1):
         campaign.until_acked(50)
         pause_owner(campaign, partition)
 
 
-def test_a_paused_store_is_replaced_and_becomes_a_spare_g1_g2_g5_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2", "G5", "G11")
+def test_a_paused_store_is_replaced_and_becomes_a_spare(campaign: Campaign) -> None:
     for _ in range(3):
         campaign.until_acked(50)
         pause_store(campaign, campaign.victim("store"))
 
 
 @pytest.mark.parametrize("kill_it", [False, True])
-def test_diverged_replica_logs_are_reconciled_g1_g2_g3_g5(campaign: Campaign, kill_it: bool) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G5")
+def test_diverged_replica_logs_are_reconciled(campaign: Campaign, kill_it: bool) -> None:
     for _ in range(2):
         campaign.until_acked(50)
         diverge(campaign, kill_it)
 
 
-def test_a_paused_client_misses_no_message_g3_g7(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G3", "G7")
+def test_a_paused_client_misses_no_message(campaign: Campaign) -> None:
     campaign.until_acked(50)
     pause_program(campaign, "memory", others_ack=1500)
 
 
-def test_spares_do_not_depose_a_live_writer_and_an_isolated_writer_acks_nothing_g2_g3_g5_g9_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
+def test_spares_do_not_depose_a_live_writer_and_an_isolated_writer_acks_nothing(campaign: Campaign) -> None:
     """The writer is unknown to the Supervisor, and its link to each store can be cut."""
     system = campaign.system
     seed = campaign.random.randrange(1 << 32)
@@ -152,7 +163,8 @@ def _gave_up(status: dict[str, Any]) -> bool:
     return any("alive" in one.get("gave_up", "") for one in status["actors"].values())
 
 
-def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls_g4_g5_g6_g7(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G4", "G5", "G6", "G7")
+def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls(campaign: Campaign) -> None:
     with BadNetwork(campaign.random.randrange(1 << 32)) as network:
         fronts = [network.front_of(address) for address in campaign.system.run_file()["addresses"]]
         where = {"address": ",".join(fronts), "token": campaign.system.token}
@@ -197,7 +209,8 @@ def test_a_client_survives_connection_resets_dropped_acks_delays_and_stalls_g4_g
         campaign.pour()
 
 
-def test_killing_all_processes_twenty_times_during_replica_changes_loses_nothing_g1_g2_g3_g4_g5_g10_g11(
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G10", "G11")
+def test_killing_all_processes_twenty_times_during_replica_changes_loses_nothing(
     campaign: Campaign,
 ) -> None:
     """Each kill interrupts a membership change, which is triggered by killing, pausing or emptying a store."""
@@ -220,7 +233,8 @@ def test_killing_all_processes_twenty_times_during_replica_changes_loses_nothing
             campaign.check()
 
 
-def test_verify_finds_no_problem_after_all_campaigns_g1_g2_g3(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3")
+def test_verify_finds_no_problem_after_all_campaigns(campaign: Campaign) -> None:
     campaign.rest()
     report = campaign.system.verify()
     assert report["counts"]["messages"] > 0

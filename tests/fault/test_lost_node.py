@@ -25,7 +25,8 @@ def campaign(new_campaign: Callable[[LocalSystem, int], Campaign]) -> Iterator[C
         yield campaign
 
 
-def test_the_store_and_the_session_actor_of_a_lost_node_are_replaced_g1_g2_g3_g4_g5_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
+def test_the_store_and_the_session_actor_of_a_lost_node_are_replaced(campaign: Campaign) -> None:
     system = campaign.system
     assert isinstance(system, SystemOnNodes)
     campaign.until_acked(200)

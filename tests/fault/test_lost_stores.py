@@ -56,13 +56,14 @@ def is_whole(system: LocalSystem) -> bool:
     return system.is_well() and len(register(system)["answering"]) == 3
 
 
-def test_voters_lost_one_after_another_are_replaced_automatically_g2_g11(system: LocalSystem) -> None:
+@pytest.mark.guarantee("G2", "G11")
+def test_voters_lost_one_after_another_are_replaced_automatically(system: LocalSystem) -> None:
     send(system, *TEXTS)
     assert system.status()["may_lose"] == {"acks": {"at_once": 1, "in_turn": 1}, "register": {"at_once": 1, "in_turn": 2}}
     for store in ("store-2", "store-3", "store-1"):
-        charter = register(system)["charter"]
+        voter_set = register(system)["charter"]
         lose(system, store)
-        eventually(lambda before=charter: register(system).get("charter", 0) > before, BACK_S, "the voter set changes")
+        eventually(lambda before=voter_set: register(system).get("charter", 0) > before, BACK_S, "the voter set changes")
         eventually(lambda: is_whole(system), BACK_S, "the system has recovered")
         eventually(
             lambda: all(
@@ -76,7 +77,8 @@ def test_voters_lost_one_after_another_are_replaced_automatically_g2_g11(system:
     assert system.verify()["ok"]
 
 
-def test_rescue_recovers_from_quorum_loss_in_a_running_system_g2_g8_g11(system: LocalSystem) -> None:
+@pytest.mark.guarantee("G2", "G8", "G11")
+def test_rescue_recovers_from_quorum_loss_in_a_running_system(system: LocalSystem) -> None:
     send(system, *TEXTS)
     refused = system.run("rescue", "--lost", "store-2", "--yes")
     assert refused.returncode == 1
@@ -102,7 +104,8 @@ def test_rescue_recovers_from_quorum_loss_in_a_running_system_g2_g8_g11(system: 
     assert "nothing to rescue" in system.run("rescue", "--yes").stderr
 
 
-def test_quorum_loss_in_a_stopped_system_is_reported_by_up_and_fixed_by_rescue_g2_g8_g11(system: LocalSystem) -> None:
+@pytest.mark.guarantee("G2", "G8", "G11")
+def test_quorum_loss_in_a_stopped_system_is_reported_by_up_and_fixed_by_rescue(system: LocalSystem) -> None:
     send(system, *TEXTS)
     system.down()
     for store in ("store-1", "store-2"):

@@ -56,7 +56,8 @@ def copies_are_apart(machines: Machines, watcher: int = 1) -> bool:
     return all(len({at.get(name, "") for name in group} - {""}) == COUNT for group in groups)
 
 
-def test_any_machine_but_the_head_may_fail_and_copies_spread_again_when_it_returns_g1_g2_g3_g4_g5_g11(
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
+def test_any_machine_but_the_head_may_fail_and_copies_spread_again_when_it_returns(
     machines: Machines,
 ) -> None:
     assert copies_are_apart(machines)
@@ -72,7 +73,8 @@ def test_any_machine_but_the_head_may_fail_and_copies_spread_again_when_it_retur
     assert judged["messages"] > 0
 
 
-def test_any_machine_including_the_supervisors_can_be_drained_under_load_and_reused_g1_g2_g3_g5(machines: Machines) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G5")
+def test_any_machine_including_the_supervisors_can_be_drained_under_load_and_reused(machines: Machines) -> None:
     """G1, G2: a drained machine holds nothing, so powering it off has no effect."""
     sender = Sender(machines, 1)
     for leaves in (1, 2, 3) * ROUNDS:
@@ -95,7 +97,8 @@ def test_any_machine_including_the_supervisors_can_be_drained_under_load_and_reu
     assert sender.judge()["wrong"] == []
 
 
-def test_a_disconnected_machine_is_treated_as_lost_and_status_reports_it_g1_g2_g3_g4_g5_g9_g11(
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G9", "G11")
+def test_a_disconnected_machine_is_treated_as_lost_and_status_reports_it(
     machines: Machines,
 ) -> None:
     senders = {machine: Sender(machines, machine) for machine in (1, 2)}
@@ -136,9 +139,8 @@ def actors_on(machines: Machines, machine: int) -> set[str]:
 
 
 @pytest.mark.parametrize("kind", ["machines", "machines_with_redis"])
-def test_one_up_on_any_machine_recovers_after_all_machines_change_address_g2_g11(
-    kind: str, request: pytest.FixtureRequest
-) -> None:
+@pytest.mark.guarantee("G2", "G11")
+def test_one_up_on_any_machine_recovers_after_all_machines_change_address(kind: str, request: pytest.FixtureRequest) -> None:
     machines: Machines = request.getfixturevalue(kind)
     machines.trilogue(1, "send", "room", "before")
     for machine in machines.addresses:
@@ -154,7 +156,8 @@ def test_one_up_on_any_machine_recovers_after_all_machines_change_address_g2_g11
     assert machines.status(1) == machines.status(2) == {}
 
 
-def test_a_backup_taken_under_load_is_restored_completely_on_other_machines_g2_g3(machines: Machines) -> None:
+@pytest.mark.guarantee("G2", "G3")
+def test_a_backup_taken_under_load_is_restored_completely_on_other_machines(machines: Machines) -> None:
     sender = Sender(machines, 1)
     acked = sender.ask("acked")["acked"]
     machines.trilogue(2, "backup", "--to", str(machines.root / "disk" / "backup"))
@@ -173,7 +176,8 @@ def test_a_backup_taken_under_load_is_restored_completely_on_other_machines_g2_g
     assert json.loads(machines.trilogue(1, "send", "machine-1-0", "after", "--json"))["seq"] > acked > 0
 
 
-def test_a_machine_that_was_offline_during_token_rotation_gets_the_new_token_g2_g11(machines: Machines) -> None:
+@pytest.mark.guarantee("G2", "G11")
+def test_a_machine_that_was_offline_during_token_rotation_gets_the_new_token(machines: Machines) -> None:
     files = [machines.root / "disks" / str(machine) / "data" / "token" for machine in machines.addresses]
     old = files[0].read_text()
     machines.trilogue(1, "send", "room", "before")
@@ -189,7 +193,8 @@ def test_a_machine_that_was_offline_during_token_rotation_gets_the_new_token_g2_
     assert {event["machine"] for event in events} == {*machines.addresses.values()}
 
 
-def test_a_permanently_lost_machine_does_not_block_startup_g11(machines: Machines) -> None:
+@pytest.mark.guarantee("G11")
+def test_a_permanently_lost_machine_does_not_block_startup(machines: Machines) -> None:
     machines.trilogue(1, "send", "room", "before")
     machines.off(3)
     machines.trilogue(1, "down")
@@ -197,7 +202,8 @@ def test_a_permanently_lost_machine_does_not_block_startup_g11(machines: Machine
     assert "stored on 3 stores on 2 machines" in machines.trilogue(1, "send", "room", "after")
 
 
-def test_only_nodes_that_match_the_placement_options_are_used_and_others_are_drained_g1_g2_g3_g5() -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G5")
+def test_only_nodes_that_match_the_placement_options_are_used_and_others_are_drained() -> None:
     with Machines(4) as machines:
         machines.start_ray(1)
         for machine in (2, 3, 4):
@@ -222,7 +228,8 @@ def places_of(machines: Machines, watcher: int) -> set[str]:
     return {one["address"].rpartition(":")[0] for one in machines.status(watcher)["actors"].values()}
 
 
-def test_copies_change_from_three_to_five_and_back_online_and_any_machine_may_fail_g1_g2_g3_g5_g11(
+@pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")
+def test_copies_change_from_three_to_five_and_back_online_and_any_machine_may_fail(
     machines: Machines,
 ) -> None:
     """With five copies on three machines, one machine failure loses two copies at once."""
@@ -238,7 +245,8 @@ def test_copies_change_from_three_to_five_and_back_online_and_any_machine_may_fa
     assert sender.judge()["wrong"] == []
 
 
-def test_the_data_directory_may_be_a_symlink_with_a_different_target_on_each_machine_g1_g2_g11() -> None:
+@pytest.mark.guarantee("G1", "G2", "G11")
+def test_the_data_directory_may_be_a_symlink_with_a_different_target_on_each_machine() -> None:
     with Machines(COUNT) as machines:
         for machine in machines.addresses:
             disk = machines.root / "disks" / str(machine)
@@ -277,7 +285,8 @@ def machines_with_redis() -> Iterator[Machines]:
         yield machines
 
 
-def test_a_temporary_ray_head_outage_does_not_stall_senders_g1_g2_g11(machines_with_redis: Machines) -> None:
+@pytest.mark.guarantee("G1", "G2", "G11")
+def test_a_temporary_ray_head_outage_does_not_stall_senders(machines_with_redis: Machines) -> None:
     machines = machines_with_redis
     sender = Sender(machines, 2)
     for _ in range(3):
@@ -290,7 +299,8 @@ def test_a_temporary_ray_head_outage_does_not_stall_senders_g1_g2_g11(machines_w
     assert sender.judge()["wrong"] == []
 
 
-def test_messages_keep_flowing_after_the_ray_head_machine_is_lost_g1_g2_g4_g5_g11(
+@pytest.mark.guarantee("G1", "G2", "G4", "G5", "G11")
+def test_messages_keep_flowing_after_the_ray_head_machine_is_lost(
     machines_with_redis: Machines,
 ) -> None:
     machines = machines_with_redis
@@ -322,7 +332,8 @@ def test_a_ray_job_uses_the_system_of_its_cluster() -> None:
 
 @pytest.mark.timeout(1800 * ROUNDS)
 @pytest.mark.parametrize("nodes", [3, 4])
-def test_a_cluster_survives_a_simulated_year_of_failures_and_maintenance_g1_g2_g3_g4_g5_g11(nodes: int) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
+def test_a_cluster_survives_a_simulated_year_of_failures_and_maintenance(nodes: int) -> None:
     """The Ray head and the sender have their own machines. TRILOGUE_ROUNDS=10 simulates ten years."""
     if (server := find_server()) is None:
         missing("redis-server")

@@ -74,7 +74,8 @@ def _states(campaign: Campaign) -> dict[str, str]:
     return {one["name"]: one["state"] for one in campaign.system.status().get("stores", [])}
 
 
-def test_killing_and_restarting_a_redis_server_under_load_loses_nothing_g1_g2_g3_g4_g5_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
+def test_killing_and_restarting_a_redis_server_under_load_loses_nothing(campaign: Campaign) -> None:
     for _ in range(KILLS):
         campaign.until_acked(50 + campaign.random.randrange(100))
         server = servers_of(campaign).servers[make_members(campaign)]
@@ -86,7 +87,8 @@ def test_killing_and_restarting_a_redis_server_under_load_loses_nothing_g1_g2_g3
     campaign.check()
 
 
-def test_killing_and_restarting_all_redis_servers_at_once_loses_nothing_g1_g2_g3_g4_g5_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
+def test_killing_and_restarting_all_redis_servers_at_once_loses_nothing(campaign: Campaign) -> None:
     campaign.until_acked(100)
     servers = list(servers_of(campaign).servers.values())
     began = campaign.note_fault("kill -9 of all redis-servers", SYSTEM_BOUND_S)
@@ -99,7 +101,8 @@ def test_killing_and_restarting_all_redis_servers_at_once_loses_nothing_g1_g2_g3
     campaign.check()
 
 
-def test_killing_a_redis_server_together_with_its_store_loses_nothing_g1_g2_g3_g5_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")
+def test_killing_a_redis_server_together_with_its_store_loses_nothing(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     server, pid = servers_of(campaign).servers[store], campaign.system.pid_of(store)
@@ -113,7 +116,8 @@ def test_killing_a_redis_server_together_with_its_store_loses_nothing_g1_g2_g3_g
     campaign.check()
 
 
-def test_the_system_starts_while_one_redis_server_is_down_and_uses_it_later_g2_g10_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G2", "G10", "G11")
+def test_the_system_starts_while_one_redis_server_is_down_and_uses_it_later(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     server = servers_of(campaign).servers[store]
@@ -127,7 +131,8 @@ def test_the_system_starts_while_one_redis_server_is_down_and_uses_it_later_g2_g
     campaign.check()
 
 
-def test_a_paused_redis_server_is_treated_as_a_slow_store_g2_g5_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G2", "G5", "G11")
+def test_a_paused_redis_server_is_treated_as_a_slow_store(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     began = campaign.note_fault("SIGSTOP of a redis-server", SPARE_BOUND_S)
@@ -138,7 +143,8 @@ def test_a_paused_redis_server_is_treated_as_a_slow_store_g2_g5_g11(campaign: Ca
     campaign.check()
 
 
-def test_flushall_under_load_loses_nothing_and_the_store_is_backfilled_g2_g3_g5_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G2", "G3", "G5", "G11")
+def test_flushall_under_load_loses_nothing_and_the_store_is_backfilled(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     campaign.until_whole()
@@ -153,7 +159,8 @@ def test_flushall_under_load_loses_nothing_and_the_store_is_backfilled_g2_g3_g5_
     campaign.check()
 
 
-def test_a_server_restored_from_a_backup_under_load_gets_a_new_incarnation_and_is_backfilled_g2_g3_g5_g11(
+@pytest.mark.guarantee("G2", "G3", "G5", "G11")
+def test_a_server_restored_from_a_backup_under_load_gets_a_new_incarnation_and_is_backfilled(
     campaign: Campaign,
 ) -> None:
     campaign.until_acked(50)
@@ -181,7 +188,8 @@ def test_a_server_restored_from_a_backup_under_load_gets_a_new_incarnation_and_i
     campaign.check()
 
 
-def test_a_store_on_a_full_redis_server_is_replaced_and_returns_when_memory_is_freed_g2_g8_g11(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G2", "G8", "G11")
+def test_a_store_on_a_full_redis_server_is_replaced_and_returns_when_memory_is_freed(campaign: Campaign) -> None:
     campaign.until_acked(50)
     store = make_members(campaign)
     client = servers_of(campaign).client_of(store)
@@ -195,7 +203,8 @@ def test_a_store_on_a_full_redis_server_is_replaced_and_returns_when_memory_is_f
     campaign.check()
 
 
-def test_verify_reads_all_stores_and_no_password_is_leaked_to_files_g1_g2(campaign: Campaign) -> None:
+@pytest.mark.guarantee("G1", "G2")
+def test_verify_reads_all_stores_and_no_password_is_leaked_to_files(campaign: Campaign) -> None:
     system = servers_of(campaign)
     campaign.finish()
     campaign.judged()

@@ -29,7 +29,8 @@ def place() -> Iterator[Path]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def test_bench_sessions_restarts_all_processes_and_loses_nothing_g2_g3_g5_g11(place: Path) -> None:
+@pytest.mark.guarantee("G2", "G3", "G5", "G11")
+def test_bench_sessions_restarts_all_processes_and_loses_nothing(place: Path) -> None:
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("RAY_", "TRILOGUE_", "XDG_"))}
     done = subprocess.run(
         [sys.executable, "-m", "trilogue.cluster", "bench", "sessions", "--sessions", str(SESSIONS),

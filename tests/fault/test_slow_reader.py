@@ -79,7 +79,8 @@ async def pour(system: LocalSystem) -> None:
         await client.flush()
 
 
-def test_a_stalled_reader_uses_bounded_memory_and_loses_nothing_g7() -> None:
+@pytest.mark.guarantee("G7")
+def test_a_stalled_reader_uses_bounded_memory_and_loses_nothing() -> None:
     with LocalSystem(1) as system:
         writer = psutil.Process(system.pid_of("session-0"))
         idle, stopped = Reader(system), Reader(system)

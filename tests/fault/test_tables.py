@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
+import pytest
+
 from local_system.bare import NO_TIMEOUTS, BareSystem
 from trilogue.client import Client, Overloaded
 from trilogue.client.reading.bulk import SeqRange
@@ -15,7 +17,8 @@ MESSAGES = 60_000
 DEADLINE_S = 600.0
 
 
-def test_table_is_complete_when_its_store_is_killed_during_the_read_G2(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G2")
+def test_table_is_complete_when_its_store_is_killed_during_the_read(tmp_path: Path) -> None:
     async def talk(client: Client, system: BareSystem) -> None:
         for number in range(MESSAGES):
             while True:
@@ -39,7 +42,8 @@ def test_table_is_complete_when_its_store_is_killed_during_the_read_G2(tmp_path:
     in_system(tmp_path, talk)
 
 
-def test_table_does_not_wait_for_a_store_that_is_paused_G11(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G11")
+def test_table_does_not_wait_for_a_store_that_is_paused(tmp_path: Path) -> None:
     async def talk(_: Client, system: BareSystem) -> None:
         async with system.client("bob", limits=NO_TIMEOUTS) as client, system.client("carol", limits=NO_TIMEOUTS) as fresh:
             await asyncio.gather(*(client.send("small", b"%d" % number) for number in range(100)))

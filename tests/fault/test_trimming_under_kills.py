@@ -75,7 +75,8 @@ def the_net_is_no_hole(one: TrimmedSystem, contents: list[StoreContents], member
     assert {anomaly.kind for anomaly in one.anomalies(contents)} == {Kind.NOT_TRIMMED}
 
 
-def test_trims_and_kills_lose_no_untrimmed_message_and_reclaim_disk_space_g2_g3_g5_g8() -> None:
+@pytest.mark.guarantee("G2", "G3", "G5", "G8")
+def test_trims_and_kills_lose_no_untrimmed_message_and_reclaim_disk_space() -> None:
     async def story(one: TrimmedSystem) -> None:
         await one.until_written(2 * MIB)
         await one.kill_owner()
@@ -88,7 +89,8 @@ def test_trims_and_kills_lose_no_untrimmed_message_and_reclaim_disk_space_g2_g3_
 
 
 @pytest.mark.long
-def test_a_minute_of_trims_and_kills_loses_nothing_that_was_not_trimmed_g2_g3_g5_g8() -> None:
+@pytest.mark.guarantee("G2", "G3", "G5", "G8")
+def test_a_minute_of_trims_and_kills_loses_nothing_that_was_not_trimmed() -> None:
     async def story(one: TrimmedSystem) -> None:
         faults: list[Callable[[], Awaitable[object]]] = [one.kill_owner, one.kill_store] * 8 + [one.lose_directory] * 3
         one.random.shuffle(faults)

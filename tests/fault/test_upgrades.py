@@ -53,7 +53,8 @@ def until_upgraded(machines: Machines, upgraded: set[int]) -> None:
     eventually(lambda: versions(machines) == wanted, COMMAND_TIMEOUT_S, lambda: f"{wanted}: {machines.status(1)}"[:5000])
 
 
-def test_a_cluster_is_upgraded_machine_by_machine_under_load_g1_g2_g3_g5(machines: Machines) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G5")
+def test_a_cluster_is_upgraded_machine_by_machine_under_load(machines: Machines) -> None:
     sender, upgraded = Sender(machines, 2), set[int]()
     for machine in (3, 1, 2):
         address = machines.addresses[machine]
@@ -66,7 +67,8 @@ def test_a_cluster_is_upgraded_machine_by_machine_under_load_g1_g2_g3_g5(machine
     assert sender.judge()["wrong"] == []
 
 
-def test_a_machine_is_upgraded_in_place_by_stopping_its_processes_g1_g2_g3_g5(machines: Machines) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G5")
+def test_a_machine_is_upgraded_in_place_by_stopping_its_processes(machines: Machines) -> None:
     sender, upgraded = Sender(machines, 2), set[int]()
     for machine in (3, 1, 2):
         next_version.install(machines.code(machine))
@@ -103,7 +105,8 @@ def upgrade_in_place(machines: Machines, machine: int) -> None:
     assert killed.returncode == 0, killed.stderr
 
 
-def test_a_cluster_of_the_previous_release_is_upgraded_machine_by_machine_under_load_g1_g2_g3_g5() -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G5")
+def test_a_cluster_of_the_previous_release_is_upgraded_machine_by_machine_under_load() -> None:
     """Use both upgrade procedures. The sender keeps the previous release's client until the end."""
     with Machines(3) as machines:
         for machine in machines.addresses:

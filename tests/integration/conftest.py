@@ -125,7 +125,7 @@ def run(work: Awaitable[Any], seconds: float = COME_BACK_S) -> Any:
     return asyncio.run(bounded())
 
 
-def say(system: Any, *bodies: bytes) -> list[Any]:
+def message_type(system: Any, *bodies: bytes) -> list[Any]:
     """Send these bodies to a `BareSystem` and return their acks."""
 
     async def send() -> list[Any]:

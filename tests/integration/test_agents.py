@@ -457,9 +457,13 @@ def test_whole_checkpoints_survive_a_trim_and_have_the_first_format(client, thre
 def test_shared_value_is_stored_again_before_retention_removes_it(client, thread, monkeypatch, retention):
     ask_actor = Links.ask
 
-    async def with_retention(links, where, read, say, *rest):
+    async def with_retention(links, where, read, message_type, *rest):
         return await ask_actor(
-            links, where, (lambda one: read(one | retention)) if say is MessageType.STATUS else read, say, *rest
+            links,
+            where,
+            (lambda one: read(one | retention)) if message_type is MessageType.STATUS else read,
+            message_type,
+            *rest,
         )
 
     monkeypatch.setattr(Links, "ask", with_retention)

@@ -59,7 +59,8 @@ async def read(client: Client, sessions: list[str]) -> dict[str, list[Message]]:
     raise AssertionError("the subscription ended unexpectedly")
 
 
-def test_evicted_sessions_keep_their_order_and_deduplicate_retries_G3_G4_G5_G7(system: BareSystem) -> None:
+@pytest.mark.guarantee("G3", "G4", "G5", "G7")
+def test_evicted_sessions_keep_their_order_and_deduplicate_retries(system: BareSystem) -> None:
     acks = asyncio.run(write(system))
     each = ROUNDS * len(SENDERS)
     for session in SESSIONS:
@@ -92,7 +93,8 @@ def test_evicted_sessions_keep_their_order_and_deduplicate_retries_G3_G4_G5_G7(s
     asyncio.run(look())
 
 
-def test_unresponsive_store_does_not_delay_access_to_an_evicted_session_G11(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G11")
+def test_unresponsive_store_does_not_delay_access_to_an_evicted_session(tmp_path: Path) -> None:
     """If the lookup waited for the paused store, sends and reads would block until `request_timeout_ms`."""
     with serving(tmp_path, stores=4, limits=NO_TIMEOUTS) as system:
 

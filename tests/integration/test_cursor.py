@@ -9,6 +9,8 @@ from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from trilogue.client import Client
 
 MESSAGES = 400
@@ -65,7 +67,8 @@ def read_until_killed(address: str, token: str, outbox: Path, messages: int) -> 
     return handled, confirmed
 
 
-def test_a_killed_reader_resumes_after_its_last_confirmed_message_g7(system: Any, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G7")
+def test_a_killed_reader_resumes_after_its_last_confirmed_message(system: Any, tmp_path: Path) -> None:
     async def send() -> None:
         async with Client(sender="ann", address=system.address, token=system.token) as client:
             for n in range(1, MESSAGES + 1):

@@ -128,7 +128,8 @@ async def test_every_call_after_a_fork_inside_the_event_loop_names_the_owning_pr
             assert (await client.send("room", b"4")).seq == 4
 
 
-def test_clients_opened_after_a_fork_work_and_their_identical_messages_are_both_stored_g2(
+@pytest.mark.guarantee("G2")
+def test_clients_opened_after_a_fork_work_and_their_identical_messages_are_both_stored(
     actor: FakeSessionActor,
 ) -> None:
     client = opened(actor)

@@ -31,7 +31,8 @@ def counter(code: str) -> App:
     return app
 
 
-def test_workers_restart_after_a_kill_and_are_replaced_by_new_code_that_needs_their_cpus_g5(system: Any) -> None:
+@pytest.mark.guarantee("G5")
+def test_workers_restart_after_a_kill_and_are_replaced_by_new_code_that_needs_their_cpus(system: Any) -> None:
     old, new, sessions = counter("old"), counter("new"), [f"on-ray-{k}" for k in range(8)]
 
     def workers() -> set[str]:

@@ -50,7 +50,8 @@ async def frames_of(system: BareSystem, store: str) -> list[bytes]:
     return frames
 
 
-def test_request_retried_after_a_takeover_or_a_full_restart_is_stored_once_g2_g4_g5(
+@pytest.mark.guarantee("G2", "G4", "G5")
+def test_request_retried_after_a_takeover_or_a_full_restart_is_stored_once(
     system: BareSystem,
 ) -> None:
     first = asyncio.run(request_all(system, "alice"))

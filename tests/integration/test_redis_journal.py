@@ -90,7 +90,8 @@ def with_older_frames(store: RedisStore) -> bytes:
     return filled
 
 
-def test_appended_records_are_read_back_in_order_after_kill_9_of_the_server_G1_G2(store: RedisStore) -> None:
+@pytest.mark.guarantee("G1", "G2")
+def test_appended_records_are_read_back_in_order_after_kill_9_of_the_server(store: RedisStore) -> None:
     with_older_frames(store)
     who = store.opened.identity
     store.server.restart()
@@ -195,7 +196,8 @@ def test_a_non_durable_server_is_refused_with_a_specific_message(
 @pytest.mark.parametrize(
     ("name", "wrong", "right"), [("appendfsync", "everysec", "always"), ("no-appendfsync-on-rewrite", "yes", "no")]
 )
-def test_no_append_succeeds_once_the_server_stops_syncing_and_nothing_is_lost_G1(store, name, wrong, right):
+@pytest.mark.guarantee("G1")
+def test_no_append_succeeds_once_the_server_stops_syncing_and_nothing_is_lost(store, name, wrong, right):
     acked = list(store.book)
     client_of(store.server).config_set(name, wrong)
     with pytest.raises(JournalBroken, match=f"`{name} {wrong}`"):
@@ -206,13 +208,15 @@ def test_no_append_succeeds_once_the_server_stops_syncing_and_nothing_is_lost_G1
     assert store.open()[: len(acked)] == acked
 
 
-def test_a_server_that_hides_its_sync_settings_is_refused_G1(server, tmp_path):
+@pytest.mark.guarantee("G1")
+def test_a_server_that_hides_its_sync_settings_is_refused(server, tmp_path):
     client_of(server).execute_command("ACL", "SETUSER", "default", "-config|get")
     with pytest.raises(ServerUnusable, match="allow this user `CONFIG GET`"):
         RedisStore(server, tmp_path / "store-1").open()
 
 
-def test_a_replica_and_a_demoted_master_are_refused_G9(new_server: NewServer, store: RedisStore, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G9")
+def test_a_replica_and_a_demoted_master_are_refused(new_server: NewServer, store: RedisStore, tmp_path: Path) -> None:
     replica = new_server(**DURABLE, replicaof=f"{HOST} {store.server.port}")
     with pytest.raises(ServerUnusable, match="it is a read-only replica: name its master"):
         RedisStore(replica, tmp_path / "other").open()
@@ -315,7 +319,8 @@ def can_wait(server: RedisServer) -> bool:
 # ---------------------------------------------------------------------- data loss on the server
 
 
-def test_a_flushed_server_yields_a_new_store_G2(store: RedisStore) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_flushed_server_yields_a_new_store(store: RedisStore) -> None:
     was = store.opened.identity
     client_of(store.server).flushall()
     with pytest.raises(JournalBroken, match="its keys are gone"):
@@ -327,7 +332,8 @@ def test_a_flushed_server_yields_a_new_store_G2(store: RedisStore) -> None:
     assert now.incarnation == 1
 
 
-def test_a_server_restored_from_a_backup_raises_the_incarnation_G2(store: RedisStore, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_server_restored_from_a_backup_raises_the_incarnation(store: RedisStore, tmp_path: Path) -> None:
     before = len(store.book)
     backup = tmp_path / "backup"
     store.server.stop()
@@ -349,7 +355,8 @@ def test_a_server_restored_from_a_backup_raises_the_incarnation_G2(store: RedisS
     assert store.open() == store.book, "it still cannot tell: nobody has joined it since"
 
 
-def test_a_partition_rejoined_after_data_loss_stays_trusted_across_restarts_G2_G11(store: RedisStore, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G2", "G11")
+def test_a_partition_rejoined_after_data_loss_stays_trusted_across_restarts(store: RedisStore, tmp_path: Path) -> None:
     (store.directory / "witness.json").unlink()
     store.open()
     incarnation = store.opened.incarnation
@@ -367,7 +374,8 @@ def flush(server: RedisServer) -> None:
 
 
 @pytest.mark.parametrize("end", [RedisServer.kill, flush], ids=["unreachable", "emptied"])
-def test_loss_of_writes_acked_in_the_last_second_is_detected_after_any_exit_reason_G2(
+@pytest.mark.guarantee("G2")
+def test_loss_of_writes_acked_in_the_last_second_is_detected_after_any_exit_reason(
     store: RedisStore, tmp_path: Path, end: Callable[[RedisServer], None]
 ) -> None:
     assert store.opened.reason_to_end() == ""
@@ -385,7 +393,8 @@ def test_loss_of_writes_acked_in_the_last_second_is_detected_after_any_exit_reas
     assert store.open() == [*before, IncarnationRaised(2)]
 
 
-def test_an_append_concurrent_with_a_failed_check_is_witnessed_or_refused_G2(
+@pytest.mark.guarantee("G2")
+def test_an_append_concurrent_with_a_failed_check_is_witnessed_or_refused(
     store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal, ask_all = store.opened, RedisConnection.ask_all
@@ -415,7 +424,8 @@ def test_an_append_concurrent_with_a_failed_check_is_witnessed_or_refused_G2(
         store.append(store.frame(2, b"refused"))
 
 
-def test_a_log_with_the_same_length_and_a_different_tail_is_detected_G2(store: RedisStore, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_log_with_the_same_length_and_a_different_tail_is_detected(store: RedisStore, tmp_path: Path) -> None:
     """A promoted replica may hold another writer's frames."""
     twin = tmp_path / "twin"
     store.server.stop()
@@ -445,7 +455,8 @@ def test_a_store_without_a_witness_takes_a_never_used_incarnation(store: RedisSt
     assert store.open()[-1] == IncarnationRaised(3 + 2 * JUMP)
 
 
-def test_possible_data_loss_is_remembered_until_the_incarnation_is_raised_G2(
+@pytest.mark.guarantee("G2")
+def test_possible_data_loss_is_remembered_until_the_incarnation_is_raised(
     store: RedisStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, after a crash in between, the store would find itself as the owner and assume that nothing was lost."""
@@ -471,7 +482,8 @@ def test_possible_data_loss_is_remembered_until_the_incarnation_is_raised_G2(
     assert store.open()[-1] == IncarnationRaised(2)
 
 
-def test_a_log_with_damaged_or_missing_segments_opens_with_holes_G2(store: RedisStore) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_log_with_damaged_or_missing_segments_opens_with_holes(store: RedisStore) -> None:
     position = found(store, "FrameFound")[0]
     hit(store, position)
     assert [type(entry).__name__ for entry in store.open() if entry not in store.book] == ["FrameUnreadable"]
@@ -484,7 +496,8 @@ def test_a_log_with_damaged_or_missing_segments_opens_with_holes_G2(store: Redis
 # ---------------------------------------------------------------------- failures while the journal is open
 
 
-def test_the_last_process_to_open_a_log_owns_it_exclusively_G9(store: RedisStore, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G9")
+def test_the_last_process_to_open_a_log_owns_it_exclusively(store: RedisStore, tmp_path: Path) -> None:
     first = store.opened
     store.open()
     with pytest.raises(JournalBroken, match="another process has taken this store"):
@@ -494,7 +507,8 @@ def test_the_last_process_to_open_a_log_owns_it_exclusively_G9(store: RedisStore
     store.append(store.frame(1, b"from the second"))
 
 
-def test_the_server_refuses_an_append_at_an_unexpected_end_of_the_log_G9(store: RedisStore) -> None:
+@pytest.mark.guarantee("G9")
+def test_the_server_refuses_an_append_at_an_unexpected_end_of_the_log(store: RedisStore) -> None:
     client, key = client_of(store.server), segment_key(store.server)
     client.hincrby(KEY, "changes", 1)
     with pytest.raises(JournalBroken, match="its log does not end where this process left it"):
@@ -506,7 +520,8 @@ def test_the_server_refuses_an_append_at_an_unexpected_end_of_the_log_G9(store: 
         store.append(store.frame())
 
 
-def test_a_killed_server_breaks_the_journal_and_nothing_is_lost_G1_G2(store: RedisStore) -> None:
+@pytest.mark.guarantee("G1", "G2")
+def test_a_killed_server_breaks_the_journal_and_nothing_is_lost(store: RedisStore) -> None:
     store.server.kill()
     with pytest.raises(JournalBroken):
         store.append(store.frame(0, b"to nobody"))
@@ -624,7 +639,8 @@ def until_it_works(*servers: RedisServer) -> None:
 
 
 @pytest.mark.parametrize("redis_binary", SERVERS[:1], indirect=True)
-def test_a_store_on_a_redis_cluster_survives_a_failover_even_if_the_node_in_its_url_is_gone_G2_G11(
+@pytest.mark.guarantee("G2", "G11")
+def test_a_store_on_a_redis_cluster_survives_a_failover_even_if_the_node_in_its_url_is_gone(
     new_server: NewServer, tmp_path: Path
 ) -> None:
     seed, replica = new_cluster(new_server, (0, 16383), None)

@@ -44,7 +44,8 @@ def server(new_server: NewServer) -> RedisServer:
     return new_server(**DURABLE)
 
 
-def test_acked_messages_survive_kill_9_of_the_server_and_a_flushed_server_is_backfilled_G1_G2_G11(
+@pytest.mark.guarantee("G1", "G2", "G11")
+def test_acked_messages_survive_kill_9_of_the_server_and_a_flushed_server_is_backfilled(
     server: RedisServer, tmp_path: Path
 ) -> None:
     """Without Ray, the test itself must restart a store that exits because of its server."""
@@ -73,7 +74,8 @@ def test_acked_messages_survive_kill_9_of_the_server_and_a_flushed_server_is_bac
         assert client.dbsize() > 0
 
 
-def test_a_store_with_damaged_data_on_the_server_opens_and_is_backfilled_G2_G11(server: RedisServer, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G2", "G11")
+def test_a_store_with_damaged_data_on_the_server_opens_and_is_backfilled(server: RedisServer, tmp_path: Path) -> None:
     with BareSystem(tmp_path, stores=3, urls={"store-3": f"redis://{server.address}/0"}) as system:
         system.start(*system.stores, *system.sessions)
         system.take("session-0")

@@ -57,7 +57,8 @@ def memory(server: RedisServer) -> int:
 LAST = FRAMES // 2 * MESSAGES
 
 
-def test_trimming_frees_server_memory_and_leaves_other_messages_intact_g2_g5(store: Store, server: RedisServer) -> None:
+@pytest.mark.guarantee("G2", "G5")
+def test_trimming_frees_server_memory_and_leaves_other_messages_intact(store: Store, server: RedisServer) -> None:
     before, other = memory(server), store.runs("t", 0)
     store.append((TRIM, "s", LAST + 1, 9))
     store.thin()
@@ -71,7 +72,8 @@ def test_trimming_frees_server_memory_and_leaves_other_messages_intact_g2_g5(sto
     assert store.originals("s", 1, LAST) == {n: n for n in range(1, LAST + 1)}
 
 
-def test_a_log_with_compacted_frames_reopens_in_the_same_state_even_after_kill_9_of_the_server_g2(
+@pytest.mark.guarantee("G2")
+def test_a_log_with_compacted_frames_reopens_in_the_same_state_even_after_kill_9_of_the_server(
     store: Store, server: RedisServer
 ) -> None:
     store.append((TRIM, "s", LAST // 2, 9))
@@ -95,7 +97,8 @@ def test_a_log_with_compacted_frames_reopens_in_the_same_state_even_after_kill_9
     assert last.originals("s", 1, MESSAGES) == {n: n for n in range(1, MESSAGES + 1)}
 
 
-def test_connection_loss_during_segment_replacement_stops_the_store_and_the_log_stays_readable_g2(
+@pytest.mark.guarantee("G2")
+def test_connection_loss_during_segment_replacement_stops_the_store_and_the_log_stays_readable(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = store.runs("t", 0)

@@ -43,11 +43,11 @@ class Store:
         await self.server.listen("127.0.0.1:0")
 
     def _on_message(self, connection: Connection, message: list[Any]) -> None:
-        say, request, *arguments = message
-        assert say in VOTES
-        self.asked.append(say)
+        message_type, request, *arguments = message
+        assert message_type in VOTES
+        self.asked.append(message_type)
         if not self.silent:
-            self.acceptor.serve(connection, request, say, arguments)
+            self.acceptor.serve(connection, request, message_type, arguments)
 
     async def stop(self) -> None:
         await self.server.close()
@@ -109,7 +109,7 @@ def play(place: Path, story: Callable[[System], Coroutine[Any, Any, None]], *up:
 def test_register_serves_after_all_initial_voters_bootstrap_it(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
-        assert await client.charter() == VoterSet(1, {name: f"id of {name}" for name in FOUNDERS})
+        assert await client.voter_set() == VoterSet(1, {name: f"id of {name}" for name in FOUNDERS})
         assert await client.read("k") == ValueFound(0, None)
         assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
         assert await client.compare_and_set("k", 0, b"b") == VersionConflict(1, b"a", False)
@@ -122,7 +122,7 @@ def test_register_is_not_bootstrapped_while_an_initial_voter_is_missing(tmp_path
     async def story(system: System) -> None:
         with pytest.raises(Unavailable, match=r"founding it needs all .* missing: store-3 \(not connected\)"):
             await system.client(QUICK).compare_and_set("k", 0, b"a")
-        assert all(store.acceptor.charter is None for name, store in system.stores.items() if name != "store-3")
+        assert all(store.acceptor.voter_set is None for name, store in system.stores.items() if name != "store-3")
         await system.up("store-3")
         assert await system.client().compare_and_set("k", 0, b"a") == ValueWritten(1)
 
@@ -145,7 +145,7 @@ def test_concurrent_bootstraps_agree(tmp_path: Path) -> None:
 def test_write_takes_two_rounds_and_read_takes_one_round_without_writing(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
-        await client.charter()
+        await client.voter_set()
         system.asked("store-1")
         assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
         assert system.asked("store-1") == [MessageType.PREPARE, MessageType.ACCEPT]
@@ -155,12 +155,13 @@ def test_write_takes_two_rounds_and_read_takes_one_round_without_writing(tmp_pat
     play(tmp_path, story)
 
 
-def test_dead_or_unresponsive_acceptor_does_not_delay_operations_G11(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G11")
+def test_dead_or_unresponsive_acceptor_does_not_delay_operations(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client(
             Limits(register_round_ms=20_000, register_wait_ms=40_000, register_move_ms=40_000)
         )  # No timeout may be needed.
-        await client.charter()
+        await client.voter_set()
         system.stores["store-1"].silent = True
         assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
         system.stores["store-1"].silent = False
@@ -174,7 +175,7 @@ def test_dead_or_unresponsive_acceptor_does_not_delay_operations_G11(tmp_path: P
 def test_quorum_loss_is_reported_and_the_write_outcome_is_unknown(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client(QUICK)
-        await client.charter()
+        await client.voter_set()
         await system.down("store-1")
         system.stores["store-2"].silent = True
         with pytest.raises(Unavailable, match="may still have been applied") as raised:
@@ -189,11 +190,11 @@ def test_quorum_loss_is_reported_and_the_write_outcome_is_unknown(tmp_path: Path
 def test_operation_resumes_when_the_quorum_returns(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
-        await client.charter()
+        await client.voter_set()
         await system.down("store-1", "store-2")
         change = asyncio.create_task(client.compare_and_set("k", 0, b"a"))
         system.asked("store-3")
-        while MessageType.CHARTER not in system.stores["store-3"].asked:  # noqa: ASYNC110  # a round has failed
+        while MessageType.VOTER_SET not in system.stores["store-3"].asked:  # noqa: ASYNC110  # a round has failed
             await asyncio.sleep(0)
         await system.up("store-1")
         assert await change == ValueWritten(1)
@@ -201,7 +202,8 @@ def test_operation_resumes_when_the_quorum_returns(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_concurrent_clients_increment_a_counter_without_gaps_G2(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G2")
+def test_concurrent_clients_increment_a_counter_without_gaps(tmp_path: Path) -> None:
     async def count(client: RegisterClient, name: str) -> list[int]:
         made = []
         while len(made) < 4:
@@ -228,7 +230,7 @@ def test_wiped_acceptor_cannot_vote_until_a_new_voter_set_includes_it(tmp_path: 
         with pytest.raises(Unavailable, match=r"store-1 .*does not vote in voter set 1"):
             await client.compare_and_set("k", 1, b"b", timeout_ms=1_500)
         system.stores["store-2"].silent = False
-        moved = await client.move_charter(FOUNDERS, ["k"])
+        moved = await client.move_voter_set(FOUNDERS, ["k"])
         assert moved.number == 2
         assert moved.acceptors["store-1"] == "another id of store-1"
         await system.down("store-2")
@@ -237,16 +239,17 @@ def test_wiped_acceptor_cannot_vote_until_a_new_voter_set_includes_it(tmp_path: 
     play(tmp_path, story)
 
 
-def test_every_client_follows_a_voter_set_change_G11(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G11")
+def test_every_client_follows_a_voter_set_change(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         mover, old = system.client(), system.client()
         assert await old.compare_and_set("k", 0, b"a") == ValueWritten(1)
         await system.down("store-1")
-        moved = await mover.move_charter(("store-2", "store-3", "store-4"), ["k", "absent"])
+        moved = await mover.move_voter_set(("store-2", "store-3", "store-4"), ["k", "absent"])
         assert moved == VoterSet(2, {name: f"id of {name}" for name in ("store-2", "store-3", "store-4")})
-        assert await mover.move_charter(("store-2", "store-3", "store-4"), ["k", "absent"]) == moved
+        assert await mover.move_voter_set(("store-2", "store-3", "store-4"), ["k", "absent"]) == moved
         assert await old.compare_and_set("k", 1, b"b") == ValueWritten(2)
-        assert await old.charter() == moved
+        assert await old.voter_set() == moved
         await system.down("store-2")  # Only store-3 remains of voter set 1, but the moved keys are still served.
         fresh = system.client()
         assert await fresh.read("k") == ValueFound(2, b"b")
@@ -261,13 +264,13 @@ def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Pa
         mover, other = system.client(), system.client()
         assert await mover.compare_and_set("k", 0, b"a") == ValueWritten(1)
         chosen = VoterSet(2, {name: f"id of {name}" for name in STORES[1:]})
-        moving = asyncio.create_task(mover.move_charter(STORES[1:], ["k"]))
+        moving = asyncio.create_task(mover.move_voter_set(STORES[1:], ["k"]))
         while last not in system.stores["store-4"].asked:  # noqa: ASYNC110  # it is the only new voter
             await asyncio.sleep(0)
         moving.cancel()
-        assert await other.move_charter(FOUNDERS[:2], ["k"]) in (chosen, VoterSet(3, {n: f"id of {n}" for n in FOUNDERS[:2]}))
+        assert await other.move_voter_set(FOUNDERS[:2], ["k"]) in (chosen, VoterSet(3, {n: f"id of {n}" for n in FOUNDERS[:2]}))
         assert await system.client().read("k") == ValueFound(1, b"a")
-        assert system.stores["store-4"].acceptor.charter is not None
+        assert system.stores["store-4"].acceptor.voter_set is not None
 
     play(tmp_path, story)
 
@@ -276,9 +279,9 @@ def test_concurrent_voter_set_changes_agree_on_one_set_per_number(tmp_path: Path
     async def story(system: System) -> None:
         first, second = system.client(), system.client()
         await first.compare_and_set("k", 0, b"a")
-        moved = await asyncio.gather(first.move_charter(STORES[1:], ["k"]), second.move_charter(STORES[:1], ["k"]))
-        by_number = {charter.number: charter for charter in moved}
-        assert all(by_number[charter.number] == charter for charter in moved)
+        moved = await asyncio.gather(first.move_voter_set(STORES[1:], ["k"]), second.move_voter_set(STORES[:1], ["k"]))
+        by_number = {voter_set.number: voter_set for voter_set in moved}
+        assert all(by_number[voter_set.number] == voter_set for voter_set in moved)
         assert await system.client().read("k") == ValueFound(1, b"a")
 
     play(tmp_path, story)
@@ -288,11 +291,11 @@ def test_voter_set_survives_a_restart_of_all_stores(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         client = system.client()
         await client.compare_and_set("k", 0, b"a")
-        await client.move_charter(STORES[1:], ["k"])
+        await client.move_voter_set(STORES[1:], ["k"])
         await system.down(*STORES)
         await system.up(*STORES)
         assert await client.read("k") == ValueFound(1, b"a")
-        assert (await system.client().charter()).number == 2
+        assert (await system.client().voter_set()).number == 2
 
     play(tmp_path, story)
 

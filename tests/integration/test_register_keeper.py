@@ -7,6 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.register.proposal import ValueFound, ValueWritten
 from trilogue.actors.protocol.register.voter_set import VoterSet
@@ -28,7 +30,8 @@ async def until(keeper: RegisterKeeper, condition: Callable[[dict[str, Any]], bo
     return status
 
 
-def test_g11_stores_wiped_one_after_another_rejoin_the_voter_set_without_data_loss(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G11")
+def test_stores_wiped_one_after_another_rejoin_the_voter_set_without_data_loss(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         writer = system.client()
         assert await writer.compare_and_set("k", 0, b"a") == ValueWritten(1)
@@ -45,7 +48,8 @@ def test_g11_stores_wiped_one_after_another_rejoin_the_voter_set_without_data_lo
     play(tmp_path, story)
 
 
-def test_g11_a_voter_is_replaced_by_the_spare_only_if_it_does_not_return_in_time(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G11")
+def test_a_voter_is_replaced_by_the_spare_only_if_it_does_not_return_in_time(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         await system.client().compare_and_set("k", 0, b"a")
         keeper = keeper_of(system)
@@ -64,11 +68,12 @@ def test_g11_a_voter_is_replaced_by_the_spare_only_if_it_does_not_return_in_time
     play(tmp_path, story)
 
 
-def test_g2_an_interrupted_voter_set_change_is_finished_before_the_old_set_is_retired(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G2")
+def test_an_interrupted_voter_set_change_is_finished_before_the_old_set_is_retired(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         mover = system.client()
         await mover.compare_and_set("k", 0, b"a")
-        await mover.move_charter(STORES[1:], ())  # No key is moved.
+        await mover.move_voter_set(STORES[1:], ())  # No key is moved.
         keeper = keeper_of(system)
         await until(keeper, lambda _: keeper.settled == 2)
         await system.down("store-2")
@@ -77,7 +82,8 @@ def test_g2_an_interrupted_voter_set_change_is_finished_before_the_old_set_is_re
     play(tmp_path, story)
 
 
-def test_g8_quorum_loss_is_reported_and_the_voter_set_is_unchanged(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G8")
+def test_quorum_loss_is_reported_and_the_voter_set_is_unchanged(tmp_path: Path) -> None:
     async def story(system: System) -> None:
         await system.client().compare_and_set("k", 0, b"a")
         keeper = keeper_of(system)
@@ -95,7 +101,7 @@ def test_every_store_is_notified_of_the_newest_voter_set(tmp_path: Path) -> None
         client = system.client()
         await client.compare_and_set("k", 0, b"a")
         keeper_of(system)
-        while system.stores["store-4"].acceptor.charter != VoterSet(1, {n: f"id of {n}" for n in FOUNDERS}):  # noqa: ASYNC110
+        while system.stores["store-4"].acceptor.voter_set != VoterSet(1, {n: f"id of {n}" for n in FOUNDERS}):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
     play(tmp_path, story)

@@ -120,7 +120,8 @@ async def join(writer: Connection, epoch: int, number: int, first: int, *kept: l
 # ---------------------------------------------------------------------- discovery
 
 
-def test_a_store_serves_discovery_even_if_it_cannot_open_its_journal_g9(run: Callable[[Scenario], None]) -> None:
+@pytest.mark.guarantee("G9")
+def test_a_store_serves_discovery_even_if_it_cannot_open_its_journal(run: Callable[[Scenario], None]) -> None:
     """The store may have been offline, so the writers that it knows may be outdated."""
 
     async def scenario(world: World) -> None:
@@ -150,7 +151,8 @@ def test_a_store_serves_discovery_even_if_it_cannot_open_its_journal_g9(run: Cal
 # ---------------------------------------------------------------------- joins and backfill
 
 
-def test_g2_joined_store_eventually_holds_and_serves_the_whole_log_even_after_a_crash(
+@pytest.mark.guarantee("G2")
+def test_joined_store_eventually_holds_and_serves_the_whole_log_even_after_a_crash(
     run: Callable[[Scenario], None],
 ) -> None:
     async def scenario(world: World) -> None:
@@ -161,9 +163,13 @@ def test_g2_joined_store_eventually_holds_and_serves_the_whole_log_even_after_a_
         await world.heard([MessageType.STORED, 0, 2, 20, crc(LOG[19])])
         assert await writer.request(MessageType.FRAMES, 0, 11, 12) == LOG[10:12]
         assert await writer.request(MessageType.FRAMES, 0, 10, 12) == []
-        for say, *rest in ((MessageType.STATES, []), (MessageType.RUNS, "s", 0, 10), (MessageType.RECALL, "s", SENDER, 1, 1)):
+        for message_type, *rest in (
+            (MessageType.STATES, []),
+            (MessageType.RUNS, "s", 0, 10),
+            (MessageType.RECALL, "s", SENDER, 1, 1),
+        ):
             with pytest.raises(Refused, match="from frame 11 on only") as refused:
-                await writer.request(say, 0, 19, *rest)
+                await writer.request(message_type, 0, 19, *rest)
             assert refused.value.code == Code.UNAVAILABLE
         assert await writer.request(MessageType.FILL, 0, 2, "w", LOG[5:10]) == [6, 5, crc(LOG[4])]
         assert await writer.request(MessageType.FILL, 0, 2, "w", LOG[:4]) == [6, 5, crc(LOG[4])]
@@ -189,7 +195,8 @@ def test_g2_joined_store_eventually_holds_and_serves_the_whole_log_even_after_a_
     run(scenario)
 
 
-def test_g2_damaged_store_serves_its_intact_frames_and_requests_backfill_even_after_a_join_and_restart(
+@pytest.mark.guarantee("G2")
+def test_damaged_store_serves_its_intact_frames_and_requests_backfill_even_after_a_join_and_restart(
     run: Callable[[Scenario], None],
 ) -> None:
     async def scenario(world: World) -> None:
@@ -221,7 +228,8 @@ def test_g2_damaged_store_serves_its_intact_frames_and_requests_backfill_even_af
     run(scenario)
 
 
-def test_g9_join_and_backfill_from_a_deposed_writer_are_refused(run: Callable[[Scenario], None]) -> None:
+@pytest.mark.guarantee("G9")
+def test_join_and_backfill_from_a_deposed_writer_are_refused(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         old, new = await world.writer(), await world.writer()
@@ -272,7 +280,8 @@ def test_malformed_message_only_closes_its_connection(run: Callable[[Scenario], 
 # ---------------------------------------------------------------------- heartbeats
 
 
-def test_g11_store_reports_the_time_since_it_last_heard_from_the_writer(run: Callable[[Scenario], None]) -> None:
+@pytest.mark.guarantee("G11")
+def test_store_reports_the_time_since_it_last_heard_from_the_writer(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         writer, spare = await world.writer(), await world.writer()
@@ -301,7 +310,8 @@ def test_g11_store_reports_the_time_since_it_last_heard_from_the_writer(run: Cal
     run(scenario)
 
 
-def test_g9_heartbeat_gets_a_response_only_after_another_writer_took_over(run: Callable[[Scenario], None]) -> None:
+@pytest.mark.guarantee("G9")
+def test_heartbeat_gets_a_response_only_after_another_writer_took_over(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         old, new = await world.writer(), await world.writer()
@@ -317,7 +327,8 @@ def test_g9_heartbeat_gets_a_response_only_after_another_writer_took_over(run: C
     run(scenario)
 
 
-def test_g2_writer_is_notified_of_a_corrupted_frame_on_its_next_heartbeat(run: Callable[[Scenario], None]) -> None:
+@pytest.mark.guarantee("G2")
+def test_writer_is_notified_of_a_corrupted_frame_on_its_next_heartbeat(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
@@ -380,19 +391,19 @@ def test_register_is_served_while_the_journal_is_refused_or_full(
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        acceptor, number, _ = await writer.request(MessageType.CHARTER)
+        acceptor, number, _ = await writer.request(MessageType.VOTER_SET)
         assert (len(acceptor), number) == (32, 0)
         with monkeypatch.context() as patch:
             patch.setattr(Journal, "append", full)
             with pytest.raises(Unavailable, match="is full"):
                 await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
-        assert (await (await world.writer()).request(MessageType.CHARTER))[0] == acceptor
+        assert (await (await world.writer()).request(MessageType.VOTER_SET))[0] == acceptor
         world.crash()
         world.upgrade()
         with pytest.raises(NewerFormat):
             await world.start()
         again = await world.writer()
-        assert (await again.request(MessageType.CHARTER))[0] == acceptor
+        assert (await again.request(MessageType.VOTER_SET))[0] == acceptor
         with pytest.raises(Refused, match="refuses to serve"):
             await again.request(MessageType.INSPECT, 0)
 

@@ -105,9 +105,8 @@ def test_ray_dataset_has_every_message_once_in_order_within_its_session(system: 
             read_sessions(**wrong)
 
 
-def test_ray_dataset_survives_a_killed_task_and_fails_if_the_data_was_trimmed_meanwhile_G3_G8(
-    system: Any, tmp_path: Path
-) -> None:
+@pytest.mark.guarantee("G3", "G8")
+def test_ray_dataset_survives_a_killed_task_and_fails_if_the_data_was_trimmed_meanwhile(system: Any, tmp_path: Path) -> None:
     import ray.data
 
     async def talk() -> None:

@@ -48,7 +48,8 @@ async def seqs(client: Client, session: str, after: int) -> list[int]:
     return [message.seq for message in page]
 
 
-def test_trimmed_messages_are_hidden_from_all_readers_and_no_seq_changes_G3_G5_G7_G8(system: BareSystem) -> None:
+@pytest.mark.guarantee("G3", "G5", "G7", "G8")
+def test_trimmed_messages_are_hidden_from_all_readers_and_no_seq_changes(system: BareSystem) -> None:
     async def work() -> None:
         async with asyncio.timeout(PATIENCE_S), system.client("alice") as client:
             acks = await write(client, "room")
@@ -76,7 +77,8 @@ def test_trimmed_messages_are_hidden_from_all_readers_and_no_seq_changes_G3_G5_G
     asyncio.run(work())
 
 
-def test_trims_survive_a_takeover_and_old_messages_expire_automatically_G5_G8(system: BareSystem) -> None:
+@pytest.mark.guarantee("G5", "G8")
+def test_trims_survive_a_takeover_and_old_messages_expire_automatically(system: BareSystem) -> None:
     """The next writer has a retention of one second. It expires all messages, but still deduplicates their retries."""
 
     async def before() -> list[Ack]:
@@ -108,7 +110,8 @@ def test_trims_survive_a_takeover_and_old_messages_expire_automatically_G5_G8(sy
     assert system.until("session-1", floor=lambda floor: floor > 0)["floor"] > 0
 
 
-def test_a_new_writer_removes_nothing_until_the_cache_of_its_predecessor_has_expired_G8(tmp_path):
+@pytest.mark.guarantee("G8")
+def test_a_new_writer_removes_nothing_until_the_cache_of_its_predecessor_has_expired(tmp_path):
     async def remove_after_takeover(system, writer, successor, remove):
         async with asyncio.timeout(PATIENCE_S), system.client("dan") as client:
             began_s = time.monotonic()

@@ -26,7 +26,7 @@ from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import gather
 
-from .conftest import eventually, read, run, say
+from .conftest import eventually, message_type, read, run
 
 CLIENT = """
 import json, sys
@@ -61,7 +61,8 @@ def say_later(system: BareSystem, later: Path, body: str) -> list[bytes]:
 
 
 @pytest.mark.parametrize("first_is_later", [False, True], ids=["the old one first", "the new one first"])
-def test_stores_writers_and_clients_of_two_versions_work_together_and_take_over_from_each_other_g1_g2_g3(
+@pytest.mark.guarantee("G1", "G2", "G3")
+def test_stores_writers_and_clients_of_two_versions_work_together_and_take_over_from_each_other(
     tmp_path: Path, later: Path, first_is_later: bool
 ) -> None:
     versions = [later, None] if first_is_later else [None, later]
@@ -72,7 +73,7 @@ def test_stores_writers_and_clients_of_two_versions_work_together_and_take_over_
         for session, code in zip(system.sessions, versions, strict=True):
             system.take(session)
             system.until(session, state="open", copies=3, version=VERSION if code is None else next_version.NEXT)
-            say(system, f"{session}, today".encode())
+            message_type(system, f"{session}, today".encode())
             said += [f"{session}, today".encode(), f"{session}, later".encode()]
             assert say_later(system, later, f"{session}, later") == said
             assert read(system) == said

@@ -46,7 +46,8 @@ def newest(system: BareSystem) -> Message:
     return asyncio.run(read())
 
 
-def test_clocks_briefly_a_year_ahead_have_no_effect_even_during_a_takeover_G5(
+@pytest.mark.guarantee("G5")
+def test_clocks_briefly_a_year_ahead_have_no_effect_even_during_a_takeover(
     system: BareSystem,
 ) -> None:
     assert not order(system, "7").duplicate
@@ -63,7 +64,8 @@ def test_clocks_briefly_a_year_ahead_have_no_effect_even_during_a_takeover_G5(
     assert order(system, "8").duplicate
 
 
-def test_log_written_with_a_clock_a_year_ahead_keeps_recent_keys_and_reports_the_skew_G5(system: BareSystem) -> None:
+@pytest.mark.guarantee("G5")
+def test_log_written_with_a_clock_a_year_ahead_keeps_recent_keys_and_reports_the_skew(system: BareSystem) -> None:
     order(system, "7")
     system.kill(*system.stores, *system.sessions)
     system.set_clocks(YEAR_S)  # All processes start with the wrong time, so none can detect it.

@@ -25,7 +25,8 @@ REPLAY = Path(__file__).with_name("replay.py")
 MET = ["takeover", "ack: 2 copies", "ack: 3 copies"]
 
 
-def test_no_seeded_run_of_the_real_processes_violates_a_guarantee_G1_G2_G3_G4_G5_G6_G7_G8_G9_G10_G11(
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G6", "G7", "G8", "G9", "G10", "G11")
+def test_no_seeded_run_of_the_real_processes_violates_a_guarantee(
     pool: ProcessPoolExecutor,
 ) -> None:
     covered: Counter[str] = Counter()
@@ -37,13 +38,15 @@ def test_no_seeded_run_of_the_real_processes_violates_a_guarantee_G1_G2_G3_G4_G5
     assert [name for name in (*(f"fault: {fault}" for fault in FAULTS), *MET) if not covered[name]] == []
 
 
-def test_real_workers_handle_each_event_once_under_faults_G5(pool: ProcessPoolExecutor) -> None:
+@pytest.mark.guarantee("G5")
+def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecutor) -> None:
     outcomes = [*pool.map(partial(play, kind=HandlerSystemRun), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert min(one.covered["events handled"] for one in outcomes) >= 80
 
 
-def test_real_gateways_match_their_model_under_faults_G3_G5_G7_G8(pool: ProcessPoolExecutor) -> None:
+@pytest.mark.guarantee("G3", "G5", "G7", "G8")
+def test_real_gateways_match_their_model_under_faults(pool: ProcessPoolExecutor) -> None:
     outcomes = [*pool.map(partial(play, kind=GatewaySystemRun), range(HANDLERS_SEEDS), chunksize=CHUNK_SEEDS)]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["requests"] for one in outcomes) >= 100 * HANDLERS_SEEDS
@@ -55,14 +58,16 @@ def test_each_bug_planted_in_mutations_is_detected(pool: ProcessPoolExecutor) ->
     ] == []
 
 
-def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults_G7(pool) -> None:
+@pytest.mark.guarantee("G7")
+def test_reads_of_recent_messages_reflect_edits_and_trims_under_faults(pool) -> None:
     outcomes = [*pool.map(partial(play, kind=RecentReadsRun), range(HANDLERS_SEEDS // 4))]
     assert {one.seed: one.anomalies for one in outcomes if one.anomalies} == {}
     assert sum(one.covered["recent reads"] for one in outcomes) >= 50 * len(outcomes)
     assert all(pool.map(first_anomaly_with_cache_bug, CACHE_BUGS))
 
 
-def test_first_ack_after_a_store_is_dropped_reports_the_actual_number_of_copies_G1_G8(pool: ProcessPoolExecutor) -> None:
+@pytest.mark.guarantee("G1", "G8")
+def test_first_ack_after_a_store_is_dropped_reports_the_actual_number_of_copies(pool: ProcessPoolExecutor) -> None:
     """With some seeds the store returns before the writer drops it."""
     outcomes = [*pool.map(play, range(3), [A_STORE_IS_GIVEN_UP] * 3)]
     assert [one.anomalies for one in outcomes] == [[], [], []]

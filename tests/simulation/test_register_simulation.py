@@ -16,22 +16,23 @@ CHUNKS, CHUNK_SEEDS = 4, 500
 
 
 @pytest.mark.parametrize("chunk", range(CHUNKS))
-def test_no_schedule_breaks_the_register_G2_G11(chunk: int) -> None:
+@pytest.mark.guarantee("G2", "G11")
+def test_no_schedule_breaks_the_register(chunk: int) -> None:
     seeds = range(chunk * CHUNK_SEEDS, (chunk + 1) * CHUNK_SEEDS)
     assert [f"seed {seed}: {anomaly}" for seed in seeds for anomaly in World(seed).play()[:1]] == []
 
 
 def test_schedules_cover_every_kind_of_fault() -> None:
-    done = refused = reads = moves = charters_seen = 0
+    done = refused = reads = moves = voter_sets_seen = 0
     for seed in range(80):
         world = World(seed)
         world.play()
         judge = world.judge
         done, refused, reads, moves = done + judge.done, refused + judge.refused, reads + judge.reads, moves + judge.moves
-        charters_seen += len(judge.charters)
+        voter_sets_seen += len(judge.voter_sets)
     assert min(done, refused, reads) > 100
     assert moves > 50
-    assert charters_seen > 100
+    assert voter_sets_seen > 100
 
 
 def test_same_seed_makes_the_same_schedule() -> None:

@@ -41,7 +41,8 @@ SCENARIOS: dict[str, tuple[int, str]] = {
 
 
 @pytest.mark.timeout(5_400)
-def test_no_seeded_run_violates_a_guarantee_G1_G2_G3_G4_G5_G6_G7_G9_G10_G11(pool: ProcessPoolExecutor) -> None:
+@pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G6", "G7", "G9", "G10", "G11")
+def test_no_seeded_run_violates_a_guarantee(pool: ProcessPoolExecutor) -> None:
     covered: Counter[str] = Counter()
     broken: list[str] = []
     for played in pool.map(play_chunk, range(0, CHUNKS * CHUNK_SEEDS, CHUNK_SEEDS), [CHUNK_SEEDS] * CHUNKS):
@@ -111,7 +112,8 @@ def test_shrinking_keeps_the_required_steps_and_few_others() -> None:
     assert shrunk(list(range(100)), lambda only: {7, 93} <= only) == [7, 93]
 
 
-def test_steady_sending_survives_a_link_that_flaps_for_5_minutes_g4_g5() -> None:
+@pytest.mark.guarantee("G4", "G5")
+def test_steady_sending_survives_a_link_that_flaps_for_5_minutes() -> None:
     """The link is up for 2 s and down for 5 s. The checker counts failed connection attempts and stored messages."""
     story = PartitionRun(0, "weather", only=())
     up_ms, down_ms, end_ms = 2_000, 5_000, 300_000

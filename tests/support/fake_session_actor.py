@@ -265,9 +265,9 @@ class FakeSessionActor:
                     with contextlib.suppress(NotYet):
                         connection.reply(request, self.answer(connection, message[0], items))
 
-    def answer(self, connection: Connection, say: int, items: list[Any]) -> Any:
+    def answer(self, connection: Connection, message_type: int, items: list[Any]) -> Any:
         cluster = self.cluster
-        match say, items:
+        match message_type, items:
             case MessageType.WHERE, _:
                 writers = {partition: list(writer) for partition, writer in cluster.writers.items()}
                 return {"cluster": "test", "partitions": cluster.partitions, "writers": writers, "addresses": []}

@@ -156,7 +156,7 @@ class InMemoryStore:
     def append(self, epoch: int, writer: str, frame: bytes) -> FramesStoredEvent | FramesRefusedEvent:
         (message,) = self._do(AppendRequestEvent(None, PARTITION, epoch, writer, [frame]))
         match message:
-            case [int(say), _, int(epoch), int(index), int(crc)] if say == MessageType.STORED:
+            case [int(message_type), _, int(epoch), int(index), int(crc)] if message_type == MessageType.STORED:
                 return FramesStoredEvent(self.key, epoch, index, crc)
             case [_, _, int(epoch), int(code), str(text)]:
                 return FramesRefusedEvent(self.key, epoch, Code(code), text)

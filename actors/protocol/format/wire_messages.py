@@ -183,7 +183,7 @@ class MessageType(IntEnum):
 
     # [id] or [id, number] -> [acceptor, number, {name: acceptor}]: the newest voter set that the store knows, or the one with
     # the given number. The returned number is 0 if the store knows none
-    CHARTER = 71
+    VOTER_SET = 71
     # [id, number, {name: acceptor}] -> None: learn this voter set
     FOUND = 72
     # [id, voter set number, key, n, proposer] -> [ok, [n, proposer] promised, [n, proposer] accepted, value or None]. A value

@@ -12,7 +12,7 @@ each `RetryRoundEffect`. Rules:
    proposers must therefore never propose the same data; the data names its writer.
 4. A value that a majority has accepted under the same ballot is current. A read first queries without a ballot, which writes
    nothing, and runs a full round only if that does not reveal a current value.
-5. A value marked as moved is the last under its voter set. The operation continues under the next one (`CHARTER_KEY`).
+5. A value marked as moved is the last under its voter set. The operation continues under the next one (`VOTER_SET_KEY`).
 6. A key that is empty under voter set v > 1 may have a value under v - 1. That value (or its absence) is first marked as moved,
    and then carried over to voter set v.
 7. The first voter set of a later era starts with the values that a rescue restores. An empty key there has not been restored
@@ -25,7 +25,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.register.voter_set import CHARTER_KEY, KnownVoterSets, VoterSet, decode_voter_set, is_first
+from trilogue.actors.protocol.register.voter_set import VOTER_SET_KEY, KnownVoterSets, VoterSet, decode_voter_set, is_first
 from trilogue.actors.protocol.register.votes import ABSENT, NO_BALLOT, Ballot, Ballots, Value, Vote
 
 
@@ -73,7 +73,7 @@ class SendPrepareEffect(NamedTuple):
     the same `ask`."""
 
     ask: int
-    charter: VoterSet
+    voter_set: VoterSet
     key: str
     ballot: Ballot
 
@@ -82,7 +82,7 @@ class SendAcceptEffect(NamedTuple):
     """Request every acceptor in the voter set to accept `value`. Results return as for `SendPrepareEffect`."""
 
     ask: int
-    charter: VoterSet
+    voter_set: VoterSet
     key: str
     ballot: Ballot
     value: Value
@@ -136,12 +136,12 @@ class _ProposalPhase(Enum):
 
 
 class Proposal:
-    """One register operation. `pinned` restricts it to the voter set with that number, and is used only for `CHARTER_KEY`."""
+    """One register operation. `pinned` restricts it to the voter set with that number, and is used only for `VOTER_SET_KEY`."""
 
-    def __init__(self, key: str, operation: Operation, charters: KnownVoterSets, ballots: Ballots, pinned: int = 0) -> None:
-        require((key == CHARTER_KEY) == (pinned > 0), "an operation is pinned exactly if it is on the next voter set")
-        require(charters.newest is not None, "a register that was not founded")
-        self._key, self._operation, self._charters, self._ballots = key, operation, charters, ballots
+    def __init__(self, key: str, operation: Operation, voter_sets: KnownVoterSets, ballots: Ballots, pinned: int = 0) -> None:
+        require((key == VOTER_SET_KEY) == (pinned > 0), "an operation is pinned exactly if it is on the next voter set")
+        require(voter_sets.newest is not None, "a register that was not founded")
+        self._key, self._operation, self._voter_sets, self._ballots = key, operation, voter_sets, ballots
         self._pinned = pinned
         self._ask = 0
         self._phase = _ProposalPhase.IDLE
@@ -159,19 +159,19 @@ class Proposal:
         require(self._phase is not _ProposalPhase.OVER, "an operation that is over does not begin again")
         if self._lookup is not None:
             return self._from_lookup(self._lookup.start())
-        newest = self._charters.newest
+        newest = self._voter_sets.newest
         assert newest is not None
         if not self._pinned and newest.number > self._goal:
             self._goal = newest.number
             self._enter(self._goal)
-        charter = self._charters.get(self._here)
-        if charter is None:
+        voter_set = self._voter_sets.get(self._here)
+        if voter_set is None:
             self._phase = _ProposalPhase.IDLE
             return [FetchVoterSetEffect(self._here)]
-        self._charter = charter
+        self._voter_set = voter_set
         self._phase = _ProposalPhase.LOOK if self._looks else _ProposalPhase.PREPARE
         self._ballot = NO_BALLOT if self._looks else self._ballots.draw()
-        return [SendPrepareEffect(self._new_ask(), charter, self._key, self._ballot)]
+        return [SendPrepareEffect(self._new_ask(), voter_set, self._key, self._ballot)]
 
     def handle(self, event: Event) -> list[Effect]:
         """Process one acceptor's response and return the resulting effects."""
@@ -180,20 +180,20 @@ class Proposal:
         if (
             event.ask != self._ask
             or self._phase in (_ProposalPhase.IDLE, _ProposalPhase.OVER)
-            or event.name not in self._charter.acceptors
+            or event.name not in self._voter_set.acceptors
         ):
             return []
         if isinstance(event, VoteEvent):
             self._ballots.seen(event.vote.promised)
             if event.vote.ok or self._phase is _ProposalPhase.LOOK:
                 self._votes[event.name] = event.vote
-                if len(self._votes) == self._charter.majority:
+                if len(self._votes) == self._voter_set.majority:
                     return self._conclude() if self._phase is _ProposalPhase.ACCEPT else self._decide()
                 return []
             self._conflict = True
         if event.name not in self._votes:
             self._failed.add(event.name)
-        if len(self._charter.acceptors) - len(self._failed) < self._charter.majority:
+        if len(self._voter_set.acceptors) - len(self._failed) < self._voter_set.majority:
             return self._again()
         return []
 
@@ -259,7 +259,7 @@ class Proposal:
             return self.start()
         self._tried = self._tried or isinstance(then, ValueWritten)
         self._phase = _ProposalPhase.ACCEPT
-        return [SendAcceptEffect(self._new_ask(), self._charter, self._key, self._ballot, new)]
+        return [SendAcceptEffect(self._new_ask(), self._voter_set, self._key, self._ballot, new)]
 
     def _conclude(self) -> list[Effect]:
         """Finish, or continue under the next voter set, now that `_value` is decided."""
@@ -275,9 +275,9 @@ class Proposal:
         number = self._here + 1
         self._carried = (number, self._value._replace(moved=False))
         self._goal = max(self._goal, number)
-        if self._charters.get(number) is None:
+        if self._voter_sets.get(number) is None:
             self._phase = _ProposalPhase.IDLE
-            self._lookup = Proposal(CHARTER_KEY, RegisterRead(), self._charters, self._ballots, pinned=self._here)
+            self._lookup = Proposal(VOTER_SET_KEY, RegisterRead(), self._voter_sets, self._ballots, pinned=self._here)
             self._lookup._ask = self._ask  # This keeps request ids unique within the operation.
             return self._from_lookup(self._lookup.start())
         self._enter(number)
@@ -287,12 +287,12 @@ class Proposal:
         assert self._lookup is not None
         match effects:
             case [ProposalDoneEffect(ValueFound(_, bytes(data)))]:
-                charter = decode_voter_set(data)
-                require(charter.number == self._here + 1, "voter set {} follows {}", charter.number, self._here)
-                self._charters.learn(charter)
+                voter_set = decode_voter_set(data)
+                require(voter_set.number == self._here + 1, "voter set {} follows {}", voter_set.number, self._here)
+                self._voter_sets.learn(voter_set)
                 self._ask = self._lookup._ask
                 self._lookup = None
-                self._enter(charter.number)
+                self._enter(voter_set.number)
                 return self.start()
             case [ProposalDoneEffect()]:
                 require(False, "a key moved away from voter set {}, which has no successor", self._here)

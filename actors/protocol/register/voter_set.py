@@ -2,7 +2,7 @@
 
 1. A voter set lists acceptors by ids that are created with their files. A wiped directory has a new id and does not vote.
 2. A decision needs a majority of *one* voter set; votes from two voter sets are never combined.
-3. Voter set 1 is established when all founders agree. Voter set v + 1 is the value of `CHARTER_KEY` under voter set v. It is
+3. Voter set 1 is established when all founders agree. Voter set v + 1 is the value of `VOTER_SET_KEY` under voter set v. It is
    written once, and is not announced before it is decided.
 4. The voter set with a given number never changes.
 5. Numbers are grouped into eras. Within an era, each voter set was decided under its predecessor. A later era starts when an
@@ -21,7 +21,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.register.votes import NUMBER_MAX
 
-CHARTER_KEY = "charter"
+VOTER_SET_KEY = "charter"
 """The key that holds the next voter set. Unlike other keys, it is never moved to that voter set."""
 FOUNDERS = 3
 ACCEPTORS_MAX = 9
@@ -56,9 +56,9 @@ class KnownVoterSets:
         """Return the voter set with this number, or None if it is unknown."""
         return self._known.get(number)
 
-    def learn(self, charter: VoterSet) -> bool:
+    def learn(self, voter_set: VoterSet) -> bool:
         """Remember a decided voter set. Return False, and keep the known one, if its number is taken by another (rule 4)."""
-        return self._known.setdefault(charter.number, charter) == charter
+        return self._known.setdefault(voter_set.number, voter_set) == voter_set
 
 
 def founders_of(stores: Sequence[str]) -> tuple[str, ...]:
@@ -66,9 +66,9 @@ def founders_of(stores: Sequence[str]) -> tuple[str, ...]:
     return tuple(stores[:FOUNDERS])
 
 
-def is_voter(charter: VoterSet | None, acceptor: str) -> bool:
+def is_voter(voter_set: VoterSet | None, acceptor: str) -> bool:
     """Return whether this acceptor id belongs to the voter set (rule 1)."""
-    return charter is not None and acceptor in charter.acceptors.values()
+    return voter_set is not None and acceptor in voter_set.acceptors.values()
 
 
 def is_first(number: int) -> bool:
@@ -86,16 +86,16 @@ def rescued(number: int, acceptors: Mapping[str, str]) -> VoterSet:
     return following(VoterSet((number // ERA + 1) * ERA - 1, {}), acceptors)
 
 
-def following(charter: VoterSet, acceptors: Mapping[str, str]) -> VoterSet:
+def following(voter_set: VoterSet, acceptors: Mapping[str, str]) -> VoterSet:
     """Return the successor of a voter set, with the given acceptors."""
     require(0 < len(acceptors) <= ACCEPTORS_MAX, "a voter set has 1 to {} acceptors", ACCEPTORS_MAX)
     require(len(set(acceptors.values())) == len(acceptors), "two stores of a voter set share one acceptor id")
-    return VoterSet(charter.number + 1, dict(acceptors))
+    return VoterSet(voter_set.number + 1, dict(acceptors))
 
 
-def encode_voter_set(charter: VoterSet) -> bytes:
+def encode_voter_set(voter_set: VoterSet) -> bytes:
     """Encode a voter set as msgpack."""
-    data: bytes = msgpack.packb([charter.number, dict(sorted(charter.acceptors.items()))], use_bin_type=True)
+    data: bytes = msgpack.packb([voter_set.number, dict(sorted(voter_set.acceptors.items()))], use_bin_type=True)
     return data
 
 

@@ -83,7 +83,7 @@ class SlowReplicaDetector:
 
 
 def choose_replicas(
-    wish: ReplicationOptions,
+    options: ReplicationOptions,
     members: Sequence[Replica],
     up: Mapping[str, Replica],
     failed: Collection[str],
@@ -102,23 +102,23 @@ def choose_replicas(
         return None
     inside = {member.key for member in members}
     known = {member.store for member in members}
-    spares = [one for key, one in up.items() if key not in inside and key not in failed and one.name not in wish.leaving]
+    spares = [one for key, one in up.items() if key not in inside and key not in failed and one.name not in options.leaving]
     out = {key for key in inside if key in failed}
     if not out:  # Slow and draining replicas are removed only if a store that is not slow can replace them.
-        good = sum(member.key not in slow for member in spares) - max(0, wish.copies - len(members))
-        unwanted = [member.key for member in members if member.key in slow or member.name in wish.leaving]
+        good = sum(member.key not in slow for member in spares) - max(0, options.copies - len(members))
+        unwanted = [member.key for member in members if member.key in slow or member.name in options.leaving]
         out = set(unwanted[: max(0, good)])
-    if not out and len(members) >= wish.copies:
+    if not out and len(members) >= options.copies:
         free = {machines.get(one.key, one.key) for one in spares if one.key in settled and one.key not in slow}
         out = _colocated_replica(members, machines, free)
     wanted = [member for member in members if member.key not in out]
 
     def use(member: Replica) -> tuple[bool, int, int]:
-        is_good = member.key in up and member.key not in slow and member.name not in wish.leaving
+        is_good = member.key in up and member.key not in slow and member.name not in options.leaving
         at = machines.get(member.key, member.key)
-        return is_good, -sum(machines.get(one.key, one.key) == at for one in wanted), -_preference(wish, member)
+        return is_good, -sum(machines.get(one.key, one.key) == at for one in wanted), -_preference(options, member)
 
-    while len(wanted) > wish.copies:
+    while len(wanted) > options.copies:
         wanted.remove(min(wanted, key=use))
     if any(member.key not in up for member in wanted):
         return None
@@ -129,13 +129,13 @@ def choose_replicas(
         machine = machines.get(spare.key, spare.key)
         neighbours = sum(machines.get(one.key, one.key) == machine for one in wanted)
         # A former replica that truncated a damaged tail still has most of the log, so it ranks before other spares.
-        return spare.key in slow, machine in silent, neighbours, spare.store not in known, _preference(wish, spare)
+        return spare.key in slow, machine in silent, neighbours, spare.store not in known, _preference(options, spare)
 
-    while spares and len(wanted) < wish.copies:
+    while spares and len(wanted) < options.copies:
         best = min(spares, key=rank)
         spares.remove(best)
         wanted.append(best)
-    if len(wanted) < wish.min_copies or {member.key for member in wanted} == inside:
+    if len(wanted) < options.min_copies or {member.key for member in wanted} == inside:
         return None
     return tuple(wanted)
 
@@ -147,8 +147,8 @@ def _colocated_replica(members: Sequence[Replica], machines: Mapping[str, str], 
     return set([key for key in at if count[at[key]] > 1][-1:]) if free - count.keys() else set()
 
 
-def _preference(wish: ReplicationOptions, member: Replica) -> int:
-    return wish.order.index(member.name) if member.name in wish.order else len(wish.order)
+def _preference(options: ReplicationOptions, member: Replica) -> int:
+    return options.order.index(member.name) if member.name in options.order else len(options.order)
 
 
 def is_replaced(member: Replica, up: Mapping[str, Replica]) -> bool:

@@ -81,7 +81,7 @@ class LogWriter:
         committed: int,
         committed_crc: int,
         tail: Sequence[Frame],
-        wish: ReplicationOptions,
+        options: ReplicationOptions,
         limits: Limits,
         silent: Iterable[tuple[str, int]] = (),
     ) -> None:
@@ -97,7 +97,7 @@ class LogWriter:
         self.has_room = len(tail) < limits.frames_in_flight_max  # True if another frame may be proposed now.
         self.connected: tuple[str, ...] = ()  # the stores that receive frames: fenced replicas and joined stores
         self.changing = False  # True while an ensemble change waits for responses from stores.
-        self._log_id, self._partition, self._limits, self._wish = log_id, partition, limits, wish
+        self._log_id, self._partition, self._limits, self._options = log_id, partition, limits, options
         self._last_crc = tail[-1].crc if tail else committed_crc
         self._committed_crc = committed_crc
         self._told_upto = UNKNOWN  # the last `committed_upto` sent; starting at UNKNOWN makes each epoch send a frame
@@ -184,8 +184,8 @@ class LogWriter:
                 return self._on_up(member, machine)
             case StoreLostEvent(store):
                 return self._on_lost(store)
-            case OptionsChangedEvent(wish):
-                self._wish = wish
+            case OptionsChangedEvent(options):
+                self._options = options
                 return self._consider()
             case FencedEvent(store, answer):
                 return self._on_fenced(store, answer)
@@ -358,7 +358,7 @@ class LogWriter:
             return []
         failed = {member.key for member in self.members if self._is_gone(member)} | self._bad.keys()
         settled = [key for key, ms in self._up_since_ms.items() if self._now_ms - ms >= self._limits.spread_after_ms]
-        wanted = choose_replicas(self._wish, self.members, self._up, failed, self._pace.slow, self._machines, settled)
+        wanted = choose_replicas(self._options, self.members, self._up, failed, self._pace.slow, self._machines, settled)
         if wanted is None:
             return self._fill_or_merge()
         fresh = frozenset(member.key for member in wanted) - self._votes.keys()

@@ -69,7 +69,7 @@ class PartitionWriter:
         writer: str,
         address: str,
         stores: tuple[str, ...],
-        wish: ReplicationOptions,
+        options: ReplicationOptions,
         limits: Limits,
     ) -> None:
         """`stores` names the initial replicas in case the partition is new."""
@@ -77,14 +77,16 @@ class PartitionWriter:
         self.log: LogWriter | None = None
         self.recovered = False
         self.ended = ""
-        self._taking = Takeover(log_id=log_id, partition=partition, writer=writer, address=address, wish=wish, limits=limits)
+        self._taking = Takeover(
+            log_id=log_id, partition=partition, writer=writer, address=address, options=options, limits=limits
+        )
         self._founding = PartitionCreation(
-            log_id=log_id, partition=partition, writer=writer, address=address, stores=stores, wish=wish, limits=limits
+            log_id=log_id, partition=partition, writer=writer, address=address, stores=stores, options=options, limits=limits
         )
         self._stage: Takeover | PartitionCreation | LogWriter = self._taking
         self._up: dict[str, StoreUpEvent] = {}
         self._lost: set[str] = set()  # stores lost before the log exists; the log replaces them without a grace period
-        self._wished: tuple[OptionsChangedEvent, ...] = ()
+        self._options_changed: tuple[OptionsChangedEvent, ...] = ()
         self._now_ms = 0
 
     @property
@@ -126,7 +128,7 @@ class PartitionWriter:
                 if self.log is None:
                     self._lost.add(store)
             case OptionsChangedEvent():
-                self._wished = (event,)
+                self._options_changed = (event,)
             case WriterTickEvent(now_ms):
                 self._now_ms = now_ms
         effects: list[Effect] = []
@@ -160,7 +162,7 @@ class PartitionWriter:
     def _go_over_to(self, stage: PartitionCreation | LogWriter) -> list[Effect]:
         self._stage = stage
         effects: list[Effect] = []
-        for event in (*self._wished, *self._up.values()):
+        for event in (*self._options_changed, *self._up.values()):
             found = stage.handle(event)
             answered = (
                 isinstance(stage, LogWriter) and isinstance(event, StoreUpEvent) and self._taking.has_fenced(event.member.key)
@@ -181,12 +183,12 @@ class PartitionCreation:
         writer: str,
         address: str,
         stores: tuple[str, ...],
-        wish: ReplicationOptions,
+        options: ReplicationOptions,
         limits: Limits,
     ) -> None:
         self.epoch = 0
         self._log_id, self._partition, self._writer, self._address = log_id, partition, writer, address
-        self._stores, self._wish, self._limits = stores, wish, limits
+        self._stores, self._options, self._limits = stores, options, limits
         self._up: dict[str, Replica] = {}  # by store name
         self._views: dict[str, StoreView] = {}  # by store key
         self._record: PartitionRecord | None = None  # set when the record is sent to the register
@@ -240,6 +242,6 @@ class PartitionCreation:
             committed=0,
             committed_crc=0,
             tail=(),
-            wish=self._wish,
+            options=self._options,
             limits=self._limits,
         )

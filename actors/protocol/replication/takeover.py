@@ -140,11 +140,11 @@ class Takeover:
     """One writer's attempt to take over a partition. Call `begin` first."""
 
     def __init__(
-        self, *, log_id: int, partition: int, writer: str, address: str, wish: ReplicationOptions, limits: Limits
+        self, *, log_id: int, partition: int, writer: str, address: str, options: ReplicationOptions, limits: Limits
     ) -> None:
         self.epoch = 0
         self._log_id, self._partition, self._writer, self._address = log_id, partition, writer, address
-        self._wish, self._limits = wish, limits
+        self._options, self._limits = options, limits
         self._phase = _TakeoverPhase.READ
         self._up: dict[str, Replica] = {}
         self._machines: dict[str, str] = {}  # the machine of each connected store
@@ -369,7 +369,7 @@ class Takeover:
             committed=self._committed,
             committed_crc=self._committed_crc,
             tail=self._frames,
-            wish=self._wish,
+            options=self._options,
             limits=self._limits,
             silent=self._silent.items(),
         )

@@ -55,7 +55,7 @@ class StoreLostEvent(NamedTuple):
 class OptionsChangedEvent(NamedTuple):
     """The desired replication settings have changed."""
 
-    wish: ReplicationOptions
+    options: ReplicationOptions
 
 
 class FencedEvent(NamedTuple):

@@ -37,7 +37,7 @@ from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.ids import has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import KIB, SMALL_BODY_BYTES_MAX, Limits
-from trilogue.actors.protocol.messages import ALIAS, FLOOR, KEYED, LEAPS, REVISED, RUN, SKIP, TRIM, ClockJumps, Run, Unnumbered
+from trilogue.actors.protocol.messages import ALIAS, FLOOR, JUMPS, KEYED, REVISED, RUN, SKIP, TRIM, ClockJumps, Run, Unnumbered
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
@@ -80,7 +80,7 @@ _new = tuple.__new__
 class Sequencer:
     """Sequences all sessions of one partition. Numbered records are queued here until `cut_frame` takes them.
 
-    `committed`, `last_stored_at_us` and `leaps` are the last frame, last record time and clock jumps of earlier writers. Every
+    `committed`, `last_stored_at_us` and `jumps` are the last frame, last record time and clock jumps of earlier writers. Every
     `now_us` is log time. While `has_old_stores()` is true, the small body limit applies.
     """
 
@@ -91,7 +91,7 @@ class Sequencer:
         limits: Limits,
         committed: int = 0,
         last_stored_at_us: int = 0,
-        leaps: Times = (),
+        jumps: Times = (),
         has_old_stores: Callable[[], bool] = bool,
         tails: Tails | None = None,
     ) -> None:
@@ -110,7 +110,7 @@ class Sequencer:
         self._last_cut = self._committed = committed
         self._cut_records = self._committed_records = 0  # counts of the records cut into frames, and of those committed
         self._last_stored_at_us = last_stored_at_us  # never decreases within a log
-        self._leaps = leaps
+        self._jumps = jumps
         self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
         self._decided: list[tuple[int, MutationDecidedEffect]] = []  # (committed record count at which to send it, response)
 
@@ -266,7 +266,7 @@ class Sequencer:
             if state is None:
                 return [*states.ask(), *([RefusedEffect(source, refusals)] if refusals else [])]
         effects: list[Effect] = []
-        over_us = ago(self._leaps, now_us, self._key_honoured_us)
+        over_us = ago(self._jumps, now_us, self._key_honoured_us)
         last_n = state.last_n[sender_id]
         if (known := min(len(bodies), last_n - first_n + 1)) > 0:
             effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
@@ -350,7 +350,7 @@ class Sequencer:
     def _note(self, waiter: Any, record: Unnumbered) -> None:
         self._last_stored_at_us = max(record.stored_at_us, self._last_stored_at_us)
         if isinstance(record, ClockJumps):
-            self._leaps = record.leaps
+            self._jumps = record.jumps
         self._waiting.append(record._replace(stored_at_us=self._last_stored_at_us))
         self._waiting_from.append(waiter)
         self._waiting_sizes.append(RECORD_OVERHEAD_BYTES)
@@ -441,7 +441,7 @@ class Sequencer:
             busy = {(record[1], record[2]) for records in uncommitted for record in records if record[1] in crowded}
             states.drop_senders(busy, self._committed)
         if states.full_of_keys:
-            over_us = ago(self._leaps, self._last_stored_at_us, self._key_honoured_us)
+            over_us = ago(self._jumps, self._last_stored_at_us, self._key_honoured_us)
             states.drop_keys(self._committed_records, self._committed, over_us)
         if states.too_many:
             states.evict(self._committed_records, self._committed)
@@ -510,7 +510,7 @@ class Sequencer:
                     readable.append(run)
                 elif record[0] == ALIAS:
                     ack = (record[1], record[2], record[3], 1, record[4], REPEATED_KEY)
-                elif record[0] in (TRIM, FLOOR, LEAPS):
+                elif record[0] in (TRIM, FLOOR, JUMPS):
                     self._noted(record)
                     effects.append(RecordCommittedEffect(source))
                     continue

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import LEAPS, ClockJumps
+from trilogue.actors.protocol.messages import JUMPS, ClockJumps
 
 AHEAD_SLOWER: Final = 20
 """A lead of one hour is absorbed in 20 hours. Meanwhile a key is honoured for 25 h 16 min instead of 24 h, never for less."""
@@ -29,30 +29,30 @@ Times = Sequence[Sequence[int]]
 """Clock jumps as [from_us, to_us] pairs, earliest first."""
 
 
-def ago(leaps: Times, now_us: int, age_us: int) -> int:
+def ago(jumps: Times, now_us: int, age_us: int) -> int:
     """Return the log time `age_us` before `now_us`, not counting the clock jumps in between."""
     at = now_us - age_us
-    for from_us, to_us in reversed(leaps):
+    for from_us, to_us in reversed(jumps):
         if at >= to_us:
             break
         at -= to_us - from_us
     return at
 
 
-def expiry_cutoff_us(leaps: Times, last_us: int, wall_us: int, age_us: int) -> int:
+def expiry_cutoff_us(jumps: Times, last_us: int, wall_us: int, age_us: int) -> int:
     """Like `ago`, for a store that permanently deletes older data. `last_us` is the time of the store's last known record.
 
     If `last_us` is ahead of the wall clock and no writer has logged a clock jump yet, the wall clock is used instead.
     """
-    return ago(leaps, last_us if leaps else min(last_us, wall_us), age_us)
+    return ago(jumps, last_us if jumps else min(last_us, wall_us), age_us)
 
 
 class ClockReading(NamedTuple):
     """A store's steady clock, with the start and end of the last jump that it accepted (both 0 if there was none)."""
 
     clock_us: int
-    leapt_from_us: int = 0
-    leapt_to_us: int = 0
+    jumped_from_us: int = 0
+    jumped_to_us: int = 0
 
 
 def median_reading(readings: Sequence[ClockReading]) -> ClockReading:
@@ -67,7 +67,7 @@ class SteadyClock:
         self._stands_us, self._tolerance_us = limits.clock_stands_ms * 1000, limits.clock_tolerance_ms * 1000
         self._unset_before_us = limits.clock_unset_before_ms * 1000
         self._offset_us = wall_us - boot_us
-        self._leapt = 0, 0
+        self._jumped = 0, 0
         self._jumped: tuple[int, int] | None = None  # a jump that is not accepted yet: (new offset, `boot_us` when first seen)
 
     @property
@@ -86,24 +86,24 @@ class SteadyClock:
             self._jumped = offset_us, boot_us
         elif boot_us - self._jumped[1] >= self._stands_us:
             if self.jump_us > 0:
-                self._leapt = boot_us + self._offset_us, boot_us + offset_us
+                self._jumped = boot_us + self._offset_us, boot_us + offset_us
             self._offset_us, self._jumped = offset_us, None
-        return ClockReading(boot_us + self._offset_us, *self._leapt)
+        return ClockReading(boot_us + self._offset_us, *self._jumped)
 
 
 class LogClock:
     """The log time of one partition writer, starting when the writer opens the log."""
 
-    def __init__(self, last_us: int, leaps: Times, reading: ClockReading, boot_us: int, limits: Limits) -> None:
+    def __init__(self, last_us: int, jumps: Times, reading: ClockReading, boot_us: int, limits: Limits) -> None:
         """Start from the time of the log's last record, the logged clock jumps, and the median of the stores' clocks."""
         clock_us, from_us, to_us = reading
         self._tolerance_us = limits.clock_tolerance_ms * 1000
         self._unset_before_us = limits.clock_unset_before_ms * 1000
-        self._leaps_max = limits.clock_leaps_max
-        self._leaps = [(from_us, to_us) for from_us, to_us in leaps]
+        self._jumps_max = limits.clock_leaps_max
+        self._jumps = [(from_us, to_us) for from_us, to_us in jumps]
         self._news = False  # True if there are clock jumps that `look` has not returned yet.
         if last_us < to_us <= clock_us:  # No writer has logged this clock jump.
-            self._add_leap(max(last_us, from_us), to_us)
+            self._add_jump(max(last_us, from_us), to_us)
         if clock_us < self._unset_before_us:
             clock_us = max(clock_us, last_us)
         self._follow(max(last_us, clock_us), clock_us, boot_us)
@@ -117,7 +117,7 @@ class LogClock:
 
     def ago(self, age_us: int, boot_us: int) -> int:
         """Return the log time `age_us` before now."""
-        return ago(self._leaps, self.now_us(boot_us), age_us)
+        return ago(self._jumps, self.now_us(boot_us), age_us)
 
     def ahead_us(self, boot_us: int) -> int:
         """Return how far log time is ahead of the stores' clocks."""
@@ -128,23 +128,23 @@ class LogClock:
         if clock_us >= self._unset_before_us and abs(clock_us - boot_us - self._offset_us) > self._tolerance_us:
             now_us = self.now_us(boot_us)
             if clock_us > now_us:
-                self._add_leap(now_us, clock_us)
+                self._add_jump(now_us, clock_us)
             self._follow(max(now_us, clock_us), clock_us, boot_us)
         if not self._news:
             return None
         self._news = False
-        return ClockJumps(LEAPS, tuple(self._leaps), self.now_us(boot_us))
+        return ClockJumps(JUMPS, tuple(self._jumps), self.now_us(boot_us))
 
     def _follow(self, log_us: int, clock_us: int, boot_us: int) -> None:
         """Set the log time to `log_us`, and follow the stores' clocks from there."""
         self._log_us, self._boot_us, self._offset_us = log_us, boot_us, clock_us - boot_us
         self._ahead_us = log_us - clock_us
-        unexplained_us = self._ahead_us - sum(to_us - from_us for from_us, to_us in self._leaps)
+        unexplained_us = self._ahead_us - sum(to_us - from_us for from_us, to_us in self._jumps)
         if unexplained_us > self._tolerance_us:
-            self._add_leap(ago(self._leaps, log_us, unexplained_us), log_us)
+            self._add_jump(ago(self._jumps, log_us, unexplained_us), log_us)
 
-    def _add_leap(self, from_us: int, to_us: int) -> None:
-        self._leaps = [leap for leap in self._leaps if leap[1] <= from_us] + [(from_us, to_us)]
-        while len(self._leaps) > self._leaps_max:  # Merge the oldest two, as if no time had passed between them.
-            self._leaps[:2] = [(self._leaps[0][0], self._leaps[1][1])]
+    def _add_jump(self, from_us: int, to_us: int) -> None:
+        self._jumps = [jump for jump in self._jumps if jump[1] <= from_us] + [(from_us, to_us)]
+        while len(self._jumps) > self._jumps_max:  # Merge the oldest two, as if no time had passed between them.
+            self._jumps[:2] = [(self._jumps[0][0], self._jumps[1][1])]
         self._news = True

@@ -248,7 +248,7 @@ class PartitionChecker:
             self._trims.floor(where, index, record)
             return
         if isinstance(record, ClockJumps):
-            self._keys.take_leaps(record)
+            self._keys.take_jumps(record)
             return
         session = record.session
         if partition_of(session, self._partitions) != self.partition:
@@ -355,7 +355,7 @@ class KeyChecker:
 
     def __init__(self, findings: Findings, honoured_ms: int = DEFAULT_LIMITS.key_honoured_ms) -> None:
         self._findings, self._honoured_us = findings, honoured_ms * 1000
-        self._leaps: Times = ()  # the most recently recorded clock jumps of the log
+        self._jumps: Times = ()  # the most recently recorded clock jumps of the log
         self._unsure_until_us = 0  # Until this time, an alias may refer to a key dropped before the jumps were known.
         self._seqs: dict[tuple[str, str], int] = {}  # (session, key) -> the seq of its newest message
         # (session, seq) -> (key, stored_at_us, digest), oldest first
@@ -381,9 +381,9 @@ class KeyChecker:
             self._seqs[record.session, key] = record.first_seq + k
             self._keyed[record.session, record.first_seq + k] = key, record.stored_at_us, digest
 
-    def take_leaps(self, record: ClockJumps) -> None:
+    def take_jumps(self, record: ClockJumps) -> None:
         """Use the record's clock jumps to compute the ages of keys from now on."""
-        self._leaps = record.leaps
+        self._jumps = record.jumps
         self._unsure_until_us = record.stored_at_us + self._honoured_us
 
     def take_alias(self, where: str, alias: Alias) -> None:
@@ -398,7 +398,7 @@ class KeyChecker:
             self._findings.add("alias", where, text)
 
     def _forget(self, now_us: int) -> None:
-        over_us = ago(self._leaps, now_us, self._honoured_us)
+        over_us = ago(self._jumps, now_us, self._honoured_us)
         while self._keyed:
             place, (key, stored_at_us, _) = next(iter(self._keyed.items()))
             if stored_at_us > over_us:

@@ -67,11 +67,11 @@ async def _saved_at_once(self: Any) -> None:
     """Report the save as complete without waiting for the disk."""
 
 
-async def _ask_anybody(self: Any, say: Any, *items: Any) -> Any:
+async def _ask_anybody(self: Any, message_type: Any, *items: Any) -> Any:
     connections = list(self._links.by_key.values())
     if not connections:
         raise Unavailable("no store is connected")
-    return await connections[-1].request(say, *items)
+    return await connections[-1].request(message_type, *items)
 
 
 def _answer_with_what_is_there(self: Any, partition: int, upto: int, query: Any, ask: Any = StoreReader._ask) -> Any:

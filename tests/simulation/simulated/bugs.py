@@ -126,8 +126,8 @@ def _any_fill(self: Any, event: Any, handle: Any = LogWriter.handle) -> list[Any
     return effects
 
 
-def _one_must_remember(wish: Any, members: Any, *rest: Any, replacement: Any = log.choose_replicas) -> Any:
-    wanted = replacement(wish, members, *rest)
+def _one_must_remember(options: Any, members: Any, *rest: Any, replacement: Any = log.choose_replicas) -> Any:
+    wanted = replacement(options, members, *rest)
     return wanted if wanted is not None and set(wanted) & set(members) else None
 
 
@@ -697,7 +697,7 @@ def _told_at_once(self: Any, record: Any, then: Callable[[], None] = lambda: Non
     then()
 
 
-def _leap_over_what_is_gone(self: Any, session: str, after: int, first_available: int) -> list[Any]:
+def _jump_over_what_is_gone(self: Any, session: str, after: int, first_available: int) -> list[Any]:
     for place in self._pages.get((session, after), []):
         place.at = first_available - 1
     effects: list[Any] = self.handle(subscriptions.PageReadEvent(session, after, [], first_available))
@@ -1061,7 +1061,7 @@ OWN: dict[str, Bug] = {
     ),
     "subscription_leaps": Bug(
         "a subscription silently skips trimmed messages",
-        [(PartitionSubscriptions, "_on_gone", _leap_over_what_is_gone)],
+        [(PartitionSubscriptions, "_on_gone", _jump_over_what_is_gone)],
         "trims",
         20,
     ),

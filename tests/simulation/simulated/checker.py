@@ -62,7 +62,7 @@ def read_log(frames: list[bytes]) -> Log:
     keys: dict[tuple[str, str], tuple[int, int]] = {}  # (session, key) -> (seq, time) of its newest message
     times: dict[tuple[str, int], int] = {}  # The log time of each keyed message.
     over: set[tuple[str, int]] = set()
-    leaps: list[list[int]] = []
+    jumps: list[list[int]] = []
     for index, thin, payload in _payloads(frames, wrong):
         for record in msgpack.unpackb(payload):
             if record[0] in (2, 4, 5):  # Skips, low watermarks and trims also carry the log time (seed 4506).
@@ -73,8 +73,8 @@ def read_log(frames: list[bytes]) -> Log:
                     wrong.append(f"trimmed: frame {index} expires frame {record[1]}")
             elif record[0] == 8:
                 # A clock jump that reaches into the past does not revive a key that had already expired (seeds 15131, 19625).
-                over.update(at for at, stored_us in times.items() if _age_us(leaps, stored_us, now_us) >= KEY_HONOURED_US)
-                _, leaps, now_us = record
+                over.update(at for at, stored_us in times.items() if _age_us(jumps, stored_us, now_us) >= KEY_HONOURED_US)
+                _, jumps, now_us = record
             elif record[0] == 5:
                 before_seq[record[1]] = max(record[2], before_seq.get(record[1], 1))
             elif record[0] == 7:
@@ -95,7 +95,7 @@ def read_log(frames: list[bytes]) -> Log:
                 runs.setdefault(session, []).append((index, first_seq, first_seq + len(bodies) - 1, False))
                 for k, key in enumerate(its_keys[0] if its_keys else ()):
                     seq, before_us = keys.get((session, key), (0, 0))
-                    if seq and (session, seq) not in over and _age_us(leaps, before_us, now_us) < KEY_HONOURED_US:
+                    if seq and (session, seq) not in over and _age_us(jumps, before_us, now_us) < KEY_HONOURED_US:
                         wrong.append(f"key twice: {key} of {session} is at {seq} and at {first_seq + k}")
                     if key is not None:
                         its_key[session, sender_id, first_n + k] = key
@@ -105,13 +105,13 @@ def read_log(frames: list[bytes]) -> Log:
                 _, session, sender_id, n, seq, now_us, _ = record
                 if (session, sender_id, n) in aliases:
                     wrong.append(f"duplicated: {session} {sender_id} {n} is used twice")
-                honoured = _age_us(leaps, times.get((session, seq), -KEY_HONOURED_US), now_us) < KEY_HONOURED_US
+                honoured = _age_us(jumps, times.get((session, seq), -KEY_HONOURED_US), now_us) < KEY_HONOURED_US
                 if not honoured and seq > gone_upto.get(session, 0):
                     wrong.append(f"alias: {n} of {sender_id} stands for {seq} of {session}, whose key is not honoured")
                 aliases[session, sender_id, n] = seq
             else:
                 skipped.add((record[1], record[2], record[3]))
-    log.old.update(number for number, stored_us in gone_at.items() if _age_us(leaps, stored_us, now_us) >= KEY_HONOURED_US)
+    log.old.update(number for number, stored_us in gone_at.items() if _age_us(jumps, stored_us, now_us) >= KEY_HONOURED_US)
     _find_beginnings(log, runs, before_seq, floor)
     return log
 
@@ -150,9 +150,9 @@ def _find_beginnings(
         begins[session] = max(trim, kept[0] if kept else its_runs[-1][2] + 1)
 
 
-def _age_us(leaps: list[list[int]], stored_us: int, now_us: int) -> int:
+def _age_us(jumps: list[list[int]], stored_us: int, now_us: int) -> int:
     """Return the µs elapsed between two log times, excluding clock jumps."""
-    return now_us - stored_us - sum(max(0, min(to_us, now_us) - max(from_us, stored_us)) for from_us, to_us in leaps)
+    return now_us - stored_us - sum(max(0, min(to_us, now_us) - max(from_us, stored_us)) for from_us, to_us in jumps)
 
 
 def together(logs: list[list[bytes]]) -> list[bytes]:

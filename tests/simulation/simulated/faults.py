@@ -32,7 +32,7 @@ class Faults(EventScheduler):
     sessions: list[SessionProcess]
     clients: list[ClientProcess]
     supervisor: SupervisorProcess
-    wish: ReplicationOptions
+    options: ReplicationOptions
     dice: Random
     cut_off: set[tuple[str, str]]
     weather: ClientNetwork
@@ -509,9 +509,9 @@ class Faults(EventScheduler):
     def change_copies(self) -> None:
         """Change the desired number of copies. Each process learns of the change at a different time."""
         least = self.dice.choice((2, 3))
-        self.wish = self.wish._replace(min_copies=least, copies=self.dice.randrange(least, len(self.stores) + 1))
+        self.options = self.options._replace(min_copies=least, copies=self.dice.randrange(least, len(self.stores) + 1))
         for session in self.sessions:
-            self._later(0, 100, session.hear_of_wish)
+            self._later(0, 100, session.hear_of_options)
 
     # ------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from simulated.register_world import World
 from trilogue.actors.protocol.register import proposal as proposals
-from trilogue.actors.protocol.register import voter_set as charters
+from trilogue.actors.protocol.register import voter_set as voter_sets
 from trilogue.actors.protocol.register import votes
 from trilogue.actors.protocol.register.proposal import Proposal, ProposalDoneEffect, RegisterCompareAndSet, VersionConflict
 from trilogue.actors.protocol.register.votes import AcceptorCell, Ballot, Ballots, Vote
@@ -67,7 +67,7 @@ REGISTER_MODEL = {
         [(votes, "prepare", _tie_is_a_promise), (Ballots, "draw", _same_ballots)],
         60,
     ),
-    "amnesia": RegisterBug("an acceptor that lost its state still votes", [(charters, "takes_part", lambda *_: True)], 40),
+    "amnesia": RegisterBug("an acceptor that lost its state still votes", [(voter_sets, "takes_part", lambda *_: True)], 40),
     "promise_unsynced": RegisterBug("responds before the promise is durable", [(votes, "prepare", _promise_is_not_kept)], 60),
     "timeout_is_no": RegisterBug("treats a round without a response as failed", [(Proposal, "_again", _silence_is_no)], 20),
     "retry_says_no": RegisterBug(
@@ -88,7 +88,7 @@ REGISTER_BUGS = {**REGISTER_MODEL, **REGISTER_OWN}
 
 def plant_in_register(name: str, put: Callable[[Any, str, Any], None]) -> None:
     """Plant the bug and disable the register's invariants."""
-    for module in (votes, charters, proposals):
+    for module in (votes, voter_sets, proposals):
         put(module, "require", lambda *_: None)
     for owner, attribute, replacement in REGISTER_BUGS[name].patches:
         put(owner, attribute, replacement)

@@ -18,7 +18,7 @@ class RegisterChecker:
 
     def __init__(self, founders: set[str]) -> None:
         self.anomalies: list[str] = []
-        self.charters = {1: founders}
+        self.voter_sets = {1: founders}
         self.votes: dict[tuple[int, str, Any], tuple[Any, set[str]]] = {}
         self.chosen: dict[str, dict[int, bytes]] = {}
         self.never: set[bytes] = set()
@@ -30,7 +30,7 @@ class RegisterChecker:
         if known != value:
             self.anomalies.append(f"two values: one ballot {ballot}, two values of {key}: {known} and {value}")
             return
-        members = self.charters.get(number, set())
+        members = self.voter_sets.get(number, set())
         if acceptor not in members:
             return
         who.add(acceptor)
@@ -46,7 +46,7 @@ class RegisterChecker:
             self.anomalies.append(f"denied: {data!r} was reported as never applied, but is chosen")
         if key == NEXT and version:
             following, acceptors = msgpack.unpackb(data)
-            self.charters[following] = set(acceptors.values())
+            self.voter_sets[following] = set(acceptors.values())
 
     def top(self, name: str) -> int:
         """Return the newest chosen version. No operation that starts later may observe an older one."""

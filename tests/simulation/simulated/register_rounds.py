@@ -14,7 +14,7 @@ from typing import Any
 from simulated.register import Register, Then
 from simulated.scheduler import Process
 from trilogue.actors.protocol.register import proposal as proposals
-from trilogue.actors.protocol.register import voter_set as charters
+from trilogue.actors.protocol.register import voter_set as voter_sets
 from trilogue.actors.protocol.register import votes
 from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record
 
@@ -30,13 +30,13 @@ class RoundsRegister(Register):
         super().__init__(world)
         self.world: Any = world
         names = sorted(world.disks)[:3]
-        self.charter = charters.VoterSet(1, {name: world.disks[name].uuid for name in names})
+        self.voter_set = voter_sets.VoterSet(1, {name: world.disks[name].uuid for name in names})
         self._ballots: dict[str, votes.Ballots] = {}
         self._accepted: dict[Any, set[str]] = {}
         self._asks = 0
 
     def may_lose(self, store: str) -> bool:
-        there = [name for name, acceptor in self.charter.acceptors.items() if self.world.disks[name].uuid == acceptor]
+        there = [name for name, acceptor in self.voter_set.acceptors.items() if self.world.disks[name].uuid == acceptor]
         return store not in there or len(there) == 3
 
     def read(self, process: Process, then: Then) -> None:
@@ -64,7 +64,7 @@ class RoundsRegister(Register):
     def vote(self, name: str, ask: Any) -> votes.Vote | None:
         """Return the vote of a store's acceptor, or None if it is not a voter or is not running."""
         disk, store = self.world.disks[name], self.world.stores[name]
-        if not store.alive or not charters.is_voter(self.charter, disk.uuid):
+        if not store.alive or not voter_sets.is_voter(self.voter_set, disk.uuid):
             return None
         cell = disk.cells.get(ask.key, votes.EMPTY)
         if isinstance(ask, proposals.SendPrepareEffect):
@@ -96,8 +96,8 @@ class Round:
     def __init__(self, register: RoundsRegister, process: Process, operation: Any, then: Callable[[Any], None]) -> None:
         self.register, self.process, self.then = register, process, then
         self.world = register.world
-        known = charters.KnownVoterSets()
-        known.learn(register.charter)
+        known = voter_sets.KnownVoterSets()
+        known.learn(register.voter_set)
         self.proposal: Any = proposals.Proposal(KEY, operation, known, register.ballots_of(process))
         self._open: set[str] = set()
         self._ask = 0
@@ -124,7 +124,7 @@ class Round:
     def _send(self, ask: Any) -> None:
         world, register = self.world, self.register
         self._ask = ask.ask
-        self._open = set(ask.charter.acceptors)
+        self._open = set(ask.voter_set.acceptors)
         for name in sorted(self._open):
             for _ in range(1 + (world.rng.random() < 0.03)):
                 if self.process.name not in register.cut_off and world.rng.random() > 0.03:

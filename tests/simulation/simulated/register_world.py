@@ -12,7 +12,7 @@ from typing import Any
 from simulated.register_checker import NEXT, RegisterChecker
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.register import proposal as proposals
-from trilogue.actors.protocol.register import voter_set as charters
+from trilogue.actors.protocol.register import voter_set as voter_sets
 from trilogue.actors.protocol.register import votes
 
 STORES = "abcde"
@@ -27,16 +27,16 @@ class Disk:
 
     def __init__(self, acceptor: str) -> None:
         self.id = acceptor
-        self.charters = charters.KnownVoterSets()
+        self.voter_sets = voter_sets.KnownVoterSets()
         self.cells: dict[tuple[int, str], votes.AcceptorCell] = {}
 
 
 class Process:
     """One incarnation of a proposer: its ballots, its knowledge of the register and its current operation."""
 
-    def __init__(self, name: str, founded: charters.VoterSet) -> None:
-        self.charters = charters.KnownVoterSets()
-        self.charters.learn(founded)
+    def __init__(self, name: str, founded: voter_sets.VoterSet) -> None:
+        self.voter_sets = voter_sets.KnownVoterSets()
+        self.voter_sets.learn(founded)
         self.ballots = votes.Ballots(name)
         self.known: dict[str, int] = {}
         self.operation = 0
@@ -56,9 +56,9 @@ class World:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.disks = {name: Disk(f"{name}#1") for name in STORES}
-        self.first = charters.VoterSet(1, {name: self.disks[name].id for name in STORES[:3]})
+        self.first = voter_sets.VoterSet(1, {name: self.disks[name].id for name in STORES[:3]})
         for name in self.first.acceptors:
-            self.disks[name].charters.learn(self.first)
+            self.disks[name].voter_sets.learn(self.first)
         self.judge = RegisterChecker(set(self.first.acceptors.values()))
         self.net: list[tuple[Any, ...]] = []
         self.emptied = False
@@ -132,7 +132,7 @@ class World:
         rng = self.rng
         self.operations += 1
         process.operation = self.operations
-        newest = process.charters.newest
+        newest = process.voter_sets.newest
         assert newest is not None
         pinned = 0
         if rng.random() < 0.12 and self.moves < MOVES_MAX:
@@ -140,8 +140,8 @@ class World:
             names = [*rng.sample(sorted(newest.acceptors), len(newest.acceptors) - 1)]
             names.append(rng.choice([name for name in STORES if name not in names]))
             pinned, process.key, process.name = newest.number, NEXT, f"{NEXT}@{newest.number}"
-            following = charters.following(newest, {name: self.disks[name].id for name in names})
-            operation: Any = proposals.RegisterCompareAndSet(0, charters.encode_voter_set(following))
+            following = voter_sets.following(newest, {name: self.disks[name].id for name in names})
+            operation: Any = proposals.RegisterCompareAndSet(0, voter_sets.encode_voter_set(following))
         else:
             process.key = process.name = rng.choice(KEYS)
             wanted = process.known.get(process.key, 0) + (rng.random() < 0.05)
@@ -150,7 +150,7 @@ class World:
                 operation = proposals.RegisterRead()
         process.wanted, process.own = getattr(operation, "version", 0), getattr(operation, "data", b"")
         process.floor = self.judge.top(process.name)
-        process.proposal = proposals.Proposal(process.key, operation, process.charters, process.ballots, pinned)
+        process.proposal = proposals.Proposal(process.key, operation, process.voter_sets, process.ballots, pinned)
         self._run(process, process.proposal.start())
 
     def _overdue(self, process: Process) -> None:
@@ -178,14 +178,14 @@ class World:
                     self._learn(process, number)
                 case _:
                     process.idle = False
-                    process.asked = dict.fromkeys(effect.charter.acceptors, effect.ask)
-                    self.net += [("ask", process, process.operation, effect, name) for name in effect.charter.acceptors]
+                    process.asked = dict.fromkeys(effect.voter_set.acceptors, effect.ask)
+                    self.net += [("ask", process, process.operation, effect, name) for name in effect.voter_set.acceptors]
 
     def _learn(self, process: Process, number: int) -> None:
         disk = self.disks[self.rng.choice(STORES)]
-        charter = disk.charters.get(number) if number else disk.charters.newest
-        if charter is not None:
-            process.charters.learn(charter)
+        voter_set = disk.voter_sets.get(number) if number else disk.voter_sets.newest
+        if voter_set is not None:
+            process.voter_sets.learn(voter_set)
 
     def _settle(self, process: Process, outcome: Any) -> None:
         judge, key = self.judge, process.key
@@ -203,16 +203,16 @@ class World:
                 judge.not_in_force(process.name, process.wanted, process.own, version, data, tried, process.floor)
         process.known[key] = version
         if key == NEXT and data is not None:
-            charter = charters.decode_voter_set(data)
-            process.charters.learn(charter)
-            before = process.charters.get(charter.number - 1)
-            self.net += [("found", name, known) for name in charter.acceptors for known in (before, charter)]
+            voter_set = voter_sets.decode_voter_set(data)
+            process.voter_sets.learn(voter_set)
+            before = process.voter_sets.get(voter_set.number - 1)
+            self.net += [("found", name, known) for name in voter_set.acceptors for known in (before, voter_set)]
 
     def _answer(self, process: Process, operation: int, ask: Any, name: str, vote: votes.Vote | None) -> None:
         if process not in self.processes or process.operation != operation or process.proposal is None:
             return
         if vote is None:  # The acceptor does not know this voter set, or is not in it.
-            self.net.append(("found", name, ask.charter))
+            self.net.append(("found", name, ask.voter_set))
         elif process.asked.get(name) == ask.ask:
             del process.asked[name]
         if not process.idle:
@@ -221,14 +221,14 @@ class World:
 
     # ------------------------------------------------------------------ an acceptor
 
-    def _found(self, name: str, charter: charters.VoterSet) -> None:
-        self.disks[name].charters.learn(charter)
+    def _found(self, name: str, voter_set: voter_sets.VoterSet) -> None:
+        self.disks[name].voter_sets.learn(voter_set)
 
     def _ask(self, process: Process, operation: int, ask: Any, name: str) -> None:
         disk = self.disks[name]
-        number, key = ask.charter.number, ask.key
+        number, key = ask.voter_set.number, ask.key
         vote = None
-        if charters.is_voter(disk.charters.get(number), disk.id):
+        if voter_sets.is_voter(disk.voter_sets.get(number), disk.id):
             cell = disk.cells.get((number, key), votes.EMPTY)
             if isinstance(ask, proposals.SendPrepareEffect):
                 kept, vote = votes.prepare(cell, ask.ballot)

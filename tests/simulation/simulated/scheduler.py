@@ -149,14 +149,14 @@ class Link:
         self._last[side] = due
         self.world.at(due - self.world.now, self.ends[1 - side], self._deliver, 1 - side, packed)
 
-    def request(self, sender: Process, say: int, *items: Any, then: Callable[[Any], None]) -> None:
+    def request(self, sender: Process, message_type: int, *items: Any, then: Callable[[Any], None]) -> None:
         """Send a request. `then` is called with [code, value], or with None if the link is lost first."""
         if self.is_closed(sender):
             self.world.at(0, sender, then, None)
             return
         self._ids += 1
         self.replies[self._ids] = then
-        self.send(sender, [say, self._ids, *items])
+        self.send(sender, [message_type, self._ids, *items])
 
     def _deliver(self, side: int, packed: bytes, was_late: bool = False) -> None:
         self._put_off[side] -= was_late

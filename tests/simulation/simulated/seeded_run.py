@@ -114,7 +114,7 @@ class PartitionRun(Faults):
         self.weather = ClientNetwork(self, bad=self.profile == "weather")
         self.cut_off = set()
         self.rude = self.rng.choice((0.0, 0.0, 0.3))
-        self.wish = ReplicationOptions(COPIES, 2 if self.profile == "joins" else self.rng.choice((2, 3, 3, 3)), STORES)
+        self.options = ReplicationOptions(COPIES, 2 if self.profile == "joins" else self.rng.choice((2, 3, 3, 3)), STORES)
         self.disks = {name: Disk(f"{name}#1") for name in STORES}
         self.stores = {name: StoreProcess(self, name, self.disks[name], SMALL) for name in STORES}
         self.witness = Witness(self)
@@ -166,7 +166,7 @@ class PartitionRun(Faults):
             self.stores[name] = StoreProcess(self, name, self.disks[name], SMALL)
 
     def start_session(self, session: str, take: bool = False) -> SessionProcess:
-        process = SessionProcess(self, f"w{len(self.sessions) + 1}", session, STORES, self.wish, SMALL)
+        process = SessionProcess(self, f"w{len(self.sessions) + 1}", session, STORES, self.options, SMALL)
         self.note("start", session, process.name)
         self.sessions.append(process)
         return process
@@ -218,7 +218,7 @@ class PartitionRun(Faults):
         except (InvariantBroken, ProtocolError) as error:
             return Outcome([*self.witness.anomalies[:3], f"invariant: {error}"], self.fingerprint(), self)
         if not self._is_whole():
-            anomalies.append(f"not whole: the record does not name {self.wish.copies} copies of everything in one range")
+            anomalies.append(f"not whole: the record does not name {self.options.copies} copies of everything in one range")
         unacked = sum(client.unanswered for client in self.clients)
         logs = {name: chain_of(self.disks[name]) for name in self._final_members()}
         for log in logs.values():
@@ -287,7 +287,7 @@ class PartitionRun(Faults):
     def _is_whole(self) -> bool:
         """Return whether the log has the desired number of copies in one range."""
         record = self.register.value
-        return record is not None and len(record.ranges) == 1 and len(record.ranges[0].members) == self.wish.copies
+        return record is not None and len(record.ranges) == 1 and len(record.ranges[0].members) == self.options.copies
 
     def _is_well(self) -> bool:
         return self._is_whole() and all(client.done for client in self.clients)

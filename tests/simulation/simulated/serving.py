@@ -86,7 +86,7 @@ class Serving(Process):
     def _end(self, why: str) -> None:
         raise NotImplementedError
 
-    def _ask(self, then: Any, say: int, *items: Any) -> None:
+    def _ask(self, then: Any, message_type: int, *items: Any) -> None:
         """Query the stores one at a time. Call `then` with the first value returned, or with None."""
         names = [key for key in (self.log.whole if self.log is not None else []) if key in self.connections]
 
@@ -98,7 +98,7 @@ class Serving(Process):
             else:
                 name = names.pop(0)
                 if name in self.connections:
-                    self.connections[name].request(self, say, *items, then=ask_next)
+                    self.connections[name].request(self, message_type, *items, then=ask_next)
                 else:
                     ask_next()
 
@@ -142,17 +142,17 @@ class Serving(Process):
                 self._tell(self.subscriptions.handle(CreditEvent(link, number, messages, size)))
             case [MessageType.UNSUBSCRIBE, number]:
                 self.subscriptions.forget(link, number)
-            case [say, request, *arguments]:
-                self._on_request(link, say, request, arguments)
+            case [message_type, request, *arguments]:
+                self._on_request(link, message_type, request, arguments)
 
     def log_time_us(self) -> int:
         return self.time.now_us(self.world.boot_us())
 
-    def _on_request(self, link: Link, say: int, request: int, arguments: list[Any]) -> None:
+    def _on_request(self, link: Link, message_type: int, request: int, arguments: list[Any]) -> None:
         def reply(value: Any, code: int = 0) -> None:
             link.send(self, [MessageType.REPLY, request, code, value])
 
-        match say, arguments:
+        match message_type, arguments:
             case MessageType.PING, _:
                 machine = self.machine
                 waiting = self._waiting_text or ("" if self.open else "opening")
@@ -209,14 +209,14 @@ class Serving(Process):
         self._decide(LogRecordEvent(then, record))
         self._plan_cut()
 
-    def _subscribe(self, link: Link, reply: Callable[..., None], wish: SubscribedEvent, heads: list[int] | None) -> None:
-        if heads is None or not self.subscriptions.has(link, wish.subscription):
-            self.subscriptions.refused(link, wish.subscription)
+    def _subscribe(self, link: Link, reply: Callable[..., None], options: SubscribedEvent, heads: list[int] | None) -> None:
+        if heads is None or not self.subscriptions.has(link, options.subscription):
+            self.subscriptions.refused(link, options.subscription)
             reply("no store answers", Code.UNAVAILABLE)
             return
-        places = [(session, after, head) for (session, after, *_), head in zip(wish.sessions, heads, strict=True)]
+        places = [(session, after, head) for (session, after, *_), head in zip(options.sessions, heads, strict=True)]
         reply([after for _, after, _ in places])
-        self._tell(self.subscriptions.handle(wish._replace(sessions=places)))
+        self._tell(self.subscriptions.handle(options._replace(sessions=places)))
 
     def _tell(self, effects: list[Any]) -> None:
         for effect in effects:

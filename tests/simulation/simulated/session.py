@@ -63,11 +63,11 @@ class SessionProcess(Serving):
     """One process of the SessionActor `session`. It is a spare until it is ordered to take over the partition."""
 
     def __init__(
-        self, world: Any, name: str, session: str, stores: tuple[str, ...], wish: ReplicationOptions, limits: Limits
+        self, world: Any, name: str, session: str, stores: tuple[str, ...], options: ReplicationOptions, limits: Limits
     ) -> None:
         super().__init__(world, name, limits)
         self.session = session
-        self.stores, self.wish = stores, wish
+        self.stores, self.options = stores, options
         self.connections: dict[str, Link] = {}  # connection key -> link to a store
         self.born = world.now
         self._floor = 0
@@ -131,8 +131,8 @@ class SessionProcess(Serving):
             partition=PARTITION,
             writer=f"{self.name}.{self._attempts}",
             address=self.name,
-            stores=self.stores[: self.wish.copies],
-            wish=self.wish,
+            stores=self.stores[: self.options.copies],
+            options=self.options,
             limits=self.limits,
         )
         self.writer = self.machine.writer
@@ -140,10 +140,10 @@ class SessionProcess(Serving):
         self._do(self.machine, self.machine.begin([StoreUpEvent(link.info) for link in self.connections.values()]))
         self._tick(self.machine)
 
-    def hear_of_wish(self) -> None:
+    def hear_of_options(self) -> None:
         """Receive the current desired state from the Supervisor."""
-        self.wish = self.world.wish
-        self._feed(OptionsChangedEvent(self.wish))
+        self.options = self.world.options
+        self._feed(OptionsChangedEvent(self.options))
 
     def _tick(self, machine: PartitionWriter, number: int = 0) -> None:
         if machine is not self.machine or number not in (0, self._ticks):
@@ -331,7 +331,7 @@ class SessionProcess(Serving):
             if answer is None:
                 self.world.at(AGAIN_MS, self, self._find_the_end, machine, upto)
                 return
-            last_stored_at_us, covered, _, leaps = answer
+            last_stored_at_us, covered, _, jumps = answer
             reading = self._read_clocks()
             if reading is None:
                 self.world.at(AGAIN_MS, self, self._find_the_end, machine, upto)
@@ -339,8 +339,8 @@ class SessionProcess(Serving):
             if covered != upto:
                 self._end("a store has committed more: another writer took this partition over")
                 return
-            self.time = LogClock(last_stored_at_us, leaps, reading, self.world.boot_us(), self.limits)
-            self._open(machine, Sequencer(PARTITION, 1, self.limits, upto, last_stored_at_us, leaps))
+            self.time = LogClock(last_stored_at_us, jumps, reading, self.world.boot_us(), self.limits)
+            self._open(machine, Sequencer(PARTITION, 1, self.limits, upto, last_stored_at_us, jumps))
             self._look_at_the_clocks()
 
         self._ask(then, MessageType.STATES, PARTITION, upto, [])
@@ -353,9 +353,9 @@ class SessionProcess(Serving):
 
     def _look_at_the_clocks(self) -> None:
         reading = self._read_clocks()
-        if reading is not None and (leaps := self.time.look(reading.clock_us, self.world.boot_us())) is not None:
+        if reading is not None and (jumps := self.time.look(reading.clock_us, self.world.boot_us())) is not None:
             self.world.count("log time: a jump was logged")
-            self.note(leaps)
+            self.note(jumps)
         if self.world.profile == "clocks":
             self._let_go()
         self.world.at(self.limits.clock_look_ms, self, self._look_at_the_clocks)

@@ -298,12 +298,12 @@ class StoreProcess(Process):
                 source.send([MessageType.REPLY, request, 0, writers])
             case [MessageType.FRAMES, request, _, first, last]:
                 source.send([MessageType.REPLY, request, 0, self.frames.between(first, last, 3)])
-            case [say, request, _, upto, *rest]:
+            case [message_type, request, _, upto, *rest]:
                 if not self.is_whole(upto):
                     source.send([MessageType.REPLY, request, int(Code.UNAVAILABLE), "not here yet"])
                     return
                 self.indexes.advance(PARTITION, upto, self._frame, FOR_EVER)
-                source.send([MessageType.REPLY, request, 0, self._read(say, upto, rest)])
+                source.send([MessageType.REPLY, request, 0, self._read(message_type, upto, rest)])
                 self.indexes.tidy(next(self._steps) + INDEX_STEPS, rest=True)
 
     def is_whole(self, upto: int) -> bool:
@@ -323,9 +323,9 @@ class StoreProcess(Process):
             return -1, 0
         return self._heard[1].ms(self.world.now), self._heard[1].patience_ms
 
-    def _read(self, say: int, upto: int, rest: list[Any]) -> Any:
+    def _read(self, message_type: int, upto: int, rest: list[Any]) -> Any:
         index = self.indexes.of(PARTITION)
-        match say, rest:
+        match message_type, rest:
             case MessageType.STATES, [asked]:
                 return self._states(upto, [SessionStateQuery(*one) for one in asked])
             case MessageType.OLD, [before_us]:
@@ -336,7 +336,7 @@ class StoreProcess(Process):
                 return index.runs(session, after, limit, 200, self._record)
             case MessageType.RECALL, [session, sender_id, first_n, last_n]:
                 return index.recall(session, sender_id, first_n, last_n, self._record)
-        raise AssertionError(f"a read {say} of unknown shape")
+        raise AssertionError(f"a read {message_type} of unknown shape")
 
     def _states(self, upto: int, asked: list[SessionStateQuery]) -> Any:
         """Look up session states. Sometimes cover only the requested frames or senders, as any store may."""
@@ -346,14 +346,14 @@ class StoreProcess(Process):
             indexes.advance(PARTITION, upto, self._frame, FOR_EVER)
         bytes_max = self.world.rng.choice((1, 300))
         answer = indexes.of(PARTITION).states(asked, self.limits.senders_answered_max, bytes_max)
-        last_stored_at_us, covered, told, leaps = answer
+        last_stored_at_us, covered, told, jumps = answer
         for (_, senders, keys), state in zip(asked, told, strict=False):
             if self.world.rng.random() < 0.5:
                 state[1] = {sender_id: n for sender_id, n in state[1].items() if sender_id in senders}
                 state[2] = False
                 state[3] = {key: known for key, known in state[3].items() if key in keys}
                 state[4] = False
-        return [last_stored_at_us, covered, told, leaps]
+        return [last_stored_at_us, covered, told, jumps]
 
     def _frame(self, index: int) -> bytes:
         return self.frames.by_index[index]
@@ -376,7 +376,7 @@ class StoreProcess(Process):
         if index is None or not self.alive:
             return
         is_gone = index.gone()
-        keys_from_us = ago(index.recent.leaps, index.recent.last_stored_at_us, self.limits.key_honoured_ms * 1000)
+        keys_from_us = ago(index.recent.jumps, index.recent.last_stored_at_us, self.limits.key_honoured_ms * 1000)
         for frame_index, frame in list(self.frames.by_index.items()):
             if not self._base <= frame_index <= index.upto:
                 continue

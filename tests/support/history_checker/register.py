@@ -3,7 +3,7 @@
 It imports nothing from trilogue. Each store has a `register.db`, an SQLite file with the tables `acceptor (id, cluster)`,
 `charters (number, charter, crc)` and `cells (charter, key, cell, crc)`, where
 
-    `charter`  is a voter set: msgpack [number, {store: acceptor id}]
+    `voter_set`  is a voter set: msgpack [number, {store: acceptor id}]
     `cell`     is msgpack [voter set number, key, promised, accepted, value or nil]
 
 A ballot is [n, proposer], and a value is [version, data, moved].
@@ -47,7 +47,7 @@ class Ensembles(NamedTuple):
 class Register(NamedTuple):
     """The register's contents. `problems` lists the inconsistencies found."""
 
-    charter: int
+    voter_set: int
     acceptors: dict[str, str]
     partitions: dict[int, Ensembles]
     problems: list[str]
@@ -57,7 +57,7 @@ class _Acceptor(NamedTuple):
     """The contents of one acceptor file."""
 
     own_id: str
-    charters: dict[int, dict[str, str]]
+    voter_sets: dict[int, dict[str, str]]
     cells: dict[tuple[int, str], Any]
 
 
@@ -68,27 +68,27 @@ def read_register(directories: Sequence[Path]) -> Register:
     for directory in directories:
         if (path := directory / "register.db").exists():
             acceptors[directory.name] = _read(path, problems)
-    number = max((number for one in acceptors.values() for number in one.charters), default=0)
-    charter = next((one.charters[number] for one in acceptors.values() if number in one.charters), {})
-    voters = [one for one in acceptors.values() if one.own_id in charter.values()]
-    if charter and 2 * len(voters) <= len(charter):
-        problems.append(f"{len(voters)} of the {len(charter)} acceptors of voter set {number} exist: no majority")
+    number = max((number for one in acceptors.values() for number in one.voter_sets), default=0)
+    voter_set = next((one.voter_sets[number] for one in acceptors.values() if number in one.voter_sets), {})
+    voters = [one for one in acceptors.values() if one.own_id in voter_set.values()]
+    if voter_set and 2 * len(voters) <= len(voter_set):
+        problems.append(f"{len(voters)} of the {len(voter_set)} acceptors of voter set {number} exist: no majority")
     keys = {key for one in acceptors.values() for _, key in one.cells if key.startswith(KEY)}
     partitions = {int(key.removeprefix(KEY)): said for key in keys if (said := _in_force(key, number, acceptors.values()))}
-    return Register(number, charter, partitions, problems)
+    return Register(number, voter_set, partitions, problems)
 
 
 def _read(path: Path, problems: list[str]) -> _Acceptor:
     with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=10.0)) as database:
         [(own_id,)] = database.execute("SELECT id FROM acceptor").fetchall()
-        charters = database.execute("SELECT charter, crc FROM charters").fetchall()
+        voter_sets = database.execute("SELECT charter, crc FROM charters").fetchall()
         cells = database.execute("SELECT cell, crc FROM cells").fetchall()
-    problems += [f"{path}: a row fails its CRC" for data, crc in (*charters, *cells) if crc32(data) != crc]
+    problems += [f"{path}: a row fails its CRC" for data, crc in (*voter_sets, *cells) if crc32(data) != crc]
     found = [msgpack.unpackb(data, raw=False) for data, _ in cells]
     return _Acceptor(
         own_id,
-        dict(msgpack.unpackb(data, raw=False) for data, _ in charters),
-        {(charter, key): (accepted, value) for charter, key, _, accepted, value in found if value is not None},
+        dict(msgpack.unpackb(data, raw=False) for data, _ in voter_sets),
+        {(voter_set, key): (accepted, value) for voter_set, key, _, accepted, value in found if value is not None},
     )
 
 

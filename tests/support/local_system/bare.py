@@ -120,13 +120,13 @@ class BareSystem:
         """Return the actor's status, or an empty dict if it does not respond."""
         return self.ask(name, MessageType.STATUS) or {}
 
-    def ask(self, name: str, say: MessageType, *items: Any) -> Any:
+    def ask(self, name: str, message_type: MessageType, *items: Any) -> Any:
         """Send a request to an actor. Return the response, or an empty string if there is none."""
 
         async def asked() -> Any:
             connection = await connect(self._addresses[name], TOKEN, on_message=_nothing, on_closed=_nothing)
             try:
-                return await connection.request(say, *items)
+                return await connection.request(message_type, *items)
             finally:
                 connection.close()
 

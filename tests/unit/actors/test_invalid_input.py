@@ -41,7 +41,7 @@ MALFORMED: list[list[Any]] = [
     [MessageType.FILL, 1, 0, 1, "w", [5]], [MessageType.HEARD, 1], [MessageType.HEARD, 1, "0"], [MessageType.HEARD, 1, 99], [MessageType.PREPARE, 1], [MessageType.ACCEPT, 1],
     [MessageType.PREPARE, 1, 1, 5, 1, "p"], [MessageType.PREPARE, 1, "1", "k", 1, "p"], [MessageType.ACCEPT, 1, 1, "k", 1, "p", 5],
     [MessageType.ACCEPT, 1, 1, "k", HUGE, "p", [1, b"", False]], [MessageType.FOUND, 1], [MessageType.FOUND, 1, 1, 5], [MessageType.FOUND, 1, 1, {"s": 5}],
-    [MessageType.CHARTER, 1, 1], [MessageType.LACKS, 1], [MessageType.LACKS, 1, "0"], [MessageType.OUTLINE, 1, 0, 5],
+    [MessageType.VOTER_SET, 1, 1], [MessageType.LACKS, 1], [MessageType.LACKS, 1, "0"], [MessageType.OUTLINE, 1, 0, 5],
     [MessageType.HEARTBEAT], [MessageType.HEARTBEAT, 0, 1, "w", 1], [MessageType.HEARTBEAT, -1, 1, "w", True],
     [MessageType.WRITE, 1], [MessageType.WRITE, 1, []], [MessageType.WRITE, 1, [5]], [MessageType.WRITE, 1, [["s", "a", 1, [1], [b""]]] * 2],
     [MessageType.FEED, 1], [MessageType.FEED, 1, 0, "g", "w", 0, 0], [MessageType.FEED, 1, "0", "g", "w", 0, 1], [MessageType.DISMISS, 1, 5],

@@ -76,7 +76,8 @@ def test_lost_duplicated_and_reordered_messages_are_counted(change: Change, foun
 
 
 @pytest.mark.parametrize("other", [{"body": b"something else"}, {"sender": "eve"}, {"n": 7}])
-def test_different_message_at_the_acked_seq_counts_as_lost_g2(other: dict[str, object]) -> None:
+@pytest.mark.guarantee("G2")
+def test_different_message_at_the_acked_seq_counts_as_lost(other: dict[str, object]) -> None:
     acks, history = run()
     history[4] = history[4]._replace(**other)  # type: ignore[arg-type]
     assert counts(judged(acks, history)) == (1, 0, 0)

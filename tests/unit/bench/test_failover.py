@@ -159,7 +159,8 @@ def test_fault_without_a_later_ack_raises_instead_of_reporting_a_short_stall() -
         of([(1000, 1001, 1), (1011, 1100, 2)], kill(1010), kill(2010))
 
 
-def test_acks_from_a_deposed_or_killed_writer_are_stale_g9() -> None:
+@pytest.mark.guarantee("G9")
+def test_acks_from_a_deposed_or_killed_writer_are_stale() -> None:
     slept = [(1000, 1001, 4), (1011, 1200, 5), (1012, 4011, 4), (1013, 4012, 5)]
     assert len(of(slept, kill(1010, epoch=4), paused=True).stale) == 1, "it lost its partition, woke up, and acked"
     lives = [(1000, 1001, 4), (1011, 1012, 4), (1013, 1200, 5)]

@@ -112,7 +112,8 @@ def test_every_message_is_submitted_once_in_order_and_read_back(parent: Any, one
     assert system.drained > 0
 
 
-def test_message_that_cannot_be_read_back_counts_as_lost_g2(parent: Any) -> None:
+@pytest.mark.guarantee("G2")
+def test_message_that_cannot_be_read_back_counts_as_lost(parent: Any) -> None:
     class Forgetful(FakeSystem):
         async def history(self, session: str, after: int, limit: int) -> list[Message]:
             return [message for message in await super().history(session, after, limit) if message.seq != 9]

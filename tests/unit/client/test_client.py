@@ -131,7 +131,8 @@ async def test_cancelling_a_send_only_stops_the_waiting() -> None:
 
 
 @in_loop
-async def test_the_client_reconnects_without_losing_or_duplicating_messages_g4_g5() -> None:
+@pytest.mark.guarantee("G4", "G5")
+async def test_the_client_reconnects_without_losing_or_duplicating_messages() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         actor.holding = True
@@ -197,7 +198,8 @@ async def test_proof_of_loss_stops_the_sender_and_advises_verify() -> None:
 
 
 @in_loop
-async def test_a_conflict_raises_and_the_sender_continues_under_a_new_id_g5() -> None:
+@pytest.mark.guarantee("G5")
+async def test_a_conflict_raises_and_the_sender_continues_under_a_new_id() -> None:
     async with system() as (client, actor):
         actor.refuse = lambda session, sender_id, n: (Code.CONFLICTING_RETRY, "copied?", n) if n == 1 else None
         with pytest.raises(ConflictingRetry, match="copied"):
@@ -295,7 +297,8 @@ async def test_an_unreachable_system_raises_with_advice() -> None:
 
 
 @in_loop
-async def test_an_outbox_file_accepts_messages_offline_and_the_next_client_sends_them_g10(
+@pytest.mark.guarantee("G10")
+async def test_an_outbox_file_accepts_messages_offline_and_the_next_client_sends_them(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "a.db"
@@ -365,7 +368,8 @@ class FullDisk:
 
 
 @in_loop
-async def test_a_full_outbox_disk_is_reported_and_the_client_recovers_when_there_is_space_G8(
+@pytest.mark.guarantee("G8")
+async def test_a_full_outbox_disk_is_reported_and_the_client_recovers_when_there_is_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = FullDisk(monkeypatch)
@@ -388,7 +392,8 @@ async def test_a_full_outbox_disk_is_reported_and_the_client_recovers_when_there
 
 
 @in_loop
-async def test_closing_on_a_full_disk_reports_unsaved_messages_and_keeps_saved_ones_G10(
+@pytest.mark.guarantee("G10")
+async def test_closing_on_a_full_disk_reports_unsaved_messages_and_keeps_saved_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk, path = FullDisk(monkeypatch), tmp_path / "a.db"

@@ -35,7 +35,8 @@ async def fails(future: asyncio.Future[Ack]) -> GivenUp:
 
 
 @in_loop
-async def test_a_message_that_was_never_sent_is_not_stored_and_the_next_one_follows_g4_g8() -> None:
+@pytest.mark.guarantee("G4", "G8")
+async def test_a_message_that_was_never_sent_is_not_stored_and_the_next_one_follows() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -52,7 +53,8 @@ async def test_a_message_that_was_never_sent_is_not_stored_and_the_next_one_foll
 
 
 @in_loop
-async def test_a_message_that_was_stored_before_its_deadline_is_acked_late_g5_g8() -> None:
+@pytest.mark.guarantee("G5", "G8")
+async def test_a_message_that_was_stored_before_its_deadline_is_acked_late() -> None:
     async with system() as (client, actor):
         actor.holding = True
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -66,7 +68,8 @@ async def test_a_message_that_was_stored_before_its_deadline_is_acked_late_g5_g8
 
 
 @in_loop
-async def test_an_unanswered_message_is_reported_as_maybe_stored_and_settles_later_g8() -> None:
+@pytest.mark.guarantee("G8")
+async def test_an_unanswered_message_is_reported_as_maybe_stored_and_settles_later() -> None:
     async with system() as (client, actor):
         actor.holding = True
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -80,7 +83,8 @@ async def test_an_unanswered_message_is_reported_as_maybe_stored_and_settles_lat
 
 
 @in_loop
-async def test_a_message_whose_submission_was_lost_is_settled_by_a_skip_g8() -> None:
+@pytest.mark.guarantee("G8")
+async def test_a_message_whose_submission_was_lost_is_settled_by_a_skip() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         actor.silent = True
@@ -129,7 +133,8 @@ async def test_flush_raises_given_up_once_the_message_is_settled() -> None:
 
 
 @in_loop
-async def test_hundreds_of_expired_messages_do_not_reorder_the_others_g4() -> None:
+@pytest.mark.guarantee("G4")
+async def test_hundreds_of_expired_messages_do_not_reorder_the_others() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         given = [client.post("room", b"x%d" % k, deadline_s=SOON_S) for k in range(300)]
@@ -159,7 +164,8 @@ def test_a_deadline_is_a_positive_number_of_seconds(deadline_s: float) -> None:
 
 
 @in_loop
-async def test_cancel_withdraws_only_messages_that_were_not_sent_g8() -> None:
+@pytest.mark.guarantee("G8")
+async def test_cancel_withdraws_only_messages_that_were_not_sent() -> None:
     async with system() as (client, actor):
         acked = client.post("room", b"0")
         await acked
@@ -203,7 +209,8 @@ async def test_close_does_not_count_cancelled_messages_as_unsent() -> None:
 
 
 @in_loop
-async def test_the_next_client_does_not_send_messages_that_were_given_up_g10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+async def test_the_next_client_does_not_send_messages_that_were_given_up(tmp_path: Path) -> None:
     path = tmp_path / "ann.db"
     async with system(outbox=path) as (client, actor):
         await shut(client, actor)
@@ -230,7 +237,8 @@ async def test_the_next_client_does_not_send_messages_that_were_given_up_g10(tmp
 
 
 @in_loop
-async def test_given_up_is_raised_only_after_it_is_recorded_in_the_file_g10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+async def test_given_up_is_raised_only_after_it_is_recorded_in_the_file(tmp_path: Path) -> None:
     path = tmp_path / "ann.db"
     async with system(outbox=path) as (client, actor):
         await shut(client, actor)

@@ -30,7 +30,8 @@ async def started() -> FakeSessionActor:
 
 
 @in_loop
-async def test_a_repeated_key_gets_the_original_seq_and_later_messages_follow_g4_g5() -> None:
+@pytest.mark.guarantee("G4", "G5")
+async def test_a_repeated_key_gets_the_original_seq_and_later_messages_follow() -> None:
     actor = await started()
     async with client_of(actor) as ann, client_of(actor, sender="bob") as bob:
         first = await ann.send("room", b"pay 7", key="order-7")
@@ -46,7 +47,8 @@ async def test_a_repeated_key_gets_the_original_seq_and_later_messages_follow_g4
 
 
 @in_loop
-async def test_after_lost_acks_only_a_repeated_key_is_reported_as_a_duplicate_g5() -> None:
+@pytest.mark.guarantee("G5")
+async def test_after_lost_acks_only_a_repeated_key_is_reported_as_a_duplicate() -> None:
     actor = await started()
     async with client_of(actor) as client:
         await client.send("room", b"0")
@@ -64,7 +66,8 @@ async def test_after_lost_acks_only_a_repeated_key_is_reported_as_a_duplicate_g5
 
 
 @in_loop
-async def test_a_message_resent_from_a_restored_outbox_is_a_duplicate_g5(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G5")
+async def test_a_message_resent_from_a_restored_outbox_is_a_duplicate(tmp_path: Path) -> None:
     actor, path, backup = await started(), tmp_path / "ann.db", tmp_path / "backup.db"
     async with client_of(actor, path):
         pass
@@ -77,7 +80,8 @@ async def test_a_message_resent_from_a_restored_outbox_is_a_duplicate_g5(tmp_pat
 
 
 @in_loop
-async def test_a_key_with_a_different_body_raises_and_leaves_no_gap_g4_g8() -> None:
+@pytest.mark.guarantee("G4", "G8")
+async def test_a_key_with_a_different_body_raises_and_leaves_no_gap() -> None:
     actor = await started()
     async with client_of(actor) as client:
         await client.send("room", b"pay 7", key="order-7")
@@ -177,7 +181,8 @@ def test_the_sync_client_counts_the_key_bytes_of_queued_posts(tmp_path: Path) ->
 
 
 @in_loop
-async def test_keys_survive_a_restart_in_the_outbox_file_g5_g10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G5", "G10")
+async def test_keys_survive_a_restart_in_the_outbox_file(tmp_path: Path) -> None:
     actor, path = await started(), tmp_path / "ann.db"
     async with client_of(actor, path) as client:
         await client.send("room", b"0")

@@ -45,7 +45,8 @@ def test_the_sync_client_sends_and_reads(actor: FakeSessionActor) -> None:
                 break
 
 
-def test_posts_of_many_threads_keep_each_threads_order_g4(actor: FakeSessionActor) -> None:
+@pytest.mark.guarantee("G4")
+def test_posts_of_many_threads_keep_each_threads_order(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
 
         def work(name: str) -> None:
@@ -133,7 +134,8 @@ def test_opening_raises_in_the_caller(actor: FakeSessionActor) -> None:
         pass
 
 
-def test_the_sync_client_supports_an_outbox_file_g10(actor: FakeSessionActor, tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+def test_the_sync_client_supports_an_outbox_file(actor: FakeSessionActor, tmp_path: Path) -> None:
     with SyncClient("ann", outbox=tmp_path / "a.db", address="127.0.0.1:1", token=TOKEN, close_timeout_s=0.0) as offline:
         offline.post("room", b"1")
         offline.saved()

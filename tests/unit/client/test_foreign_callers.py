@@ -22,7 +22,8 @@ def actor() -> Iterator[FakeSessionActor]:
 
 
 @in_loop
-async def test_calls_from_another_thread_or_loop_are_refused_without_side_effects_g5() -> None:
+@pytest.mark.guarantee("G5")
+async def test_calls_from_another_thread_or_loop_are_refused_without_side_effects() -> None:
     with threaded_actor() as actor:
         async with Client("ann", address=actor.server.address, token=TOKEN) as client:
             for body in (b"1", b"2"):

@@ -109,7 +109,8 @@ class Interrupter:
 # ---------------------------------------------------------------------- readers
 
 
-def test_a_message_that_arrives_during_an_interrupt_is_returned_by_the_next_call_g7(actor: FakeSessionActor) -> None:
+@pytest.mark.guarantee("G7")
+def test_a_message_that_arrives_during_an_interrupt_is_returned_by_the_next_call(actor: FakeSessionActor) -> None:
     with opened(actor) as writer, opened(actor) as reader:
         messages = reader.subscribe("room")
 
@@ -124,7 +125,8 @@ def test_a_message_that_arrives_during_an_interrupt_is_returned_by_the_next_call
 
 
 @pytest.mark.parametrize("make", [lambda client: client.subscribe("room"), lambda client: client.sync({"room": 0})])
-def test_no_interrupt_makes_a_reader_skip_repeat_or_end_early_g7(
+@pytest.mark.guarantee("G7")
+def test_no_interrupt_makes_a_reader_skip_repeat_or_end_early(
     actor: FakeSessionActor, make: Callable[[SyncClient], Iterator[Message]]
 ) -> None:
     with opened(actor) as client:
@@ -145,7 +147,8 @@ def test_no_interrupt_makes_a_reader_skip_repeat_or_end_early_g7(
         assert len(list(client.sync({"room": 0}))) == 3
 
 
-def test_no_interrupt_loses_a_buffered_message_g7(actor: FakeSessionActor) -> None:
+@pytest.mark.guarantee("G7")
+def test_no_interrupt_loses_a_buffered_message(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
         for k in range(100):
             client.post("room", b"%d" % k)
@@ -200,7 +203,8 @@ def test_an_interrupted_call_causes_no_python_warnings(actor: FakeSessionActor) 
 # ---------------------------------------------------------------------- senders
 
 
-def test_after_an_interrupted_post_later_posts_are_sent_and_none_is_duplicated_g4_g5(actor: FakeSessionActor) -> None:
+@pytest.mark.guarantee("G4", "G5")
+def test_after_an_interrupted_post_later_posts_are_sent_and_none_is_duplicated(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
 
         def post(step: int) -> bool:
@@ -246,7 +250,8 @@ def is_closing(client: SyncClient) -> bool:
     return False
 
 
-def test_an_interrupted_close_continues_and_the_next_close_waits_for_it_g8(actor: FakeSessionActor) -> None:
+@pytest.mark.guarantee("G8")
+def test_an_interrupted_close_continues_and_the_next_close_waits_for_it(actor: FakeSessionActor) -> None:
     client = opened(actor).open()
     actor.holding = True
     future = client.post("room", b"1")
@@ -258,7 +263,8 @@ def test_an_interrupted_close_continues_and_the_next_close_waits_for_it_g8(actor
     assert future.result(0).seq == 1
 
 
-def test_the_close_after_an_interrupted_close_raises_unsent_g8(actor: FakeSessionActor) -> None:
+@pytest.mark.guarantee("G8")
+def test_the_close_after_an_interrupted_close_raises_unsent(actor: FakeSessionActor) -> None:
     client = opened(actor, close_timeout_s=0.5).open()
     actor.holding = True
     client.post("room", b"1")
@@ -272,9 +278,9 @@ def test_the_close_after_an_interrupted_close_raises_unsent_g8(actor: FakeSessio
 def test_an_interrupted_open_releases_the_outbox_file(actor: FakeSessionActor, tmp_path: Path) -> None:
     answer, interrupter, thread = actor.answer, Interrupter(lambda: False), threading.get_ident()
 
-    def interrupt(connection: Any, say: int, items: list[Any]) -> Any:
+    def interrupt(connection: Any, message_type: int, items: list[Any]) -> Any:
         signal.pthread_kill(thread, signal.SIGUSR1)
-        return answer(connection, say, items)
+        return answer(connection, message_type, items)
 
     actor.answer = interrupt  # type: ignore[method-assign]
     with interrupter, pytest.raises(Interrupt):
@@ -288,7 +294,8 @@ def test_an_interrupted_open_releases_the_outbox_file(actor: FakeSessionActor, t
 
 
 @in_loop
-async def test_a_cancelled_wait_consumes_no_message_and_keeps_the_iterator_usable_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_cancelled_wait_consumes_no_message_and_keeps_the_iterator_usable() -> None:
     with threaded_actor() as actor:
         async with Client("ann", address=actor.server.address, token=TOKEN) as client:
             for body in (b"1", b"2", b"3"):
@@ -317,7 +324,8 @@ async def test_a_cancelled_wait_consumes_no_message_and_keeps_the_iterator_usabl
 
 
 @in_loop
-async def test_the_close_after_a_cancelled_close_raises_unsent_g8() -> None:
+@pytest.mark.guarantee("G8")
+async def test_the_close_after_a_cancelled_close_raises_unsent() -> None:
     with threaded_actor() as actor:
         client = await Client("ann", address=actor.server.address, token=TOKEN).open()
         actor.holding = True

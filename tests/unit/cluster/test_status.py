@@ -25,8 +25,8 @@ from trilogue.cluster.status import gather, healthy, is_change_complete, margins
 KEEPERS = ["store-1", "store-2", "store-3"]
 
 
-def store(charter: int = 1, *, member: bool = True) -> dict[str, Any]:
-    return {"register": {"acceptor": "x", "charter": charter, "acceptors": KEEPERS, "member": member}}
+def store(voter_set: int = 1, *, member: bool = True) -> dict[str, Any]:
+    return {"register": {"acceptor": "x", "charter": voter_set, "acceptors": KEEPERS, "member": member}}
 
 
 def partition(members: int = 3, spares: int = 1, state: str = "open") -> dict[str, Any]:
@@ -41,7 +41,7 @@ def test_a_voter_that_lost_its_state_or_does_not_respond_is_not_counted() -> Non
     stores = {"store-1": store(), "store-2": store(member=False), "store-4": store(member=False)}
     assert register_of(stores) == {"charter": 1, "stores": KEEPERS, "answering": ["store-1"], "may_lose": -1}
     assert register_of({"store-1": {"register": "not open"}})["may_lose"] is None
-    assert register_of({"store-1": store(charter=0, member=False)})["may_lose"] is None
+    assert register_of({"store-1": store(voter_set=0, member=False)})["may_lose"] is None
 
 
 def test_the_newest_voter_set_is_reported() -> None:

@@ -42,7 +42,8 @@ class Store:
 
 
 @pytest.mark.parametrize("filters_max", [1, 3, 64])
-def test_each_session_is_found_across_merges_restarts_and_evicted_filters_g3(tmp_path: Path, filters_max: int) -> None:
+@pytest.mark.guarantee("G3")
+def test_each_session_is_found_across_merges_restarts_and_evicted_filters(tmp_path: Path, filters_max: int) -> None:
     dice, store = Random(filters_max), Store(tmp_path, filters_max)
     for _ in range(80):
         if dice.random() < 0.1:

@@ -37,7 +37,8 @@ def index_of(log: Log, cuts: list[tuple[int, bool]]) -> PartitionIndex:
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.integers(0, 40), st.integers(1, 40))
-def test_page_of_a_session_is_the_slice_of_its_messages_G3(
+@pytest.mark.guarantee("G3")
+def test_page_of_a_session_is_the_slice_of_its_messages(
     log: Log, cuts: list[tuple[int, bool]], session: str, after: int, limit: int
 ) -> None:
     runs = index_of(log, cuts).runs(session, after, limit, LOTS, log.read)
@@ -135,7 +136,8 @@ def test_session_list_has_every_non_empty_session_sorted_by_name(
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.sampled_from(SENDERS), st.data())
-def test_recall_finds_exactly_the_requested_numbers_however_old_G5(
+@pytest.mark.guarantee("G5")
+def test_recall_finds_exactly_the_requested_numbers_however_old(
     log: Log, cuts: list[tuple[int, bool]], session: str, sender_id: str, data: st.DataObject
 ) -> None:
     own = log.numbers.get((session, sender_id), {})
@@ -170,7 +172,8 @@ def test_states_are_returned_in_request_order_one_page_at_a_time(
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.sampled_from([0, 2, 64]))
-def test_keys_map_to_their_newest_message_and_are_complete_for_a_session_with_few_keys_G5(
+@pytest.mark.guarantee("G5")
+def test_keys_map_to_their_newest_message_and_are_complete_for_a_session_with_few_keys(
     log: Log, cuts: list[tuple[int, bool]], session: str, few: int
 ) -> None:
     index, known = index_of(log, cuts), log.keys[session]
@@ -225,7 +228,8 @@ def test_unknown_session_has_no_runs_and_no_records() -> None:
     assert log.index().recall("nobody", SENDERS[0], 1, 5, log.read) == []
 
 
-def test_last_number_of_one_of_many_senders_is_found_in_any_part_of_the_index_G5() -> None:
+@pytest.mark.guarantee("G5")
+def test_last_number_of_one_of_many_senders_is_found_in_any_part_of_the_index() -> None:
     log = Log([(0, 1, 1), (0, 0, 1), (0, 1, 1), (0, 0, 1), (0, 1, 1), (0, 0, 1)])
     keeper = log.keeper()
     for upto, last_n in ((1, 1), (2, 1), (3, 2), (4, 2), (5, 3)):
@@ -251,7 +255,8 @@ def test_two_senders_whose_ids_have_the_same_crc_are_distinguished(monkeypatch: 
     assert [record.sender_id for record in index.recall("s", SENDERS[1], 1, 2, log.read)] == [SENDERS[1]]
 
 
-def test_gap_in_a_sessions_seqs_breaks_an_invariant_G3() -> None:
+@pytest.mark.guarantee("G3")
+def test_gap_in_a_sessions_seqs_breaks_an_invariant() -> None:
     log = Log([(0, 0, 1), (0, 0, 1)])
     keeper = log.keeper()
     with pytest.raises(InvariantBroken, match="gap at seq 2"):

@@ -43,7 +43,8 @@ def test_compaction_removes_only_trimmed_bodies(store: Store) -> None:
         assert is_compacted(frame) or frame == store.frames[0, k + 1, store.chains[0][k]]
 
 
-def test_g2_plain_and_compacted_frames_are_readable_after_copying_to_another_log(
+@pytest.mark.guarantee("G2")
+def test_plain_and_compacted_frames_are_readable_after_copying_to_another_log(
     store: Store, make_store: Callable[..., Store]
 ) -> None:
     frames, copy = frames_of(store), make_store(file_bytes=1024)
@@ -66,7 +67,8 @@ def test_a_segment_can_be_compacted_repeatedly(store: Store) -> None:
     assert [item[0][0] for frame in frames_of(store)[:3] for item in items_of(frame)] == [GONE] * 3
 
 
-def test_g2_a_compacted_segment_that_became_the_last_is_never_appended_to(store: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_compacted_segment_that_became_the_last_is_never_appended_to(store: Store) -> None:
     files, last = dict(store.whole()), store.segments
     end = len(files[segment_name(last - 1)].rstrip(b"\0"))
     del files[segment_name(last)]
@@ -78,7 +80,8 @@ def test_g2_a_compacted_segment_that_became_the_last_is_never_appended_to(store:
 
 @ON_FILES
 @pytest.mark.parametrize("is_renamed", [False, True])
-def test_g2_a_crash_leaves_the_old_segment_or_the_new_one(store: Store, is_renamed: bool) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_crash_leaves_the_old_segment_or_the_new_one(store: Store, is_renamed: bool) -> None:
     deque(store.opened.summarise(1))
     was = store.holdings()
     deque(store.opened.compaction(1, without_s, lambda *_: True).write())
@@ -110,7 +113,8 @@ def test_a_backfilled_compacted_frame_is_replayed(make_store: Callable[..., Stor
 
 
 @pytest.mark.parametrize("times", [0, 2])
-def test_a_new_segment_with_an_extra_or_missing_frame_does_not_replace_the_old_one_G2(
+@pytest.mark.guarantee("G2")
+def test_a_new_segment_with_an_extra_or_missing_frame_does_not_replace_the_old_one(
     store: Store, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
     assert store.medium is not None

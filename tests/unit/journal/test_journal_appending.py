@@ -66,7 +66,8 @@ def test_read_returns_each_frames_bytes(store: Store) -> None:
 
 
 @ON_FILES
-def test_g1_one_append_is_one_write_and_one_sync(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.guarantee("G1")
+def test_one_append_is_one_write_and_one_sync(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     write, sync = os.pwritev, os.fdatasync
 
@@ -179,7 +180,8 @@ def test_other_threads_read_while_appends_roll_over_files(make_store: Callable[.
 
 @ON_FILES
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
-def test_g1_failed_sync_breaks_the_journal_and_is_never_retried(
+@pytest.mark.guarantee("G1")
+def test_failed_sync_breaks_the_journal_and_is_never_retried(
     small: Store, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     calls: list[int] = []

@@ -37,7 +37,8 @@ def written(data: bytes) -> int:
 # ---------------------------------------------------------------------- damage at any offset of any log
 
 
-def test_g2_a_bit_flip_anywhere_leaves_a_hole_that_can_be_backfilled(log: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_bit_flip_anywhere_leaves_a_hole_that_can_be_backfilled(log: Store) -> None:
     files = log.whole()
     for number, data in segments_of(files):
         for at in log.each(range(number % 3, min(len(data), written(data) + 80), 3)):
@@ -48,7 +49,8 @@ def test_g2_a_bit_flip_anywhere_leaves_a_hole_that_can_be_backfilled(log: Store)
 
 
 @pytest.mark.parametrize("rest", [b"", b"\0"], ids=["gone", "zeros"])
-def test_g2_a_segment_truncated_anywhere_keeps_its_remaining_records(log: Store, rest: bytes) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_segment_truncated_anywhere_keeps_its_remaining_records(log: Store, rest: bytes) -> None:
     files = log.whole()
     for number, data in segments_of(files):
         for at in log.each(range(0, written(data), 7)):
@@ -58,7 +60,8 @@ def test_g2_a_segment_truncated_anywhere_keeps_its_remaining_records(log: Store,
                 log.compact_damaged()
 
 
-def test_g2_a_missing_segment_is_detected_once_even_if_it_was_the_last(log: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_missing_segment_is_detected_once_even_if_it_was_the_last(log: Store) -> None:
     files = log.whole()
     for number in range(1, log.segments + 1 if log.segments > 1 else 1):
         log.open_damaged({name: data for name, data in files.items() if number_of(name) != number})
@@ -67,7 +70,8 @@ def test_g2_a_missing_segment_is_detected_once_even_if_it_was_the_last(log: Stor
         log.compact_damaged()
 
 
-def test_g2_a_misdirected_write_over_another_record_is_detected(log: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_misdirected_write_over_another_record_is_detected(log: Store) -> None:
     files = log.whole()
     for segment, start, end in log.extents[:: min(log.place.step, 9)]:
         record = files[segment_name(segment)][start:end]
@@ -78,7 +82,8 @@ def test_g2_a_misdirected_write_over_another_record_is_detected(log: Store) -> N
         log.open_damaged(with_bytes(files, at, record, number), strays=True)
 
 
-def test_g2_any_mix_of_damage_leaves_a_correct_log(log: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_any_mix_of_damage_leaves_a_correct_log(log: Store) -> None:
     files = log.whole()
     whole = segments_of(files)
     places = st.tuples(st.sampled_from(range(len(whole))), st.integers(0, 2000))
@@ -100,7 +105,8 @@ def test_g2_any_mix_of_damage_leaves_a_correct_log(log: Store) -> None:
     check()
 
 
-def test_g2_summaries_of_intact_segments_stay_correct_next_to_a_damaged_segment(log: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_summaries_of_intact_segments_stay_correct_next_to_a_damaged_segment(log: Store) -> None:
     log.open()
     for number in log.opened.closed_segments():
         with contextlib.suppress(Corrupt):
@@ -120,7 +126,8 @@ def test_g2_summaries_of_intact_segments_stay_correct_next_to_a_damaged_segment(
 
 @ON_FILES
 @pytest.mark.parametrize("bad", [0, 4096, 8192])
-def test_g2_an_unreadable_sector_is_a_hole_and_never_the_end_of_the_log(
+@pytest.mark.guarantee("G2")
+def test_an_unreadable_sector_is_a_hole_and_never_the_end_of_the_log(
     make_store: Callable[..., Store], monkeypatch: pytest.MonkeyPatch, bad: int
 ) -> None:
     store = make_store(file_bytes=3 * 4096)
@@ -168,7 +175,8 @@ def test_the_checker_catches_a_scan_that_breaks_its_rules(
 # ---------------------------------------------------------------------- identifying what was lost
 
 
-def test_g2_only_damage_that_may_hide_a_fence_a_join_or_the_end_raises_the_incarnation(log: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_only_damage_that_may_hide_a_fence_a_join_or_the_end_raises_the_incarnation(log: Store) -> None:
     files = log.whole()
     last, ends = log.segments, log.truth.partitions
     for (key, _), (number, start, _) in zip(log.book, log.extents, strict=True):
@@ -212,7 +220,8 @@ def test_a_write_of_which_only_a_later_part_reached_the_disk_is_truncated(store:
     assert replayed == [store.keys[0], ("incarnation", 2)]
 
 
-def test_g2_a_superseded_frame_is_never_mistaken_for_its_missing_replacement(store: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_superseded_frame_is_never_mistaken_for_its_missing_replacement(store: Store) -> None:
     store.append(store.frame(body=b"one"), store.frame(committed=1, body=b"old"))
     store.append(fence(0, 2))
     store.append(store.frame(epoch=2, index=2, committed=1, body=b"new"))

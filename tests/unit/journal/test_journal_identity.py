@@ -53,7 +53,8 @@ def test_log_of_another_cluster_is_refused(small: Store, cluster: str, log_id: i
         reopen(small, cluster, log_id)
 
 
-def test_g2_bit_flip_in_any_byte_of_the_identity_keeps_the_store_and_raises_its_incarnation(small: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_bit_flip_in_any_byte_of_the_identity_keeps_the_store_and_raises_its_incarnation(small: Store) -> None:
     files = small.place.snapshot()
     good = files[IDENTITY]
     for at in small.each(range(len(good.rstrip()))):
@@ -62,7 +63,8 @@ def test_g2_bit_flip_in_any_byte_of_the_identity_keeps_the_store_and_raises_its_
 
 
 @pytest.mark.parametrize("said", [None, b"", b"[]", b'{"format": 1}'])
-def test_g2_a_lost_identity_is_recovered_from_the_log_with_a_raised_incarnation(small: Store, said: bytes | None) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_lost_identity_is_recovered_from_the_log_with_a_raised_incarnation(small: Store, said: bytes | None) -> None:
     small.restore({name: data for name, data in small.place.snapshot().items() if name != IDENTITY})
     if said is not None:
         small.restore({**small.place.snapshot(), IDENTITY: said})
@@ -71,12 +73,14 @@ def test_g2_a_lost_identity_is_recovered_from_the_log_with_a_raised_incarnation(
         assert small.opened.identity.store == STORE
 
 
-def test_g2_a_store_without_any_log_is_a_new_one(small: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_store_without_any_log_is_a_new_one(small: Store) -> None:
     small.restore({IDENTITY: small.place.snapshot()[IDENTITY]})
     assert reopen(small) == Identity("cd" * 16, 0, CLUSTER, LOG_ID)
 
 
-def test_g2_an_unidentifiable_log_is_refused_and_not_treated_as_a_new_store(small: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_an_unidentifiable_log_is_refused_and_not_treated_as_a_new_store(small: Store) -> None:
     files = with_bytes(small.place.snapshot(), 10, b"??")
     small.restore({**files, IDENTITY: b"{}"})
     damaged = small.place.snapshot()
@@ -85,7 +89,8 @@ def test_g2_an_unidentifiable_log_is_refused_and_not_treated_as_a_new_store(smal
     assert small.place.snapshot() == damaged
 
 
-def test_g2_a_segment_of_another_store_is_skipped(make_store: Callable[..., Store], small: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_segment_of_another_store_is_skipped(make_store: Callable[..., Store], small: Store) -> None:
     other = make_store()
     reopen(other)
     assert other.medium is not None
@@ -98,7 +103,8 @@ def test_g2_a_segment_of_another_store_is_skipped(make_store: Callable[..., Stor
         assert "of store efef" in small.opened.damage[0].what
 
 
-def test_g2_a_restored_old_identity_gets_an_incarnation_above_the_logs(small: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_restored_old_identity_gets_an_incarnation_above_the_logs(small: Store) -> None:
     old = small.place.snapshot()[IDENTITY]
     small.overwrite(1, small.book[-1].position.offset + 70, b"\xff")
     small.open()

@@ -25,7 +25,8 @@ def test_position_of_a_backfilled_frame_excludes_its_fill_header(joined: Store) 
             assert decode_frame(joined.opened.read(position), 1000).index == key[2]
 
 
-def test_g2_a_backfilled_frame_replaces_an_old_one_even_if_the_preceding_join_is_lost(joined: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_backfilled_frame_replaces_an_old_one_even_if_the_preceding_join_is_lost(joined: Store) -> None:
     start, end = joined.extents[7][1], joined.extents[9][2]
     joined.open_damaged(with_bytes(joined.whole(), start, bytes(end - start)))
     assert joined.held.crc_at(0, 4) == joined.chains[0][3]
@@ -40,7 +41,8 @@ def test_torn_backfilled_frame_is_truncated_regardless_of_its_contents(store: St
         assert store.open_damaged(with_bytes(files, at, b"\xee")) == [store.keys[0], ("incarnation", 2)]
 
 
-def test_fence_and_number_of_a_join_carry_over_to_the_next_segment_G9(
+@pytest.mark.guarantee("G9")
+def test_fence_and_number_of_a_join_carry_over_to_the_next_segment(
     make_store: Callable[..., Store],
 ) -> None:
     store = make_store(file_bytes=1024)

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -149,7 +150,8 @@ class Opened:
         return not fits or state.crc_at(header.index) == header.header_crc or not state.problem(header)
 
 
-def test_g2_replay_restores_the_frames_and_positions_of_the_running_store(new_place: Callable[[], Place]) -> None:
+@pytest.mark.guarantee("G2")
+def test_replay_restores_the_frames_and_positions_of_the_running_store(new_place: Callable[[], Place]) -> None:
     @settings(max_examples=300 // new_place().step, deadline=None)
     @given(STEPS)
     def check(steps: list[tuple[Any, ...]]) -> None:

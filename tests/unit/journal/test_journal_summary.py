@@ -104,7 +104,8 @@ def test_segment_that_does_not_match_its_summary_is_read(store: Store, monkeypat
     assert 2 in opened(store, monkeypatch)[1]
 
 
-def test_damaged_segment_is_never_summarised_G8(make_store: Callable[..., Store]) -> None:
+@pytest.mark.guarantee("G8")
+def test_damaged_segment_is_never_summarised(make_store: Callable[..., Store]) -> None:
     store = make_store(file_bytes=4096)
     store.open()
     for k in range(FRAMES):

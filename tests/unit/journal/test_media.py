@@ -18,7 +18,8 @@ LOG_ID = 0x1122334455667788
 
 
 @pytest.mark.parametrize("kind", ["memory", "redis"], indirect=True)
-def test_a_former_owner_cannot_write_G9(small: Store) -> None:
+@pytest.mark.guarantee("G9")
+def test_a_former_owner_cannot_write(small: Store) -> None:
     """For files, the directory lock excludes the second owner."""
     medium = small.place.medium(small.file_bytes)
     identity = open_identity(medium, cluster=CLUSTER, log_id=LOG_ID, fresh_store="")
@@ -33,7 +34,8 @@ def test_a_former_owner_cannot_write_G9(small: Store) -> None:
     journal.close()
 
 
-def test_check_frame_detects_a_corrupted_frame_G2(joined: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_check_frame_detects_a_corrupted_frame(joined: Store) -> None:
     for one in (one for one in joined.book if one.key[0] in ("frame", "filled")):
         frame, position = joined.opened.read(one.position), one.position
         header = decode_frame(frame, len(frame))
@@ -47,7 +49,8 @@ def test_check_frame_detects_a_corrupted_frame_G2(joined: Store) -> None:
 
 
 @pytest.mark.parametrize("kind", ["memory"], indirect=True)
-def test_a_write_torn_by_a_machine_crash_loses_no_acknowledged_data_G2(make_store: Callable[..., Store]) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_write_torn_by_a_machine_crash_loses_no_acknowledged_data(make_store: Callable[..., Store]) -> None:
     for seed in range(100):
         random, store = Random(seed), make_store(file_bytes=4096)
         store.open()

@@ -90,7 +90,7 @@ class GoodRun:
         for store in self.stores:
             self.append(store, *records)
 
-    def say(self, *ranges: tuple[int, str], epoch: int = 1) -> None:
+    def message_type(self, *ranges: tuple[int, str], epoch: int = 1) -> None:
         """Set the register's ranges as (first frame, replicas). Replicas are "123", or "12x" if store 3 has another
         identity."""
         said = []
@@ -519,37 +519,37 @@ def filled_from(run: GoodRun, base: int) -> StoreContents:
 
 
 def test_only_the_replicas_of_the_final_ensemble_are_checked(run: GoodRun) -> None:
-    run.say((1, "123"))
+    run.message_type((1, "123"))
     assert run.kinds() == set()
     run.stores.append(StoreContents("store-4", identity=("id of store-4", 1)))
     assert run.kinds() == set(), "a spare may be empty"
     del run.stores[2].partitions[0].chain[2:]
     assert Kind.STORES_DISAGREE in run.kinds()
-    run.say((1, "124"))
+    run.message_type((1, "124"))
     run.stores[3] = run.store("store-4")
     run.stores[2].partitions[0].committed_upto = 2
     assert run.kinds() == set(), "store-3 was replaced, so it may lag"
 
 
 def test_a_replica_with_a_changed_identity_or_incarnation_does_not_count_as_a_copy(run: GoodRun) -> None:
-    run.say((1, "12x"))
+    run.message_type((1, "12x"))
     assert run.kinds() == {Kind.STORES_DISAGREE}
-    run.say((1, "123"))
+    run.message_type((1, "123"))
     run.stores[2].identity = (run.stores[2].identity[0], 2)
     assert run.kinds() == {Kind.STORES_DISAGREE}, "the store has since truncated a damaged tail"
 
 
 def test_a_new_replica_needs_the_frames_before_its_range_only_after_the_ranges_merge(run: GoodRun) -> None:
     run.stores.append(filled_from(run, 4))
-    run.say((1, "123"), (4, "124"))
+    run.message_type((1, "123"), (4, "124"))
     assert run.kinds() == set()
-    run.say((1, "124"))
+    run.message_type((1, "124"))
     assert run.kinds() == {Kind.STORES_DISAGREE}, "the ranges were merged before the replica was backfilled"
 
 
 def test_a_new_replica_without_the_first_frames_of_its_range_is_a_disagreement(run: GoodRun) -> None:
     run.stores.append(filled_from(run, 5))
-    run.say((1, "123"), (4, "124"))
+    run.message_type((1, "123"), (4, "124"))
     assert run.kinds() == {Kind.STORES_DISAGREE}
 
 
@@ -557,16 +557,16 @@ def test_a_closed_range_survives_the_loss_of_some_replicas_but_not_all(run: Good
     run.stores.append(filled_from(run, 4))
     run.stores[1] = filled_from(run, 4)
     run.stores[1].name, run.stores[1].identity = "store-2", ("id of store-2", 1)
-    run.say((1, "13x"), (4, "124"))
+    run.message_type((1, "13x"), (4, "124"))
     assert run.kinds() == set()
-    run.say((1, "x"), (4, "124"))
+    run.message_type((1, "x"), (4, "124"))
     run.stores[0].partitions[0] = run.stores[1].partitions[0]
     run.stores[2].partitions[0] = Holding()
     assert Kind.LOST in run.kinds()
 
 
 def test_frames_held_only_by_a_store_outside_the_range_are_lost(run: GoodRun) -> None:
-    run.say((1, "123"))
+    run.message_type((1, "123"))
     run.history.readings = []
     run.stores.append(run.store("store-4"))
     for store in run.stores[:3]:
@@ -575,7 +575,7 @@ def test_frames_held_only_by_a_store_outside_the_range_are_lost(run: GoodRun) ->
 
 
 def test_a_different_frame_on_a_spare_is_ignored_unless_marked_as_committed(run: GoodRun) -> None:
-    run.say((1, "123"), epoch=2)
+    run.message_type((1, "123"), epoch=2)
     spare = run.store("store-4")
     run.stores.append(spare)
     run.append(spare, record(ALICE, 5, 7, b"of a deposed writer"), crc=99)
@@ -588,12 +588,12 @@ def test_a_different_frame_on_a_spare_is_ignored_unless_marked_as_committed(run:
 
 
 def test_a_frame_of_an_epoch_that_the_register_does_not_know_is_a_disagreement(run: GoodRun) -> None:
-    run.say((1, "123"))
+    run.message_type((1, "123"))
     for store in run.stores:
         store.partitions[0].fence = 2
         run.append(store, epoch=2)
     assert run.kinds() == {Kind.STORES_DISAGREE}
-    run.say((1, "123"), epoch=2)
+    run.message_type((1, "123"), epoch=2)
     assert run.kinds() == set()
 
 
@@ -610,7 +610,7 @@ def test_a_partition_missing_from_the_register_is_lost(run: GoodRun) -> None:
 
 
 def test_a_register_without_a_majority_is_reported(run: GoodRun) -> None:
-    run.say((1, "123"))
+    run.message_type((1, "123"))
     assert run.register is not None
     run.register.problems.append("1 of the 3 acceptors of voter set 1 exist: no majority")
     assert run.kinds() == {Kind.DAMAGED}

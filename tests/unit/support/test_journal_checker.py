@@ -357,7 +357,7 @@ def test_the_record_with_the_highest_ballot_is_current(tmp_path: Path) -> None:
     ours, other = "partition/0", "partition/1"
     votes = {1: [(1, ours, 1, old), (2, ours, 2, new)], 2: [(2, ours, 2, new)], 3: [(1, ours, 1, old), (1, other, 0, None)]}
     register = read_register(found(tmp_path, votes))
-    assert (register.charter, register.acceptors, register.problems) == (1, ACCEPTORS, [])
+    assert (register.voter_set, register.acceptors, register.problems) == (1, ACCEPTORS, [])
     assert list(register.partitions) == [0]
     said = register.partitions[0]
     assert said.epoch == 2

@@ -546,7 +546,8 @@ def test_responses_are_matched_to_requests_in_any_order() -> None:
     run(check())
 
 
-def test_lost_connection_fails_its_requests_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_lost_connection_fails_its_requests() -> None:
     async def check() -> None:
         _, connector = pair()
         waiting = asyncio.ensure_future(connector.connection.request(MessageType.PING))
@@ -560,7 +561,8 @@ def test_lost_connection_fails_its_requests_G8() -> None:
     run(check())
 
 
-def test_request_without_a_response_times_out_and_a_late_response_is_ignored_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_request_without_a_response_times_out_and_a_late_response_is_ignored() -> None:
     async def check() -> None:
         acceptor, connector = End({}, limits=IMPATIENT), End(None, limits=IMPATIENT)
         flow(acceptor, connector)

@@ -63,7 +63,8 @@ def test_no_second_request_is_sent_before_the_hedge_delay() -> None:
 
 
 @pytest.mark.parametrize("problem", [Unavailable("lost"), Refused(Code.UNAVAILABLE, "not now")])
-def test_next_store_is_queried_immediately_when_one_fails_G8(problem: Exception) -> None:
+@pytest.mark.guarantee("G8")
+def test_next_store_is_queried_immediately_when_one_fails(problem: Exception) -> None:
     async def story() -> None:
         stores = Stores()
         question = stores.question("a", "b")
@@ -77,7 +78,8 @@ def test_next_store_is_queried_immediately_when_one_fails_G8(problem: Exception)
 
 
 @pytest.mark.parametrize("first", ["a", "b", "c"])
-def test_unresponsive_store_triggers_hedged_requests_and_the_first_response_wins_G11(first: str) -> None:
+@pytest.mark.guarantee("G11")
+def test_unresponsive_store_triggers_hedged_requests_and_the_first_response_wins(first: str) -> None:
     async def story() -> None:
         stores = Stores()
         question = stores.question("a", "b", "c", patience_s=0.0)
@@ -92,7 +94,8 @@ def test_unresponsive_store_triggers_hedged_requests_and_the_first_response_wins
     run(story())
 
 
-def test_last_error_is_raised_when_all_stores_fail_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_last_error_is_raised_when_all_stores_fail() -> None:
     async def story() -> None:
         stores = Stores()
         question = stores.question("a", "b")

@@ -49,7 +49,8 @@ async def test_a_token_can_use_every_call_on_the_sessions_that_its_patterns_allo
 
 
 @in_system
-async def test_each_call_on_a_session_without_the_right_is_forbidden_and_changes_nothing_g8(system: System) -> None:
+@pytest.mark.guarantee("G8")
+async def test_each_call_on_a_session_without_the_right_is_forbidden_and_changes_nothing(system: System) -> None:
     await system.client.send("vault", b"gold")
     async with client_of(system, read=["room-*"], write=["room-*"], trim=["room-*"]) as eve:
         for call in (
@@ -67,7 +68,8 @@ async def test_each_call_on_a_session_without_the_right_is_forbidden_and_changes
 
 @pytest.mark.parametrize(("session", "sender"), [("vault", "eve"), ("room", "alice"), ("$trilogue/commits/room", "eve")])
 @in_system
-async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition_g8(
+@pytest.mark.guarantee("G8")
+async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition(
     system: System, session: str, sender: str
 ) -> None:
     await system.client.heads([session])
@@ -83,11 +85,15 @@ async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition_g8
 
 @in_system
 async def test_a_read_token_can_do_nothing_else_on_any_port(system: System) -> None:
-    others = [say for say in MessageType if say.name not in {*READS, "REPLY", "GOODBYE", "SUBMIT", "GIVE_UP"}]
+    others = [
+        message_type
+        for message_type in MessageType
+        if message_type.name not in {*READS, "REPLY", "GOODBYE", "SUBMIT", "GIVE_UP"}
+    ]
     for address in (system.store_address, *system.known.addresses):
         connection = await dial(address, token_of(read=["*"]))
         for request in (
-            *([say] for say in others), [MessageType.WHERE, {"store-1": "evil:1"}], [MessageType.TRIM, "room", 1],
+            *([message_type] for message_type in others), [MessageType.WHERE, {"store-1": "evil:1"}], [MessageType.TRIM, "room", 1],
             [MessageType.HISTORY, "$trilogue/commits/a", 0, 1], [MessageType.RECORDS, 0, 1, [["$trilogue/commits/a", 0, 1, True]]],
         ):  # fmt: skip
             with pytest.raises(Forbidden):
@@ -95,7 +101,8 @@ async def test_a_read_token_can_do_nothing_else_on_any_port(system: System) -> N
 
 
 @in_system
-async def test_a_reader_cannot_make_a_store_treat_frames_as_committed_g7(system: System) -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_reader_cannot_make_a_store_treat_frames_as_committed(system: System) -> None:
     await system.client.send("room", b"a")
     partition = partition_of("room", PARTITIONS)
     held = (await ask(system.store_address, TOKEN, MessageType.STATUS))["partitions"][partition]
@@ -123,7 +130,8 @@ async def test_message_that_would_poison_the_log_or_hang_the_parser_closes_the_c
 
 
 @in_system
-async def test_a_small_retry_of_large_messages_is_answered_in_parts_that_fit_the_wire_g5(system: System) -> None:
+@pytest.mark.guarantee("G5")
+async def test_a_small_retry_of_large_messages_is_answered_in_parts_that_fit_the_wire(system: System) -> None:
     for n in range(1, 11):
         ack = await system.client.write("room", bytes(MIB), n=n, sender="eve")
     retry = ["room", ack.sender_id, 1, [5] * 10, [b""] * 10]

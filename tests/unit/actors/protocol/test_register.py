@@ -27,8 +27,8 @@ from trilogue.actors.protocol.register.proposal import (
     VoteEvent,
 )
 from trilogue.actors.protocol.register.voter_set import (
-    CHARTER_KEY,
     ERA,
+    VOTER_SET_KEY,
     KnownVoterSets,
     VoterSet,
     decode_voter_set,
@@ -203,12 +203,12 @@ def test_wiped_directory_under_an_old_name_does_not_vote() -> None:
 
 
 def test_known_voter_set_is_never_replaced_by_another_with_its_number() -> None:
-    charters = KnownVoterSets()
-    assert charters.newest is None
-    assert charters.learn(SECOND)
-    assert charters.learn(FIRST)
-    assert not charters.learn(VoterSet(1, {D: "id d"}))
-    assert (charters.get(1), charters.newest, charters.get(3)) == (FIRST, SECOND, None)
+    voter_sets = KnownVoterSets()
+    assert voter_sets.newest is None
+    assert voter_sets.learn(SECOND)
+    assert voter_sets.learn(FIRST)
+    assert not voter_sets.learn(VoterSet(1, {D: "id d"}))
+    assert (voter_sets.get(1), voter_sets.newest, voter_sets.get(3)) == (FIRST, SECOND, None)
 
 
 def test_majority_is_more_than_half() -> None:
@@ -242,11 +242,11 @@ class Talk:
     """Drives one operation, with its acceptors' cells and its outstanding requests."""
 
     def __init__(self, operation: Any, *known: VoterSet, key: str = "k", pinned: int = 0, **cells: AcceptorCell) -> None:
-        self.charters = KnownVoterSets()
-        for charter in known or (FIRST,):
-            self.charters.learn(charter)
+        self.voter_sets = KnownVoterSets()
+        for voter_set in known or (FIRST,):
+            self.voter_sets.learn(voter_set)
         self.cells: dict[tuple[int, str, str], AcceptorCell] = {(1, "k", name): cell for name, cell in cells.items()}
-        self.machine = Proposal(key, operation, self.charters, Ballots("p"), pinned)
+        self.machine = Proposal(key, operation, self.voter_sets, Ballots("p"), pinned)
         self.asks: list[Any] = []
         self.outcome: Any = None
         self.again: Any = None
@@ -268,7 +268,7 @@ class Talk:
     def asked(self, name: str) -> VoteEvent:
         """Let the acceptor process the latest request, update its cell, and return its response."""
         ask = self.asks[-1]
-        at = (ask.charter.number, ask.key, name)
+        at = (ask.voter_set.number, ask.key, name)
         cell = self.cells.get(at, EMPTY)
         kept, vote = prepare(cell, ask.ballot) if isinstance(ask, SendPrepareEffect) else accept(cell, ask.ballot, ask.value)
         self.cells[at] = kept or cell
@@ -298,7 +298,7 @@ class Talk:
             ask = self.asks[-1]
             self.hear(*names)
             if self.asks[-1] is ask and self.outcome is None:
-                self.miss(*sorted(set(ask.charter.acceptors) - set(names)))
+                self.miss(*sorted(set(ask.voter_set.acceptors) - set(names)))
         raise AssertionError("no outcome in 30 rounds")
 
 
@@ -306,7 +306,8 @@ def held(value: Value, ballot: Ballot = ONE) -> AcceptorCell:
     return AcceptorCell(ballot, ballot, value)
 
 
-def test_compare_and_set_needs_a_majority_in_both_phases_G11() -> None:
+@pytest.mark.guarantee("G11")
+def test_compare_and_set_needs_a_majority_in_both_phases() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x"))
     assert talk.rounds(A, B) == ValueWritten(1)
     assert [type(ask) for ask in talk.asks] == [SendPrepareEffect, SendAcceptEffect]
@@ -395,7 +396,8 @@ def test_reading_an_absent_key_reports_it_as_absent() -> None:
     assert Talk(RegisterRead()).rounds(A, B) == ValueFound(0, None)
 
 
-def test_reading_a_value_that_one_of_two_acceptors_holds_commits_it_first_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_reading_a_value_that_one_of_two_acceptors_holds_commits_it_first() -> None:
     talk = Talk(RegisterRead(), a=held(X1))
     assert talk.rounds(A, B) == ValueFound(1, b"x")
     assert talk.cells[1, "k", B].value == X1
@@ -416,14 +418,14 @@ NEXT = held(Value(1, encode_voter_set(SECOND), False))
 def decided(talk: Talk) -> Talk:
     """Record under voter set 1 that voter set 2 is its successor."""
     for name in FIRST.acceptors:
-        talk.cells[1, CHARTER_KEY, name] = NEXT
+        talk.cells[1, VOTER_SET_KEY, name] = NEXT
     return talk
 
 
 def test_moved_key_is_followed_to_the_successor_voter_set() -> None:
     talk = decided(Talk(RegisterCompareAndSet(1, b"z"), a=held(MOVED), b=held(MOVED)))
     assert talk.rounds(A, B) == ValueWritten(2)
-    assert talk.charters.newest == SECOND
+    assert talk.voter_sets.newest == SECOND
     assert talk.cells[2, "k", A].value == Value(2, b"z", False)
     assert talk.cells[1, "k", A].value == MOVED
 
@@ -459,36 +461,36 @@ def test_key_with_a_value_under_the_new_voter_set_is_not_looked_up_under_the_old
     talk = Talk(RegisterRead(), FIRST, SECOND)
     talk.cells[2, "k", A] = talk.cells[2, "k", B] = held(Y1)
     assert talk.rounds(A, B) == ValueFound(1, b"y")
-    assert {ask.charter.number for ask in talk.asks} == {2}
+    assert {ask.voter_set.number for ask in talk.asks} == {2}
 
 
 def test_unknown_earlier_voter_set_is_requested() -> None:
     talk = Talk(RegisterRead(), SECOND).start().hear(A, B)
     assert talk.again == FetchVoterSetEffect(1)
-    talk.charters.learn(FIRST)
+    talk.voter_sets.learn(FIRST)
     assert talk.rounds(A, B) == ValueFound(0, None)
 
 
 def test_next_round_switches_to_a_newer_voter_set() -> None:
     talk = Talk(RegisterCompareAndSet(0, b"x")).start().miss(A, B)
-    talk.charters.learn(SECOND)
+    talk.voter_sets.learn(SECOND)
     talk.cells[2, "k", A] = talk.cells[2, "k", B] = held(Value(0, b"", False))
     assert talk.rounds(A, B) == ValueWritten(1)
-    assert talk.asks[-1].charter.number == 2
+    assert talk.asks[-1].voter_set.number == 2
     assert (1, "k", A) not in talk.cells
 
 
 def test_successor_voter_set_is_written_once_and_never_moves() -> None:
     ours = RegisterCompareAndSet(0, encode_voter_set(SECOND))
-    assert decided(Talk(ours, key=CHARTER_KEY, pinned=1)).rounds(A, B) == ValueWritten(1)
+    assert decided(Talk(ours, key=VOTER_SET_KEY, pinned=1)).rounds(A, B) == ValueWritten(1)
     other = RegisterCompareAndSet(0, encode_voter_set(SECOND._replace(acceptors={C: "id c"})))
-    found = decided(Talk(other, key=CHARTER_KEY, pinned=1)).rounds(A, B)
+    found = decided(Talk(other, key=VOTER_SET_KEY, pinned=1)).rounds(A, B)
     assert found == VersionConflict(1, encode_voter_set(SECOND), False)
 
 
 def test_round_that_fails_during_the_lookup_of_the_next_voter_set_is_retried() -> None:
     talk = decided(Talk(RegisterRead(), a=held(MOVED), b=held(MOVED))).start().hear(A, B)
-    assert talk.asks[-1].key == CHARTER_KEY
+    assert talk.asks[-1].key == VOTER_SET_KEY
     talk.miss(A, B)
     assert talk.again == RetryRoundEffect(False)
     assert talk.rounds(A, B) == ValueFound(1, b"x")
@@ -498,7 +500,7 @@ def test_only_operations_on_the_next_voter_set_are_pinned() -> None:
     with pytest.raises(InvariantBroken):
         Talk(RegisterRead(), key="k", pinned=1)
     with pytest.raises(InvariantBroken):
-        Talk(RegisterRead(), key=CHARTER_KEY)
+        Talk(RegisterRead(), key=VOTER_SET_KEY)
 
 
 def test_finished_operation_cannot_be_restarted() -> None:
@@ -515,11 +517,12 @@ X9 = Value(9, b"x", False)
 
 
 @pytest.mark.parametrize("operation", [RegisterRead(), RegisterCompareAndSet(0, b"y")])
-def test_key_that_is_not_restored_yet_causes_a_retry_and_is_never_reported_absent_G8(operation: Any) -> None:
+@pytest.mark.guarantee("G8")
+def test_key_that_is_not_restored_yet_causes_a_retry_and_is_never_reported_absent(operation: Any) -> None:
     talk = Talk(operation, FIRST, SAVED, a=held(X1), b=held(X1)).start().hear(A, B)
     assert talk.again == RetryRoundEffect(False)
     assert talk.outcome is None
-    assert (1, "k", A) not in {(ask.charter.number, ask.key, A) for ask in talk.asks}
+    assert (1, "k", A) not in {(ask.voter_set.number, ask.key, A) for ask in talk.asks}
     talk.cells[SAVED.number, "k", A] = talk.cells[SAVED.number, "k", B] = held(X9)
     assert talk.rounds(A, B) == (ValueFound(9, b"x") if operation == RegisterRead() else VersionConflict(9, b"x", False))
 

@@ -41,13 +41,13 @@ class Peer:
         self.store = store
         self._reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
 
-    async def request(self, say: MessageType, *items: Any) -> Any:
-        if say == MessageType.LACKS:
+    async def request(self, message_type: MessageType, *items: Any) -> Any:
+        if message_type == MessageType.LACKS:
             return self.store.held.state.lacks(0)
-        if say == MessageType.FILL:
+        if message_type == MessageType.FILL:
             return self.store.fill(*items[3])
         try:
-            return self._reader.reading(say, list(items))()
+            return self._reader.reading(message_type, list(items))()
         except (Corrupt, Unavailable) as error:
             raise Refused(Code.UNAVAILABLE, str(error)) from None
 
@@ -112,7 +112,8 @@ def stores(tmp_path: Path) -> Stores:
     return Stores(tmp_path)
 
 
-def test_g2_stores_corrupted_at_different_frames_repair_each_other(stores: Stores) -> None:
+@pytest.mark.guarantee("G2")
+def test_stores_corrupted_at_different_frames_repair_each_other(stores: Stores) -> None:
     for name, damaged in {"a": (5, 6, 7, 41), "b": (1, 7, 8, 42), "c": (5, 9, 10, 55)}.items():
         for index in damaged:
             stores.hit(name, index, HEADER if index % 2 else PAYLOAD)
@@ -122,7 +123,8 @@ def test_g2_stores_corrupted_at_different_frames_repair_each_other(stores: Store
     assert all(map(stores.whole, "abc"))
 
 
-def test_g2_backfill_resumes_where_it_stopped_after_a_store_restart(stores: Stores) -> None:
+@pytest.mark.guarantee("G2")
+def test_backfill_resumes_where_it_stopped_after_a_store_restart(stores: Stores) -> None:
     for index in (5, 20, 40):
         stores.hit("a", index, HEADER)
         stores.hit("c" if index == 20 else "b", index, HEADER)
@@ -152,12 +154,12 @@ def test_backfill_pauses_for_commits_unless_reads_are_blocked_and_always_finishe
     stores.start("abc")
     stores.log.whole, fills_s, request = whole, [], stores.peers["a"].request
 
-    async def slow_request(say: MessageType, *items: Any) -> Any:
-        if say == MessageType.FILL:
+    async def slow_request(message_type: MessageType, *items: Any) -> Any:
+        if message_type == MessageType.FILL:
             fills_s.append(asyncio.get_running_loop().time())  # the loop's time is virtual
             await asyncio.sleep(step_s)
             stores.log.committed += commits
-        return await request(say, *items)
+        return await request(message_type, *items)
 
     monkeypatch.setattr(stores.peers["a"], "request", slow_request)
     assert stores.refill("a") == 1
@@ -187,7 +189,8 @@ def test_small_frames_are_copied_in_few_writes_even_when_large_frames_precede_th
 
 
 @pytest.mark.parametrize("at", [HEADER, PAYLOAD])
-def test_frame_lost_on_all_stores_is_reported_to_readers_and_its_seqs_are_never_reused_g5_g8(stores: Stores, at: int) -> None:
+@pytest.mark.guarantee("G5", "G8")
+def test_frame_lost_on_all_stores_is_reported_to_readers_and_its_seqs_are_never_reused(stores: Stores, at: int) -> None:
     """Frame 10 held the messages 17 to 20 of "t"."""
     for name in "abc":
         stores.hit(name, 10, at)
@@ -210,7 +213,8 @@ def test_frame_lost_on_all_stores_is_reported_to_readers_and_its_seqs_are_never_
         assert (last_seq, last_n) == (120, {ANN: 120})
 
 
-def test_partition_waits_and_reports_why_while_no_index_covers_a_lost_frame_g5_g8(stores: Stores) -> None:
+@pytest.mark.guarantee("G5", "G8")
+def test_partition_waits_and_reports_why_while_no_index_covers_a_lost_frame(stores: Stores) -> None:
     for name in "abc":
         stores.hit(name, 10, HEADER)
         (stores.directory / name / "index.db").rename(stores.directory / name / "moved away")

@@ -96,18 +96,21 @@ def test_large_result_is_reported_over_several_loop_iterations() -> None:
     assert [event.asked for event in look_up(Stores([1, 5, states, []]))] == [ORDER.asked[:2], ORDER.asked[2:]]
 
 
-def test_lookup_is_retried_and_eventually_reported_as_failed_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_lookup_is_retried_and_eventually_reported_as_failed() -> None:
     states = [[0, {}, True, {}, True]] * 3
     assert look_up(Stores(*[Unavailable("no store")] * 5, [1, 5, states, []]))[0].told is not None
     assert look_up(Stores(*[Unavailable("no store")] * 100)) == [LookupResultEvent(ORDER.asked, None, 7)]
 
 
-def test_writer_exits_when_a_store_has_commits_of_another_writer_G9(hurry: list[str]) -> None:
+@pytest.mark.guarantee("G9")
+def test_writer_exits_when_a_store_has_commits_of_another_writer(hurry: list[str]) -> None:
     assert look_up(Stores([1, 10, [[0, {}, True, {}, True]], []])) == []
     assert "up to 10: another writer took this partition over" in hurry[0]
 
 
-def test_takeover_waits_for_a_store_whose_index_ends_exactly_at_the_end_of_the_log_G9(hurry: list[str]) -> None:
+@pytest.mark.guarantee("G9")
+def test_takeover_waits_for_a_store_whose_index_ends_exactly_at_the_end_of_the_log(hurry: list[str]) -> None:
     waits: list[str] = []
 
     def clock(stores: Stores) -> tuple[int, Times]:

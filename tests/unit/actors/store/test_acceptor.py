@@ -20,7 +20,7 @@ from trilogue.actors.runtime.sqlite import open_sqlite
 from trilogue.actors.store import acceptor as acceptors
 from trilogue.actors.store.acceptor import FILE, Acceptor
 
-CHARTER = {"store-1": "me", "store-2": "you", "store-3": "she"}
+VOTER_SET = {"store-1": "me", "store-2": "you", "store-3": "she"}
 VALUE = [1, b"data", False]
 
 
@@ -54,7 +54,7 @@ class Opened:
         assert acceptor is not None
 
         async def all_of_them() -> list[Any]:
-            answers = (acceptor.answer(say, list(arguments)) for say, *arguments in many)
+            answers = (acceptor.answer(message_type, list(arguments)) for message_type, *arguments in many)
             return await asyncio.gather(*answers, return_exceptions=True)
 
         answers = asyncio.run(all_of_them())
@@ -90,17 +90,18 @@ def one(tmp_path: Path) -> Iterator[Opened]:
 @pytest.fixture
 def founded(one: Opened) -> Opened:
     one.open()
-    one.ask(MessageType.FOUND, 1, CHARTER)
+    one.ask(MessageType.FOUND, 1, VOTER_SET)
     return one
 
 
 def test_new_acceptor_reports_its_id_and_no_voter_set(one: Opened) -> None:
     assert one.open().id == "me"
-    assert one.ask(MessageType.CHARTER) == ["me", 0, {}]
-    assert one.ask(MessageType.CHARTER, 3) == ["me", 0, {}]
+    assert one.ask(MessageType.VOTER_SET) == ["me", 0, {}]
+    assert one.ask(MessageType.VOTER_SET, 3) == ["me", 0, {}]
 
 
-def test_promise_survives_a_crash_between_prepare_and_accept_G11(founded: Opened) -> None:
+@pytest.mark.guarantee("G11")
+def test_promise_survives_a_crash_between_prepare_and_accept(founded: Opened) -> None:
     assert founded.ask(MessageType.PREPARE, 1, "k", 5, "p") == [True, [5, "p"], [0, ""], None]
     founded.crash()
     assert founded.open("another").id == "me"
@@ -108,19 +109,21 @@ def test_promise_survives_a_crash_between_prepare_and_accept_G11(founded: Opened
     assert founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE) == [True, [5, "p"]]
 
 
-def test_accepted_value_survives_a_crash_G2(founded: Opened) -> None:
+@pytest.mark.guarantee("G2")
+def test_accepted_value_survives_a_crash(founded: Opened) -> None:
     founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
     founded.crash()
     founded.open()
     assert founded.ask(MessageType.PREPARE, 1, "k", 6, "q") == [True, [6, "q"], [5, "p"], VALUE]
 
 
-def test_queued_requests_are_refused_on_close_G8(founded: Opened) -> None:
+@pytest.mark.guarantee("G8")
+def test_queued_requests_are_refused_on_close(founded: Opened) -> None:
     acceptor = founded.acceptor
     assert acceptor is not None
 
     async def close_while_asked() -> Any:
-        asked = asyncio.create_task(acceptor.answer(MessageType.CHARTER, []))
+        asked = asyncio.create_task(acceptor.answer(MessageType.VOTER_SET, []))
         await asyncio.sleep(0)
         acceptor.close()
         return await asyncio.gather(asked, return_exceptions=True)
@@ -134,8 +137,8 @@ def test_voter_sets_survive_a_crash(founded: Opened) -> None:
     founded.ask(MessageType.FOUND, 2, {"store-1": "me"})
     founded.crash()
     founded.open()
-    assert founded.ask(MessageType.CHARTER) == ["me", 2, {"store-1": "me"}]
-    assert founded.ask(MessageType.CHARTER, 1) == ["me", 1, CHARTER]
+    assert founded.ask(MessageType.VOTER_SET) == ["me", 2, {"store-1": "me"}]
+    assert founded.ask(MessageType.VOTER_SET, 1) == ["me", 1, VOTER_SET]
     assert founded.acceptor is not None
     assert founded.acceptor.status() == {"acceptor": "me", "charter": 2, "acceptors": ["store-1"], "member": True}
 
@@ -145,7 +148,7 @@ def test_wiped_directory_yields_a_new_acceptor_that_does_not_vote(founded: Opene
     for path in founded.directory.iterdir():
         path.unlink()
     assert founded.open("another").id == "another"
-    founded.ask(MessageType.FOUND, 1, CHARTER)
+    founded.ask(MessageType.FOUND, 1, VOTER_SET)
     with pytest.raises(Refused) as refused:
         founded.ask(MessageType.PREPARE, 1, "k", 1, "p")
     assert refused.value.code == Code.CANNOT_TELL
@@ -159,13 +162,14 @@ def test_vote_in_an_unknown_voter_set_is_refused(founded: Opened) -> None:
 
 
 def test_different_voter_set_with_a_known_number_is_refused(founded: Opened) -> None:
-    assert founded.ask(MessageType.FOUND, 1, CHARTER) is None
+    assert founded.ask(MessageType.FOUND, 1, VOTER_SET) is None
     with pytest.raises(Refused, match="founded by other"):
         founded.ask(MessageType.FOUND, 1, {"store-1": "me"})
-    assert founded.ask(MessageType.CHARTER) == ["me", 1, CHARTER]
+    assert founded.ask(MessageType.VOTER_SET) == ["me", 1, VOTER_SET]
 
 
-def test_after_a_rescue_old_voter_sets_get_no_votes_but_accepted_values_are_reported_G9(
+@pytest.mark.guarantee("G9")
+def test_after_a_rescue_old_voter_sets_get_no_votes_but_accepted_values_are_reported(
     founded: Opened,
 ) -> None:
     founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
@@ -187,7 +191,7 @@ def test_queued_requests_run_in_order_in_one_transaction(one: Opened, databases:
     begun: list[str] = []
     databases[0].set_trace_callback(lambda text: begun.append(text) if text.startswith(("BEGIN", "COMMIT")) else None)
     answers = one.ask(
-        (MessageType.FOUND, 1, CHARTER), (MessageType.FOUND, 1, {"a": "b"}), (MessageType.PREPARE, 1, "k", 1, "p"), (MessageType.PREPARE, 1, "k", 2, "q"),
+        (MessageType.FOUND, 1, VOTER_SET), (MessageType.FOUND, 1, {"a": "b"}), (MessageType.PREPARE, 1, "k", 1, "p"), (MessageType.PREPARE, 1, "k", 2, "q"),
         (MessageType.ACCEPT, 1, "k", 1, "p", VALUE), (MessageType.PREPARE, 2, "k", 1, "p"),
     )  # fmt: skip
     assert begun == ["BEGIN IMMEDIATE", "COMMIT"]
@@ -209,15 +213,15 @@ def test_full_disk_refuses_requests_and_stores_nothing(databases: list[sqlite3.C
 @pytest.mark.parametrize(
     ("say", "arguments"),
     [
-        (MessageType.PING, []), (MessageType.CHARTER, ["x"]), (MessageType.FOUND, [0, {"a": "b"}]), (MessageType.FOUND, [1, []]), (MessageType.PREPARE, [1, "k", 1]),
+        (MessageType.PING, []), (MessageType.VOTER_SET, ["x"]), (MessageType.FOUND, [0, {"a": "b"}]), (MessageType.FOUND, [1, []]), (MessageType.PREPARE, [1, "k", 1]),
         (MessageType.PREPARE, [1, "", 1, "p"]), (MessageType.PREPARE, [1, "k", -1, "p"]), (MessageType.ACCEPT, [1, "k", 1, "p", None]),
         (MessageType.ACCEPT, [1, "k", 1, "p", [1, bytes(DEFAULT_LIMITS.register_data_bytes_max + 1), False]]),
-        (MessageType.PREPARE, [2**64, "k", 1, "p"]), (MessageType.CHARTER, [2**64]), (MessageType.PREPARE, [True, "k", 1, "p"]),
+        (MessageType.PREPARE, [2**64, "k", 1, "p"]), (MessageType.VOTER_SET, [2**64]), (MessageType.PREPARE, [True, "k", 1, "p"]),
     ],
 )  # fmt: skip
-def test_malformed_request_is_refused_immediately(founded: Opened, say: MessageType, arguments: list[Any]) -> None:
+def test_malformed_request_is_refused_immediately(founded: Opened, message_type: MessageType, arguments: list[Any]) -> None:
     with pytest.raises(ProtocolError):
-        founded.ask(say, *arguments)
+        founded.ask(message_type, *arguments)
 
 
 # ---------------------------------------------------------------------- damaged and foreign files

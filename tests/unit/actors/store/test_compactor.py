@@ -295,7 +295,8 @@ def test_unexpired_idempotency_keys_outlive_their_messages(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("given", ["whole", "as a peer has it"])
-def test_a_corrupted_frame_is_backfilled_and_its_segment_is_repaired_G2(store: Store, given: str) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_corrupted_frame_is_backfilled_and_its_segment_is_repaired(store: Store, given: str) -> None:
     """A compacted frame embeds its location, so one from another store must not be written unchanged."""
     whole = store.frame(1)
     store.append((TRIM, "s", 401, 9))
@@ -310,7 +311,8 @@ def test_a_corrupted_frame_is_backfilled_and_its_segment_is_repaired_G2(store: S
     again.journal.close()
 
 
-def test_a_damaged_segment_is_compacted_only_after_the_backfill_is_complete_G2(store: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_damaged_segment_is_compacted_only_after_the_backfill_is_complete(store: Store) -> None:
     """Until then, the segment's remaining data may be the only copy."""
     lost = {index: store.frame(index) for index in (3, 4, 90)}
     for index in lost:
@@ -332,7 +334,8 @@ def test_a_damaged_segment_is_compacted_only_after_the_backfill_is_complete_G2(s
 
 
 @pytest.mark.parametrize("left", [0, 4096])
-def test_a_completely_lost_segment_is_recreated_G2(store: Store, left: int) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_completely_lost_segment_is_recreated(store: Store, left: int) -> None:
     """Regression: the store crashed in a loop."""
     frames = {index: store.frame(index) for index in range(1, 201)}
     (store.directory / "journal-00000002.trl").write_bytes(bytes(left))
@@ -353,7 +356,8 @@ def test_a_segment_that_became_readable_again_is_checked_once_and_left_unchanged
     assert store.compactor.segments_compacted == 0
 
 
-def test_a_frame_backfilled_during_compaction_of_its_segment_keeps_its_new_position_G2(store: Store) -> None:
+@pytest.mark.guarantee("G2")
+def test_a_frame_backfilled_during_compaction_of_its_segment_keeps_its_new_position(store: Store) -> None:
     whole = store.frame(30)
     store.append((FLOOR, 150, 9))
     store.catch_up()

@@ -51,9 +51,8 @@ def problems(store: Store) -> list[str]:
 
 
 @pytest.mark.parametrize("index", ["in memory", "written", "lost"])
-def test_erasure_removes_all_bodies_from_the_files_and_keeps_deduplication_by_retry_and_key_g5(
-    tmp_path: Path, index: str
-) -> None:
+@pytest.mark.guarantee("G5")
+def test_erasure_removes_all_bodies_from_the_files_and_keeps_deduplication_by_retry_and_key(tmp_path: Path, index: str) -> None:
     def restarted(store: Store) -> Store:
         if index == "written":
             store.write_index()
@@ -124,7 +123,8 @@ def test_verify_finds_a_message_after_the_end_a_missing_revision_and_a_jump_of_a
     assert problems(store) == ["revision", "closed", "n-gap"]
 
 
-def test_the_records_of_a_mutation_share_one_frame_and_no_response_depends_on_uncommitted_data_g1_g8() -> None:
+@pytest.mark.guarantee("G1", "G8")
+def test_the_records_of_a_mutation_share_one_frame_and_no_response_depends_on_uncommitted_data() -> None:
     sequencer = Sequencer(0, 1, Limits(frame_bytes_target=1))
     last = Mutation("s", APPEND, producer_id_of("ann", "p", 0), 1, body=b"bye", closes=True)
     [look_up] = sequencer.relay("first", last, 5)

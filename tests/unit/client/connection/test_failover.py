@@ -35,7 +35,8 @@ def looked(actor: FakeSessionActor) -> int:
 
 
 @in_loop
-async def test_after_the_owner_is_killed_the_spare_acks_every_message_once_in_order_g4_g5_g11() -> None:
+@pytest.mark.guarantee("G4", "G5", "G11")
+async def test_after_the_owner_is_killed_the_spare_acks_every_message_once_in_order() -> None:
     async with owner_and_spare() as (client, owner, spare):
         owner.holding = True  # The messages are stored, but their acks are lost with the owner.
         futures = [client.post("room", b"%d" % k) for k in range(1, 6)]

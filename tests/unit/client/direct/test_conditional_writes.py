@@ -11,7 +11,8 @@ from trilogue.client import ClientClosed, ConflictingRetry, InvalidRange, Invali
 
 
 @in_system
-async def test_exactly_one_concurrent_writer_of_a_number_succeeds_g5_g8(system: System) -> None:
+@pytest.mark.guarantee("G5", "G8")
+async def test_exactly_one_concurrent_writer_of_a_number_succeeds(system: System) -> None:
     async with system.new_client() as other:
         writes = [client.write("s", b"%d" % k, n=1) for k, client in enumerate([system.client, other] * 10)]
         outcomes = await asyncio.gather(*writes, return_exceptions=True)
@@ -31,7 +32,8 @@ async def test_send_and_other_senders_have_separate_numbering(system: System) ->
 
 
 @in_system
-async def test_a_number_that_is_too_high_is_refused_with_the_expected_number_g8(system: System) -> None:
+@pytest.mark.guarantee("G8")
+async def test_a_number_that_is_too_high_is_refused_with_the_expected_number(system: System) -> None:
     await system.client.write("s", b"a", n=1)
     with pytest.raises(NumberTooHigh, match="2 is next") as refused:
         await system.client.write("s", b"c", n=3)
@@ -39,7 +41,8 @@ async def test_a_number_that_is_too_high_is_refused_with_the_expected_number_g8(
 
 
 @in_system
-async def test_a_repeated_write_is_a_duplicate_until_its_message_is_trimmed_g5(system: System) -> None:
+@pytest.mark.guarantee("G5")
+async def test_a_repeated_write_is_a_duplicate_until_its_message_is_trimmed(system: System) -> None:
     await system.client.write("s", b"a", n=1)
     again = await system.client.write("s", b"a", n=1)
     assert (again.seq, again.duplicate) == (1, True)
@@ -62,7 +65,8 @@ async def test_invalid_writes_and_changes_to_reserved_sessions_are_refused(syste
 
 
 @in_system
-async def test_a_write_pending_at_close_reports_that_it_may_be_stored_g8(system: System) -> None:
+@pytest.mark.guarantee("G8")
+async def test_a_write_pending_at_close_reports_that_it_may_be_stored(system: System) -> None:
     async with system.new_client() as client:
         writing = asyncio.create_task(client.write("s", b"", n=1))
         await asyncio.sleep(0)

@@ -11,7 +11,8 @@ from trilogue.client import Client, Forbidden, InvalidRange, Limits, Rights, new
 
 
 @in_system
-async def test_every_read_call_shows_edits_and_seqs_have_no_gaps_g3_g7(system: System) -> None:
+@pytest.mark.guarantee("G3", "G7")
+async def test_every_read_call_shows_edits_and_seqs_have_no_gaps(system: System) -> None:
     client = system.client
     await asyncio.gather(*(client.post("s", b"%d" % k) for k in range(1, 6)))
     for seq, body in ((2, b"x"), (4, b"y"), (2, b"z")):
@@ -45,7 +46,8 @@ async def test_an_erase_wins_over_a_concurrent_replace(system: System) -> None:
 
 @pytest.mark.parametrize(("count", "size"), [(10, 1 << 20), (300, 3)])
 @in_system
-async def test_more_edits_in_one_run_than_a_page_holds_are_all_read_g7(system: System, count: int, size: int) -> None:
+@pytest.mark.guarantee("G7")
+async def test_more_edits_in_one_run_than_a_page_holds_are_all_read(system: System, count: int, size: int) -> None:
     client, bodies = system.client, [b"%*d" % (size, k) for k in range(count)]
     await asyncio.gather(*(client.post("s", b"") for _ in bodies))
     for seq, body in enumerate(bodies, 1):

@@ -35,7 +35,8 @@ def test_a_conflict_for_a_message_of_a_previous_process_is_reported(caplog: pyte
     assert "was not stored" in caplog.text
 
 
-def test_a_renumbered_queue_is_committed_whole_with_the_end_of_its_old_numbering_g10() -> None:
+@pytest.mark.guarantee("G10")
+def test_a_renumbered_queue_is_committed_whole_with_the_end_of_its_old_numbering() -> None:
     limits = Limits(outbox_commit_bytes_max=30, in_flight_messages_max=1)
     commits: list[OutboxCommit] = []
     ids = itertools.count(1)
@@ -60,7 +61,8 @@ def test_a_renumbered_queue_is_committed_whole_with_the_end_of_its_old_numbering
     assert sorted(number for commit in commits for number in commit.delete) == [1, 2, 3]
 
 
-def test_all_renumbered_queues_go_into_one_commit_g10() -> None:
+@pytest.mark.guarantee("G10")
+def test_all_renumbered_queues_go_into_one_commit() -> None:
     limits = Limits(outbox_commit_bytes_max=30, in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
     bench = OutboxHarness(outbox, limits)
@@ -93,7 +95,8 @@ def test_a_commit_in_flight_during_renumbering_does_not_count_as_saving_the_queu
     assert bench.submitted() == [(bench.lane.sender_id, 1, [b"2"])]
 
 
-def test_a_batch_stays_in_the_file_until_all_its_messages_are_settled_g10() -> None:
+@pytest.mark.guarantee("G10")
+def test_a_batch_stays_in_the_file_until_all_its_messages_are_settled() -> None:
     outbox, commits = file_outbox()
     bench = OutboxHarness(outbox)
     bench.post(b"1", b"2")
@@ -141,7 +144,8 @@ def test_a_disk_failure_fails_unsaved_messages_and_still_sends_saved_ones() -> N
 FULL = OutboxDiskFull("the disk is full")
 
 
-def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space_G10() -> None:
+@pytest.mark.guarantee("G10")
+def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space() -> None:
     outbox, commits = file_outbox()
     bench, troubles = OutboxHarness(outbox), list[str]()
     outbox.on_trouble = lambda: troubles.append(outbox.trouble)
@@ -161,7 +165,8 @@ def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space_G10() -> 
     assert troubles == ["the disk is full", ""]
 
 
-def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbers_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbers() -> None:
     outbox, commits = file_outbox()
     bench, deadlines = OutboxHarness(outbox), Deadlines(outbox)
     saved = bench.post(b"saved")
@@ -188,7 +193,8 @@ def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbe
     assert [row for commit in commits for row in commit.cursors] == [("ui", "red", 7)], "a confirmed cursor is still written"
 
 
-def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers_G10() -> None:
+@pytest.mark.guarantee("G10")
+def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers() -> None:
     limits = Limits(in_flight_messages_max=1)
     outbox, commits = file_outbox(limits)
     bench = OutboxHarness(outbox, limits)
@@ -206,7 +212,8 @@ def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers_G10
     assert [run[5] for run in commits[-1].runs] == [[b"2"]]
 
 
-def test_cancel_does_not_wait_for_a_full_disk_and_is_committed_with_its_message_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_cancel_does_not_wait_for_a_full_disk_and_is_committed_with_its_message() -> None:
     outbox, commits = file_outbox()
     bench, deadlines = OutboxHarness(outbox), Deadlines(outbox)
     [under_way] = bench.post(b"1")
@@ -220,7 +227,8 @@ def test_cancel_does_not_wait_for_a_full_disk_and_is_committed_with_its_message_
     assert [[n for *_, n in commit.given_up] for commit in commits] == [[], [1], [2]], "each with its message"
 
 
-def test_after_a_lost_wal_new_messages_get_a_new_outbox_id_G5(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.guarantee("G5")
+def test_after_a_lost_wal_new_messages_get_a_new_outbox_id(caplog: pytest.LogCaptureFixture) -> None:
     runs = [["red", "ann", "a" * 32, 4, [1], [b"old"]]]
     rows = [("red", "ann", "a" * 32, 4, 0), ("red", "bob", "a" * 32, 9, 0)]
     outbox, _ = file_outbox(stored=OutboxContents("a" * 32, rows, [(1, runs)], log_is_lost=True))
@@ -275,7 +283,8 @@ def lane_of(messages: int, saved: int) -> SenderQueue:
     return lane
 
 
-def test_a_given_up_number_is_never_written_before_its_message_g10() -> None:
+@pytest.mark.guarantee("G10")
+def test_a_given_up_number_is_never_written_before_its_message() -> None:
     told: list[TrilogueError | None] = []
     numbers, lane = GivenUpNumbers(), lane_of(messages=5, saved=1)
     for n in (1, 3, 5):

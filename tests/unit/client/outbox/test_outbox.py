@@ -100,7 +100,8 @@ def test_a_submission_has_a_bounded_number_of_runs() -> None:
     assert [len(one[0]) if one is not None else 0 for one in taken] == [2, 2, 1, 0]
 
 
-def test_after_open_the_client_resubmits_from_the_lowest_unacked_number_g4() -> None:
+@pytest.mark.guarantee("G4")
+def test_after_open_the_client_resubmits_from_the_lowest_unacked_number() -> None:
     bench = OutboxHarness()
     bench.post(b"1", b"2", b"3")
     bench.submitted()
@@ -112,7 +113,8 @@ def test_after_open_the_client_resubmits_from_the_lowest_unacked_number_g4() -> 
     assert bench.submitted() == [(bench.lane.sender_id, 2, [b"2", b"3", b"4"])]
 
 
-def test_acks_and_open_messages_of_an_older_epoch_are_ignored_g9() -> None:
+@pytest.mark.guarantee("G9")
+def test_acks_and_open_messages_of_an_older_epoch_are_ignored() -> None:
     bench = OutboxHarness()
     callers = bench.post(b"1")
     bench.flow.opened(5)
@@ -123,7 +125,8 @@ def test_acks_and_open_messages_of_an_older_epoch_are_ignored_g9() -> None:
     assert bench.submitted() == []
 
 
-def test_a_buffered_out_of_order_ack_is_dropped_when_the_epoch_changes_g9() -> None:
+@pytest.mark.guarantee("G9")
+def test_a_buffered_out_of_order_ack_is_dropped_when_the_epoch_changes() -> None:
     bench = OutboxHarness()
     callers = bench.post(b"1", b"2")
     bench.submitted()
@@ -136,7 +139,8 @@ def test_a_buffered_out_of_order_ack_is_dropped_when_the_epoch_changes_g9() -> N
     assert [caller.outcome.epoch for caller in callers if isinstance(caller.outcome, Ack)] == [2, 2]
 
 
-def test_reordered_and_duplicated_acks_resolve_each_message_once_g5() -> None:
+@pytest.mark.guarantee("G5")
+def test_reordered_and_duplicated_acks_resolve_each_message_once() -> None:
     bench = OutboxHarness()
     callers = bench.post(b"1", b"2", b"3", b"4")
     bench.submitted()
@@ -149,7 +153,8 @@ def test_reordered_and_duplicated_acks_resolve_each_message_once_g5() -> None:
     assert seqs(callers) == [10, 11, 30, 40]
 
 
-def test_acks_for_later_messages_do_not_postpone_the_retry_of_the_first_g5_g11() -> None:
+@pytest.mark.guarantee("G5", "G11")
+def test_acks_for_later_messages_do_not_postpone_the_retry_of_the_first() -> None:
     bench = OutboxHarness()
     bench.post(b"1", b"2", b"3", b"4")
     bench.submitted(now=0.0)
@@ -227,7 +232,8 @@ def test_a_permanently_refused_message_is_never_resubmitted() -> None:
     assert bench.submitted() == [(sender_id, 1, [b"1"]), ("give up", 2, []), (sender_id, 3, [b"3"])]
 
 
-def test_a_given_up_message_that_turns_out_to_be_stored_is_acked_g8() -> None:
+@pytest.mark.guarantee("G8")
+def test_a_given_up_message_that_turns_out_to_be_stored_is_acked() -> None:
     bench = OutboxHarness()
     callers = bench.post(b"one")
     bench.submitted()
@@ -261,7 +267,8 @@ def test_a_server_that_expects_an_acked_number_is_proof_of_loss() -> None:
     assert bench.outbox.messages == 0
 
 
-def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id_g5() -> None:
+@pytest.mark.guarantee("G5")
+def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id() -> None:
     bench = OutboxHarness(limits=Limits(in_flight_messages_max=2))
     callers = bench.post(b"1", b"2", b"3", b"4")
     assert bench.submitted() == [(f"ann/{FIRST_ID}", 1, [b"1", b"2"])]

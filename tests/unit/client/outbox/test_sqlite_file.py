@@ -33,7 +33,8 @@ def commit(batch_id: int, *bodies: bytes, first_n: int = 1, delete: list[int] | 
     return OutboxCommit(batch_id if bodies else 0, runs, lanes, delete or [], None, False)
 
 
-def test_committed_batches_survive_reopening_g10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+def test_committed_batches_survive_reopening(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     file.commit(commit(1, b"one", b"two"))
     file.commit(commit(2, b"three", first_n=3))
@@ -66,7 +67,8 @@ def test_a_commit_with_over_a_thousand_queue_rows_writes_them_all(tmp_path: Path
     assert stored.outbox_id == "b" * 32
 
 
-def test_saved_messages_survive_kill_9_at_any_moment_g10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
     """A child process commits batches in a loop and reports each one, until it is killed."""
     program = textwrap.dedent("""
         import sys
@@ -137,7 +139,8 @@ def test_opening_a_locked_file_through_any_link_names_the_holder(tmp_path: Path)
     opened(tmp_path / "a.db").close()
 
 
-def test_deleting_sidecar_files_does_not_let_a_second_process_open_the_outbox_G5(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G5")
+def test_deleting_sidecar_files_does_not_let_a_second_process_open_the_outbox(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     with another_process(HOLD, path) as process:
         for beside in tmp_path.glob("a.db?*"):
@@ -154,7 +157,8 @@ def test_deleting_sidecar_files_does_not_let_a_second_process_open_the_outbox_G5
     file.close()
 
 
-def test_a_deleted_wal_is_recreated_by_the_next_commit_G10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+def test_a_deleted_wal_is_recreated_by_the_next_commit(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     again = "import os; os.unlink(sys.argv[1] + '-wal'); file.commit(Commit(2, [], [], [], None, False)); print("
     with another_process(HOLD.replace("print(", again), path):
@@ -164,7 +168,8 @@ def test_a_deleted_wal_is_recreated_by_the_next_commit_G10(tmp_path: Path) -> No
     assert not stored.log_is_lost
 
 
-def test_a_removed_file_is_recreated_with_all_its_contents_G10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+def test_a_removed_file_is_recreated_with_all_its_contents(tmp_path: Path) -> None:
     path, elsewhere = tmp_path / "a.db", tmp_path / "b.db"
     file = opened(path)
     file.commit(commit(1, b"one"))
@@ -181,7 +186,8 @@ def test_a_removed_file_is_recreated_with_all_its_contents_G10(tmp_path: Path) -
     assert (stored.outbox_id, stored.log_is_lost) == (ID, False)
 
 
-def test_a_replaced_file_refuses_commits_and_leaves_its_replacement_intact_G10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+def test_a_replaced_file_refuses_commits_and_leaves_its_replacement_intact(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     file = opened(path)
     file.commit(commit(1, b"one"))
@@ -209,7 +215,8 @@ def test_an_exhausted_quota_counts_as_a_full_disk(tmp_path: Path) -> None:
     file.close()
 
 
-def test_a_forked_child_neither_holds_the_lock_nor_changes_the_file_G10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+def test_a_forked_child_neither_holds_the_lock_nor_changes_the_file(tmp_path: Path) -> None:
     """One child runs garbage collection and exits normally. Another child outlives the parent's use of the file."""
     path = tmp_path / "a.db"
     program = textwrap.dedent("""
@@ -257,7 +264,8 @@ def fill(path: Path) -> None:
     path.write_bytes(bytes(room.f_bavail * room.f_frsize))
 
 
-def test_a_full_disk_raises_outbox_disk_full_and_keeps_the_saved_batches_G10(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G10")
+def test_a_full_disk_raises_outbox_disk_full_and_keeps_the_saved_batches(tmp_path: Path) -> None:
     mount = ["mount", "-t", "tmpfs", "-o", "size=1m", "none", str(tmp_path)]
     if os.geteuid() != 0 or subprocess.run(mount, capture_output=True).returncode != 0:
         pytest.skip("NOT TESTED on a disk that is really full: mounting one takes root")

@@ -53,7 +53,8 @@ async def test_history_fetches_pages_until_the_limit_or_the_end() -> None:
 
 
 @in_loop
-async def test_a_page_with_a_gap_is_requested_again_and_never_returned_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_page_with_a_gap_is_requested_again_and_never_returned() -> None:
     async with system(5) as (client, actor):
         whole = actor.runs
         pages = [lambda *asked: [run for run in whole(*asked) if run[4] != 3], lambda *asked: [], whole]
@@ -139,7 +140,8 @@ async def test_closing_the_client_fails_a_pending_request_immediately() -> None:
 
 
 @in_loop
-async def test_a_subscription_delivers_history_and_then_new_messages_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_subscription_delivers_history_and_then_new_messages() -> None:
     async with system(3) as (client, _):
         seen: list[int] = []
         async with client.subscribe("room", after=1) as messages:
@@ -166,7 +168,8 @@ async def test_after_none_delivers_only_new_messages_and_async_with_is_optional(
 
 
 @in_loop
-async def test_messages_delivered_before_the_subscribe_response_are_not_lost_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_messages_delivered_before_the_subscribe_response_are_not_lost() -> None:
     async with system(3) as (client, actor):
         actor.answer_head = lambda session, head: head - 1  # Simulates a message stored while the response is in flight.
         async with client.subscribe("room", after=None) as messages:
@@ -187,7 +190,8 @@ async def test_a_slow_reader_holds_a_bounded_number_of_messages_and_gets_all() -
 
 
 @in_loop
-async def test_a_subscription_resumes_without_a_gap_after_a_lost_connection_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_subscription_resumes_without_a_gap_after_a_lost_connection() -> None:
     async with system(3) as (client, actor), client.subscribe("room") as messages:
         assert numbers([await anext(messages) for _ in range(3)]) == [1, 2, 3]
         actor.hang_up()
@@ -197,7 +201,8 @@ async def test_a_subscription_resumes_without_a_gap_after_a_lost_connection_g7()
 
 
 @in_loop
-async def test_a_subscription_drops_duplicates_and_fetches_gaps_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_subscription_drops_duplicates_and_fetches_gaps() -> None:
     async with system(9) as (client, actor), client.subscribe("room", after=9) as messages:
         entry = actor.cluster.sessions["room"][0]
         actor.cluster.sessions["room"] += [(entry[0], n, b"%d" % n) for n in range(10, 15)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -39,7 +40,8 @@ def deliveries(draw: st.DrawFn) -> tuple[int, int, list[Run]]:
 
 
 @given(deliveries())
-def test_shuffled_and_duplicated_runs_are_delivered_once_in_order_g7(delivery: tuple[int, int, list[Run]]) -> None:
+@pytest.mark.guarantee("G7")
+def test_shuffled_and_duplicated_runs_are_delivered_once_in_order(delivery: tuple[int, int, list[Run]]) -> None:
     after, head, runs = delivery
     inbox = Inbox(after, 1000)
     handed_on = seqs([message for run in runs for message in inbox.add([run])])
@@ -48,7 +50,8 @@ def test_shuffled_and_duplicated_runs_are_delivered_once_in_order_g7(delivery: t
 
 
 @given(deliveries(), st.data())
-def test_a_gap_is_reported_and_blocks_delivery_until_it_is_filled_g7(
+@pytest.mark.guarantee("G7")
+def test_a_gap_is_reported_and_blocks_delivery_until_it_is_filled(
     delivery: tuple[int, int, list[Run]], data: st.DataObject
 ) -> None:
     after, head, runs = delivery

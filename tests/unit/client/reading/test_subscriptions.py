@@ -42,7 +42,8 @@ class Got:
 
 
 @in_loop
-async def test_one_subscription_follows_several_partitions_and_keeps_each_session_in_order_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_one_subscription_follows_several_partitions_and_keeps_each_session_in_order() -> None:
     rooms = names(20)
     async with systems(dict.fromkeys(rooms, 5)) as (client, actors):
         begin: dict[str, int | None] = {room: k % 7 if k % 7 < 6 else None for k, room in enumerate(rooms)}
@@ -84,7 +85,8 @@ async def test_ten_thousand_sessions_are_followed_with_a_handful_of_requests() -
 
 
 @in_loop
-async def test_the_window_is_shared_by_all_sessions_and_a_slow_reader_gets_all_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_the_window_is_shared_by_all_sessions_and_a_slow_reader_gets_all() -> None:
     rooms = names(12)
     each = WINDOW_MESSAGES // 6
     async with systems(dict.fromkeys(rooms, each)) as (client, actors):
@@ -100,7 +102,8 @@ async def test_the_window_is_shared_by_all_sessions_and_a_slow_reader_gets_all_g
 
 
 @in_loop
-async def test_the_window_also_limits_bytes_and_a_slow_reader_gets_all_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_the_window_also_limits_bytes_and_a_slow_reader_gets_all() -> None:
     size = 100_000
     async with (
         systems({"room": 200}, partitions=1, body=bytes(size)) as (client, [actor]),
@@ -138,7 +141,8 @@ async def test_an_invalid_session_mapping_is_refused() -> None:
 
 
 @in_loop
-async def test_sync_yields_missed_messages_up_to_the_heads_at_call_time_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_sync_yields_missed_messages_up_to_the_heads_at_call_time() -> None:
     rooms = names(2_000)
     async with systems(dict.fromkeys(rooms, 4)) as (client, actors):
         cursors = dict.fromkeys(rooms, 4) | {"room-1": 0, "room-5": 3, "room-1999": 2, "nowhere": 0}
@@ -176,7 +180,8 @@ async def test_an_interrupted_sync_resumes_from_the_callers_cursors() -> None:
 
 
 @in_loop
-async def test_a_cursor_resumes_after_the_last_confirmed_message_g7(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_cursor_resumes_after_the_last_confirmed_message(tmp_path: Path) -> None:
     outbox = tmp_path / "bob.db"
     async with systems({"room": 6, "hall": 6}, outbox=outbox) as (client, actors):
         address = ",".join(actor.server.address for actor in actors)
@@ -196,7 +201,8 @@ async def test_a_cursor_resumes_after_the_last_confirmed_message_g7(tmp_path: Pa
 
 
 @in_loop
-async def test_a_cursor_with_after_none_starts_at_the_head_of_its_first_use_g7(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_cursor_with_after_none_starts_at_the_head_of_its_first_use(tmp_path: Path) -> None:
     outbox = tmp_path / "bob.db"
     async with systems({"room": 3}, outbox=outbox) as (client, _):
         async with client.subscribe("room", after=None, cursor="ui"):

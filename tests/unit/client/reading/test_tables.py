@@ -49,7 +49,8 @@ async def test_table_includes_every_message_acked_to_this_client() -> None:
 
 
 @in_loop
-async def test_pages_with_a_gap_or_the_wrong_session_are_requested_again_G7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_pages_with_a_gap_or_the_wrong_session_are_requested_again() -> None:
     async with system(5) as (client, actor):
         whole = actor.runs
         pages: list[Any] = [
@@ -68,11 +69,11 @@ async def test_a_read_is_retried_after_a_store_disconnects() -> None:
     async with system(5) as (client, actor):
         whole, troubles = actor.answer, [Code.UNAVAILABLE, Code.CORRUPT]
 
-        def with_troubles(connection: Any, say: int, items: list[Any]) -> Any:
-            if say == MessageType.RECORDS and troubles:
+        def with_troubles(connection: Any, message_type: int, items: list[Any]) -> Any:
+            if message_type == MessageType.RECORDS and troubles:
                 troubles.pop()
                 connection.close("this store ends")
-            return whole(connection, say, items)
+            return whole(connection, message_type, items)
 
         actor.answer = with_troubles  # type: ignore[method-assign]
         assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
@@ -84,8 +85,8 @@ async def test_a_read_is_retried_after_a_store_disconnects() -> None:
 async def test_table_raises_unavailable_if_no_store_holds_the_whole_partition() -> None:
     async with system(5, limits=Limits(request_timeout_ms=100)) as (client, actor):
         whole = actor.answer
-        actor.answer = lambda connection, say, items: (  # type: ignore[method-assign]
-            [1, []] if say == MessageType.HOLDERS else whole(connection, say, items)
+        actor.answer = lambda connection, message_type, items: (  # type: ignore[method-assign]
+            [1, []] if message_type == MessageType.HOLDERS else whole(connection, message_type, items)
         )
         with pytest.raises(Unavailable, match="no store holds all of partition 0"):
             await client.table("room")
@@ -101,8 +102,10 @@ async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSession
         other = FakeSessionActor(actor.cluster)
         await other.start(writes=False)
         whole = actor.answer
-        actor.answer = lambda connection, say, items: (  # type: ignore[method-assign]
-            [1, [other.server.address, actor.server.address]] if say == MessageType.HOLDERS else whole(connection, say, items)
+        actor.answer = lambda connection, message_type, items: (  # type: ignore[method-assign]
+            [1, [other.server.address, actor.server.address]]
+            if message_type == MessageType.HOLDERS
+            else whole(connection, message_type, items)
         )
         try:
             yield client, actor, other
@@ -111,7 +114,8 @@ async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSession
 
 
 @in_loop
-async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads_G11() -> None:
+@pytest.mark.guarantee("G11")
+async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads() -> None:
     async with two_stores(limits=SOON) as (client, actor, other):
         await client.table("room")
         assert len(other.said(MessageType.RECORDS)) == 1
@@ -159,15 +163,17 @@ async def test_a_store_that_is_sending_a_slow_response_counts_as_responsive() ->
     async with two_stores(limits=SOON) as (client, actor, other):
         answer = other.answer
 
-        def speak_for_a_while(connection: Any, say: int, items: list[Any]) -> Any:
-            if say == MessageType.RECORDS:
-                asyncio.get_running_loop().call_later(0.5, connection.reply, other.heard[-1][1], answer(connection, say, items))
+        def speak_for_a_while(connection: Any, message_type: int, items: list[Any]) -> Any:
+            if message_type == MessageType.RECORDS:
+                asyncio.get_running_loop().call_later(
+                    0.5, connection.reply, other.heard[-1][1], answer(connection, message_type, items)
+                )
                 for k in range(50):
                     asyncio.get_running_loop().call_later(
                         k / 100, connection.send, [MessageType.WAITING, -1, "a part of it", False]
                     )
                 raise NotYet
-            return answer(connection, say, items)
+            return answer(connection, message_type, items)
 
         other.answer = speak_for_a_while  # type: ignore[method-assign]
         assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
@@ -266,7 +272,8 @@ def read_all(
     st.lists(st.integers(1, 5), min_size=1, max_size=5),
     st.dictionaries(st.sampled_from(("s0", "s1")), st.integers(0, 60)),
 )
-def test_every_requested_message_is_returned_once_in_order_for_any_page_size_G7(
+@pytest.mark.guarantee("G7")
+def test_every_requested_message_is_returned_once_in_order_for_any_page_size(
     sizes: list[list[int]], cuts: list[tuple[int, int]], page_bytes: int, ahead: int, page_runs: list[int],
     trimmed: dict[str, int],
 ) -> None:  # fmt: skip
@@ -296,7 +303,8 @@ def test_trimmed_messages_raise_unless_the_plan_skips_them() -> None:
     assert page_problem(asked, RecordsPage([], 0, ("s", 8))) is None
 
 
-def test_runs_after_a_gap_are_discarded_and_requested_again_G7() -> None:
+@pytest.mark.guarantee("G7")
+def test_runs_after_a_gap_are_discarded_and_requested_again() -> None:
     plan = ReadPlanner(10_000, sessions_max=10)
     plan.add(SeqRange("s", 0, 9))
     asked, again = plan.next(), [Window(HistoryRange("s", 3, 9, True), 9)]

@@ -87,7 +87,8 @@ async def test_trim_refuses_invalid_arguments_and_changes_nothing() -> None:
 
 
 @in_loop
-async def test_trim_retries_transient_refusals_and_raises_unavailable_on_a_timeout_g8() -> None:
+@pytest.mark.guarantee("G8")
+async def test_trim_retries_transient_refusals_and_raises_unavailable_on_a_timeout() -> None:
     async with system({ROOM: 5}) as (client, actors, _):
         owner(actors, ROOM).refuse_requests = [(Code.UNAVAILABLE, "busy"), (Code.NOT_HERE, "elsewhere")]
         assert await client.trim(ROOM, before=3) == 3
@@ -103,9 +104,9 @@ async def test_an_invalid_trim_response_is_retried() -> None:
         answers: list[Any] = [1, None, [3]]
         request = FakeSessionActor.answer
 
-        def answer(connection: Any, say: int, items: list[Any]) -> Any:
-            fine = request(owner(actors, ROOM), connection, say, items)
-            return answers.pop() if say == MessageType.TRIM and answers else fine
+        def answer(connection: Any, message_type: int, items: list[Any]) -> Any:
+            fine = request(owner(actors, ROOM), connection, message_type, items)
+            return answers.pop() if message_type == MessageType.TRIM and answers else fine
 
         owner(actors, ROOM).answer = answer  # type: ignore[method-assign]
         assert await client.trim(ROOM, before=3) == 3
@@ -116,7 +117,8 @@ async def test_an_invalid_trim_response_is_retried() -> None:
 
 
 @in_loop
-async def test_history_raises_below_the_first_available_seq_and_is_complete_from_it_g8() -> None:
+@pytest.mark.guarantee("G8")
+async def test_history_raises_below_the_first_available_seq_and_is_complete_from_it() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, _, _):
         for after, which in ((0, "messages 1 to 4 are"), (3, "message 4 is")):
             with pytest.raises(HistoryTrimmed, match=f"{which} gone from session '{ROOM}': read on with after=4") as raised:
@@ -139,7 +141,8 @@ async def test_history_with_last_returns_only_untrimmed_messages() -> None:
 
 
 @in_loop
-async def test_a_trim_between_history_pages_raises_and_returns_nothing_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_trim_between_history_pages_raises_and_returns_nothing() -> None:
     async with system({ROOM: 20}) as (client, actors, cluster):
         actor = owner(actors, ROOM)
         actor.page_messages = 4
@@ -156,10 +159,10 @@ def trim_when(actor: FakeSessionActor, asked: Callable[[int], bool], trim: Calla
     """Call `trim` just before the actor responds to the page request that `asked` selects."""
     whole = actor.answer
 
-    def request(connection: Any, say: int, items: list[Any]) -> Any:
-        if say == MessageType.HISTORY and asked(items[1]):
+    def request(connection: Any, message_type: int, items: list[Any]) -> Any:
+        if message_type == MessageType.HISTORY and asked(items[1]):
             trim()
-        return whole(connection, say, items)
+        return whole(connection, message_type, items)
 
     actor.answer = request  # type: ignore[method-assign]
 
@@ -181,7 +184,8 @@ async def test_an_inconsistent_trimmed_response_is_retried() -> None:
 
 
 @in_loop
-async def test_a_subscription_raises_below_the_first_available_seq_and_is_complete_from_it_g7_g8() -> None:
+@pytest.mark.guarantee("G7", "G8")
+async def test_a_subscription_raises_below_the_first_available_seq_and_is_complete_from_it() -> None:
     async with system({ROOM: 9}, {ROOM: 5}) as (client, _, _):
         messages = client.subscribe(ROOM)
         found, trimmed = await until_trimmed(messages)
@@ -203,7 +207,8 @@ async def test_history_trimmed_is_raised_by_the_iteration_and_not_by_async_with(
 
 
 @in_loop
-async def test_a_slow_reader_gets_its_buffered_messages_before_history_trimmed_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_slow_reader_gets_its_buffered_messages_before_history_trimmed() -> None:
     async with system({ROOM: 20_000}) as (client, _, cluster), client.subscribe(ROOM) as messages:
         first = await anext(messages)
         cluster.trimmed[ROOM] = 19_000
@@ -216,7 +221,8 @@ async def test_a_slow_reader_gets_its_buffered_messages_before_history_trimmed_g
 
 
 @in_loop
-async def test_a_trim_during_a_lost_connection_raises_history_trimmed_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_trim_during_a_lost_connection_raises_history_trimmed() -> None:
     async with system({ROOM: 3}) as (client, actors, cluster), client.subscribe(ROOM) as messages:
         assert seqs([await anext(messages) for _ in range(3)]) == [1, 2, 3]
         actor = owner(actors, ROOM)
@@ -228,7 +234,8 @@ async def test_a_trim_during_a_lost_connection_raises_history_trimmed_g7() -> No
 
 
 @in_loop
-async def test_a_delivery_gap_that_was_trimmed_raises_history_trimmed_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_a_delivery_gap_that_was_trimmed_raises_history_trimmed() -> None:
     async with system({ROOM: 9}) as (client, actors, cluster), client.subscribe(ROOM, after=9) as messages:
         await until(lambda: owner(actors, ROOM).subscriptions, "the subscription")
         actor = owner(actors, ROOM)
@@ -243,7 +250,8 @@ async def test_a_delivery_gap_that_was_trimmed_raises_history_trimmed_g7() -> No
 
 
 @in_loop
-async def test_history_trimmed_names_the_right_session_and_ends_a_multi_session_subscription_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_history_trimmed_names_the_right_session_and_ends_a_multi_session_subscription() -> None:
     """G8: this holds even while other sessions keep receiving messages."""
     async with system({ROOM: 9, ELSEWHERE: 5}, {ROOM: 5}) as (client, actors, cluster):
         cursors = {ROOM: 9, ELSEWHERE: 0}
@@ -326,7 +334,8 @@ async def test_a_cursor_in_the_trimmed_range_raises_until_the_error_is_confirmed
 
 
 @in_loop
-async def test_sync_reports_all_trimmed_sessions_at_the_end_and_a_second_call_completes_g7_g8() -> None:
+@pytest.mark.guarantee("G7", "G8")
+async def test_sync_reports_all_trimmed_sessions_at_the_end_and_a_second_call_completes() -> None:
     """Stopping at the first trimmed session would take one `sync` call per trimmed session."""
     rooms = {f"room-{k}": 6 for k in range(40)}
     gone = {f"room-{k}": 3 + k % 5 for k in range(0, 40, 2)}
@@ -350,7 +359,8 @@ async def test_sync_reports_all_trimmed_sessions_at_the_end_and_a_second_call_co
 
 
 @in_loop
-async def test_sync_falls_back_to_pages_after_a_trimmed_session_g7() -> None:
+@pytest.mark.guarantee("G7")
+async def test_sync_falls_back_to_pages_after_a_trimmed_session() -> None:
     rooms = {ROOM: 9} | {f"room-{k}": 500 for k in range(40)}
     async with system(rooms, {ROOM: 4}) as (client, actors, cluster):
         at = dict.fromkeys(rooms, 0)

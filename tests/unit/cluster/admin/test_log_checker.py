@@ -10,7 +10,7 @@ import pytest
 
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.actors.protocol.messages import ALIAS, FLOOR, GONE, KEYED, LEAPS, RUN, SKIP, TRIM, pack_records
+from trilogue.actors.protocol.messages import ALIAS, FLOOR, GONE, JUMPS, KEYED, RUN, SKIP, TRIM, pack_records
 from trilogue.cluster.admin.verify.log_checker import PROBLEMS_KEPT_MAX, Findings, PartitionChecker
 
 LOG, PARTITIONS, FRAME_BYTES_MAX = 7, 4, 1 << 20
@@ -235,14 +235,16 @@ def alias(n: int, seq: int, at_us: int = 1, body: bytes = b"x") -> list[Any]:
     return [ALIAS, SESSION, ALICE, n, seq, at_us, blake2b(body, digest_size=16).digest()]
 
 
-def test_a_key_expired_by_a_wrong_clock_may_be_honoured_again_after_the_jump_is_recorded_G5() -> None:
+@pytest.mark.guarantee("G5")
+def test_a_key_expired_by_a_wrong_clock_may_be_honoured_again_after_the_jump_is_recorded() -> None:
     year_us = 365 * DAY_US
-    leaps = [LEAPS, [[2, year_us]], year_us]
-    records = [keyed(1, 1, "k"), keyed(2, 2, "l", year_us), leaps, alias(3, 1, year_us + 1), keyed(4, 3, "m", year_us + 1)]
+    jumps = [JUMPS, [[2, year_us]], year_us]
+    records = [keyed(1, 1, "k"), keyed(2, 2, "l", year_us), jumps, alias(3, 1, year_us + 1), keyed(4, 3, "m", year_us + 1)]
     assert kinds(judged(chain([records]))) == []
 
 
-def test_keys_reused_after_expiry_and_aliases_before_expiry_are_valid_G5() -> None:
+@pytest.mark.guarantee("G5")
+def test_keys_reused_after_expiry_and_aliases_before_expiry_are_valid() -> None:
     records = [keyed(1, 1, "k"), keyed(2, 2, "l"), alias(3, 1, DAY_US), keyed(4, 3, "k", DAY_US + 1), alias(5, 3, 2 * DAY_US)]
     findings = judged(chain([records]))
     assert kinds(findings) == []
@@ -262,14 +264,16 @@ def test_keys_reused_after_expiry_and_aliases_before_expiry_are_valid_G5() -> No
         ("seq-gap", [keyed(1, 1, "k"), keyed(2, 3, "l")]),
     ],
 )
-def test_an_invalid_key_or_alias_is_reported_G5(kind: str, records: list[Any]) -> None:
+@pytest.mark.guarantee("G5")
+def test_an_invalid_key_or_alias_is_reported(kind: str, records: list[Any]) -> None:
     assert kinds(judged(chain([records]))) == [kind]
 
 
 @pytest.mark.parametrize(
     ("behind", "found"), [([TRIM, SESSION, 4, 9], []), ([TRIM, SESSION, 3, 9], ["gone"]), ([FLOOR, 1, 9], [])]
 )
-def test_the_trim_for_deleted_messages_may_come_after_the_checked_frames_G8(behind: list[Any], found: list[str]) -> None:
+@pytest.mark.guarantee("G8")
+def test_the_trim_for_deleted_messages_may_come_after_the_checked_frames(behind: list[Any], found: list[str]) -> None:
     gone = [GONE, SESSION, ALICE, 1, 1, 1, 3, []]
     judged_frame, *more = chain([[gone], [run(4, 4)], [behind, run(9, 9)]])
     findings = Findings()

@@ -51,37 +51,43 @@ def decide(*holdings: SurvivingLog, copies: int = 3, min_copies: int = 1) -> Rec
     return found
 
 
-def test_g2_the_partition_resumes_from_the_only_surviving_store() -> None:
+@pytest.mark.guarantee("G2")
+def test_the_partition_resumes_from_the_only_surviving_store() -> None:
     found = decide(holding(A, (1, 5), (1, 6), committed=5))
     assert found == Recovery("store-1", 6, (Range(1, (A,)),), (), (), "")
 
 
-def test_g2_the_longest_log_of_the_highest_epoch_wins_and_shorter_logs_are_left_out() -> None:
+@pytest.mark.guarantee("G2")
+def test_the_longest_log_of_the_highest_epoch_wins_and_shorter_logs_are_left_out() -> None:
     found = decide(holding(A, (1, 5), (1, 6)), holding(B, (1, 5), (1, 6), (2, 7)), holding(C, (1, 5), (1, 6), (2, 7)))
     assert found.ranges == (Range(1, (B, C)),)
     assert (found.last, found.doubts) == (7, ())
 
 
-def test_g8_frames_that_the_chosen_log_lacks_are_in_doubt() -> None:
+@pytest.mark.guarantee("G8")
+def test_frames_that_the_chosen_log_lacks_are_in_doubt() -> None:
     found = decide(holding(A, (1, 5), (4, 6)), holding(B, (1, 5), (5, 6), (5, 7)))
     assert (found.source, found.last) == ("store-2", 7)
     (doubt,) = found.doubts
     assert "store-1 has frame 6" in doubt
 
 
-def test_g2_a_frame_that_conflicts_with_a_committed_one_is_not_in_doubt() -> None:
+@pytest.mark.guarantee("G2")
+def test_a_frame_that_conflicts_with_a_committed_one_is_not_in_doubt() -> None:
     found = decide(holding(A, (1, 5), (4, 6), committed=5), holding(B, (5, 6), (5, 7), committed=6))
     assert (found.source, found.doubts) == ("store-2", ())
 
 
-def test_g2_a_higher_epoch_does_not_win_if_it_lacks_a_committed_frame() -> None:
+@pytest.mark.guarantee("G2")
+def test_a_higher_epoch_does_not_win_if_it_lacks_a_committed_frame() -> None:
     found = decide(holding(A, (4, 6), (4, 7), committed=6), holding(B, (1, 5), (5, 6)))
     assert found.source == "store-1"
     assert found.ranges == (Range(1, (A,)),)
 
 
 @pytest.mark.parametrize("tail", [[(5, 6)], []])
-def test_g8_a_committed_frame_with_two_versions_or_none_is_a_conflict(tail: list[tuple[int, int]]) -> None:
+@pytest.mark.guarantee("G8")
+def test_a_committed_frame_with_two_versions_or_none_is_a_conflict(tail: list[tuple[int, int]]) -> None:
     one = holding(A, *tail, committed=6)
     other = holding(B, (4, 6), committed=6) if tail else holding(B, (4, 5), committed=5)
     assert "frame 6 is known to be committed" in decide(one, other).conflict
@@ -95,7 +101,8 @@ def test_a_store_with_an_uncertain_tail_is_chosen_only_as_a_last_resort() -> Non
     assert decide(unsure).source == "store-1"
 
 
-def test_g2_older_frames_come_from_a_store_whose_chain_leads_to_the_newer_ones() -> None:
+@pytest.mark.guarantee("G2")
+def test_older_frames_come_from_a_store_whose_chain_leads_to_the_newer_ones() -> None:
     late = holding(A, (2, 11), base=11, committed=4)
     whole = holding(B, (1, 10), committed=10, links=(10,))
     found = decide(late, whole)
@@ -103,12 +110,14 @@ def test_g2_older_frames_come_from_a_store_whose_chain_leads_to_the_newer_ones()
     assert found.holes == ()
 
 
-def test_g2_replicas_with_different_bases_share_the_last_range_from_the_highest_base() -> None:
+@pytest.mark.guarantee("G2")
+def test_replicas_with_different_bases_share_the_last_range_from_the_highest_base() -> None:
     found = decide(holding(A, (2, 12), committed=12), holding(B, (2, 12), base=8, committed=12), min_copies=2)
     assert found.ranges == (Range(1, (A,)), Range(8, (A, B)))
 
 
-def test_g8_frames_that_no_store_has_become_a_range_with_only_a_vacancy() -> None:
+@pytest.mark.guarantee("G8")
+def test_frames_that_no_store_has_become_a_range_with_only_a_vacancy() -> None:
     late = holding(A, (2, 11), base=11)
     other = holding(B, (3, 9))  # It lacks frame 10, so its chain does not reach frame 11.
     found = decide(late, other)
@@ -116,13 +125,15 @@ def test_g8_frames_that_no_store_has_become_a_range_with_only_a_vacancy() -> Non
     assert found.ranges == (Range(1, (NONE,)), Range(11, (A,)))
 
 
-def test_g8_a_diverging_chain_is_not_used_for_the_older_frames() -> None:
+@pytest.mark.guarantee("G8")
+def test_a_diverging_chain_is_not_used_for_the_older_frames() -> None:
     late = holding(A, (2, 11), base=11)
     other = SurvivingLog(B, FenceResponse(4, True, 1, [TailEntry(4, 1, crc(1, 4)), TailEntry(10, 3, 999)]), 0, {10: 999})
     assert decide(late, other).holes == ((1, 10),)
 
 
-def test_g1_a_range_with_fewer_than_min_copies_gets_a_vacancy() -> None:
+@pytest.mark.guarantee("G1")
+def test_a_range_with_fewer_than_min_copies_gets_a_vacancy() -> None:
     found = decide(holding(A, (1, 5)), min_copies=2)
     assert found.ranges == (Range(1, (A, NONE)),)
     assert is_vacant(found.ranges[-1].members[1])
@@ -134,7 +145,8 @@ def test_an_empty_partition_resumes_empty() -> None:
     assert len(decide(holding(A), holding(B), holding(C), copies=2).ranges[-1].members) == 2
 
 
-def test_g8_the_smallest_ensemble_does_not_count_vacancies() -> None:
+@pytest.mark.guarantee("G8")
+def test_the_smallest_ensemble_does_not_count_vacancies() -> None:
     assert least_ensemble(3, []) == 3
     assert least_ensemble(3, [Range(1, (A, B))]) == 2
     assert least_ensemble(3, [Range(1, (A, NONE)), Range(1, (A, B, C))]) == 1
@@ -147,8 +159,8 @@ class ThinPeer:
     def __init__(self, frame: bytes) -> None:
         self._frame = frame
 
-    async def request(self, say: MessageType, *items: Any) -> list[bytes]:
-        assert say == MessageType.FRAMES, items
+    async def request(self, message_type: MessageType, *items: Any) -> list[bytes]:
+        assert message_type == MessageType.FRAMES, items
         return [self._frame]
 
 

@@ -25,8 +25,8 @@ class Connected:
         self._store, self._meanwhile = store, [meanwhile]
         self.behind: list[int] = []
 
-    async def request(self, say: MessageType, partition: int, *arguments: int) -> Any:
-        if say == MessageType.INSPECT:
+    async def request(self, message_type: MessageType, partition: int, *arguments: int) -> Any:
+        if message_type == MessageType.INSPECT:
             return [1, self._store.places.last_index]
         first, last = arguments
         self.behind += range(max(first, 201), min(last, first + PAGE_FRAMES - 1) + 1)
@@ -57,7 +57,8 @@ def problems(tmp_path: Path, meanwhile: Callable[[Store], Any]) -> tuple[list[st
 
 
 @pytest.mark.parametrize("record", [(FLOOR, 150, 9), (TRIM, "s", 301, 9)])
-def test_messages_trimmed_during_verify_are_not_reported_as_missing_G8(tmp_path: Path, record: Any) -> None:
+@pytest.mark.guarantee("G8")
+def test_messages_trimmed_during_verify_are_not_reported_as_missing(tmp_path: Path, record: Any) -> None:
     def trim(store: Store) -> None:
         store.append()
         store.append(record)

@@ -119,7 +119,8 @@ def test_an_intact_stopped_system_is_verified_from_its_directories(data: Data) -
     assert report["stores"] == [*STORES, "store-4"]
 
 
-def test_damage_is_reported_and_no_frame_is_lost_while_one_store_has_it_g2(data: Data) -> None:
+@pytest.mark.guarantee("G2")
+def test_damage_is_reported_and_no_frame_is_lost_while_one_store_has_it(data: Data) -> None:
     for index, store in enumerate(STORES, 2):
         data.hit(store, index)
     data.hit("store-1", 5, at=3)
@@ -133,7 +134,8 @@ def test_damage_is_reported_and_no_frame_is_lost_while_one_store_has_it_g2(data:
     assert report["counts"]["messages"] == FRAMES
 
 
-def test_a_frame_that_no_store_has_is_reported_as_lost_g8(data: Data) -> None:
+@pytest.mark.guarantee("G8")
+def test_a_frame_that_no_store_has_is_reported_as_lost(data: Data) -> None:
     for store in STORES:
         data.hit(store, 3)
     report = data.verify()

@@ -52,14 +52,16 @@ def test_stores_of_a_machine_with_several_nodes_are_spread_over_its_nodes() -> N
     assert {node_of(store, hosts, SIMULATED) for store in hosts} == {"n1", "n2", "n3"}
 
 
-def test_store_follows_its_directory_when_the_machine_address_changes_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_store_follows_its_directory_when_the_machine_address_changes() -> None:
     before = plan(RECORD, MACHINES, HERE, {})
     now = {name: host.replace("10.0.0", "10.7.7") for name, host in before.items()}
     nodes = [RayNode(f"new-{host}", host) for host in now.values()]
     assert plan(on(RECORD, before), nodes, nodes[2], now) == now
 
 
-def test_store_waits_for_its_absent_machine_while_the_other_stores_start_g11() -> None:
+@pytest.mark.guarantee("G11")
+def test_store_waits_for_its_absent_machine_while_the_other_stores_start() -> None:
     before = plan(RECORD, MACHINES, HERE, {})
     found = {name: host for name, host in before.items() if host != "10.0.0.3"}
     hosts = plan(on(RECORD, before), MACHINES[:2], HERE, found)
@@ -78,7 +80,8 @@ def test_store_with_an_emptied_directory_restarts_on_the_same_machine() -> None:
     assert set(alone.values()) == {"10.0.0.2"}, "all that there was on one machine is gone"
 
 
-def test_added_store_goes_to_the_machine_with_the_fewest_and_other_stores_stay_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_added_store_goes_to_the_machine_with_the_fewest_and_other_stores_stay() -> None:
     before = plan(RECORD, MACHINES, HERE, {})
     grown = plan(on(RECORD, before)._replace(stores=5), [*MACHINES, RayNode("n4", "10.0.0.4")], HERE, before)
     assert grown == {**before, "store-4": "10.0.0.4", "store-5": "10.0.0.1"}
@@ -137,7 +140,8 @@ def test_listening_on_another_machines_address_is_refused() -> None:
             check_host(host)
 
 
-def test_session_actors_of_neighbouring_numbers_are_on_different_nodes_G11() -> None:
+@pytest.mark.guarantee("G11")
+def test_session_actors_of_neighbouring_numbers_are_on_different_nodes() -> None:
     nodes = [RayNode("b", "10.0.0.2"), RayNode("a", "10.0.0.1"), RayNode("c", "10.0.0.3")]
     assert [spread_over(number, nodes) for number in range(4)] == ["a", "b", "c", "a"]
     assert spread_over(0, []) is None
@@ -167,17 +171,18 @@ def test_new_stores_go_only_to_nodes_with_the_requested_labels_and_resources(on:
     assert [*hosts.values()] == ["10.0.0.3", "10.0.0.4", "10.0.0.5", "10.0.0.3"]
 
 
-def test_node_selection_that_leaves_too_few_disks_is_refused_in_one_line_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_node_selection_that_leaves_too_few_disks_is_refused_in_one_line() -> None:
     before = plan(RECORD._replace(stores=5), LABELLED, LABELLED[0], {})
-    wished = on(RECORD, before)._replace(on=("disk=ssd",))
-    check_on(wished, before, LABELLED)
-    check_on(wished, before, LABELLED[:4])  # An absent machine may match and come back.
+    options_changed = on(RECORD, before)._replace(on=("disk=ssd",))
+    check_on(options_changed, before, LABELLED)
+    check_on(options_changed, before, LABELLED[:4])  # An absent machine may match and come back.
     with pytest.raises(InvalidSettings, match=r"only 2 disks would be on nodes with disk=ssd, .* needs 3: .* --stores 6$"):
-        check_on(wished._replace(drained=("10.0.0.5",)), before, LABELLED)
-    grown = wished._replace(drained=("10.0.0.5",), stores=6)
+        check_on(options_changed._replace(drained=("10.0.0.5",)), before, LABELLED)
+    grown = options_changed._replace(drained=("10.0.0.5",), stores=6)
     check_on(grown, plan(grown, LABELLED, LABELLED[0], before), LABELLED)
     with pytest.raises(InvalidSettings, match=r"^no node has disk=hdd and store: .*`--on any`$"):
-        check_on(wished._replace(on=("disk=hdd", "store")), before, LABELLED)
+        check_on(options_changed._replace(on=("disk=hdd", "store")), before, LABELLED)
 
 
 def test_drained_machine_gets_no_new_stores() -> None:
@@ -185,7 +190,8 @@ def test_drained_machine_gets_no_new_stores() -> None:
     assert set(hosts.values()) == {"10.0.0.2", "10.0.0.3"}
 
 
-def test_machine_can_be_drained_only_if_enough_disks_remain_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_machine_can_be_drained_only_if_enough_disks_remain() -> None:
     stores = {"store-1": "10.0.0.1", "store-2": "10.0.0.2", "store-3": "10.0.0.3", "store-4": "10.0.0.3"}
     record = drained(RECORD, "10.0.0.1", stores)
     assert record.drained == ("10.0.0.1",)

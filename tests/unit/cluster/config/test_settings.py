@@ -209,7 +209,8 @@ def test_changed_settings_are_saved_only_after_the_start_checks_pass(tmp_path: P
     assert start(settings_of(data=tmp_path, min_copies=3, spare_sessions=2)).min_copies == 3
 
 
-def test_new_data_gets_enough_stores_per_node_to_survive_the_loss_of_any_node_G11(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G11")
+def test_new_data_gets_enough_stores_per_node_to_survive_the_loss_of_any_node(tmp_path: Path) -> None:
     assert start(settings_of(data=tmp_path / "one"), nodes=1).stores == 4
     assert start(settings_of(data=tmp_path / "two"), nodes=2).stores == 4, "a spare one: a lost node can take a majority along"
     assert start(settings_of(data=tmp_path / "three"), nodes=3).stores == 6
@@ -245,7 +246,8 @@ def test_settings_changeable_at_runtime_do_not_conflict_with_a_running_system(tm
     ]  # fmt: skip
 
 
-def test_raising_copies_adds_the_needed_stores_and_keeps_min_copies_g2(tmp_path: Path) -> None:
+@pytest.mark.guarantee("G2")
+def test_raising_copies_adds_the_needed_stores_and_keeps_min_copies(tmp_path: Path) -> None:
     """`rescue` relies on every acked message having been on at least `min_copies` stores."""
     record = start(settings_of(data=tmp_path))
     founded = [set(config_of(record).ensemble(partition)) for partition in range(4)]

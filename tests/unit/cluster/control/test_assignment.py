@@ -431,7 +431,8 @@ def ends(effects: list[Effect]) -> list[str]:
     return [effect.name for effect in effects if isinstance(effect, StopActorEffect)]
 
 
-def test_leaving_spares_stop_at_once_and_leaving_owners_one_by_one_while_a_spare_exists_g11() -> None:
+@pytest.mark.guarantee("G11")
+def test_leaving_spares_stop_at_once_and_leaving_owners_one_by_one_while_a_spare_exists() -> None:
     story = AssignmentHarness(2, spares=2).started()
     machine, wanted = story.machine, tuple(story.sessions)
     assert ends(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.control.growth import Growth
 from trilogue.cluster.files import ClusterRecord, Places, store_name
@@ -40,7 +42,8 @@ def after(record: ClusterRecord, machines: str, ms: int) -> dict[str, int]:
     return stores_of(lived(record, (machines, ms)))
 
 
-def test_joined_machine_gets_stores_once_it_has_stayed_up_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_joined_machine_gets_stores_once_it_has_stayed_up() -> None:
     two = system({"a": 2, "b": 2})
     assert after(two, "abc", JOINED_MS - 5_000) == {"a": 2, "b": 2}
     assert after(two, "abc", JOINED_MS) == {"a": 2, "b": 2, "c": 2}
@@ -53,14 +56,16 @@ def test_further_machines_get_stores_only_on_request() -> None:
     assert after(system({"a": 2, "b": 2}, asked=True), "abc", 10 * JOINED_MS) == {"a": 2, "b": 2}
 
 
-def test_stores_of_a_permanently_lost_machine_are_replaced_on_other_machines_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_stores_of_a_permanently_lost_machine_are_replaced_on_other_machines() -> None:
     four = system({"a": 1, "b": 1, "c": 1, "d": 1})
     assert after(four, "abc", GONE_MS - 5_000) == {"a": 1, "b": 1, "c": 1, "d": 1}
     assert after(four, "abc", GONE_MS) == {"a": 2, "b": 2, "c": 2, "d": 1}
     assert after(four, "abce", GONE_MS) == {"a": 1, "b": 1, "c": 1, "d": 1, "e": 1}, "a new one comes in its place"
 
 
-def test_after_replacing_machines_one_by_one_the_system_survives_the_loss_of_any_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_after_replacing_machines_one_by_one_the_system_survives_the_loss_of_any() -> None:
     """Ray lists a lost machine for another minute. Each step has a new leading Supervisor, which knows only the record."""
     record = system({"a": 2, "b": 2, "c": 2})
     for listed, there in (("abcd", "bcd"), ("bcde", "cde"), ("cdef", "def")):

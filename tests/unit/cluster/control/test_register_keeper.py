@@ -10,7 +10,7 @@ from trilogue.cluster.control.register_keeper import VoterSetWatch
 
 STORES = ("store-1", "store-2", "store-3", "store-4")
 IDS = {name: f"id of {name}" for name in STORES}
-CHARTER = VoterSet(1, {name: IDS[name] for name in STORES[:3]})
+VOTER_SET = VoterSet(1, {name: IDS[name] for name in STORES[:3]})
 STEP_MS = 1_000
 GONE_MS = DEFAULT_LIMITS.register_gone_ms
 
@@ -24,36 +24,41 @@ def watch(stores: tuple[str, ...] = STORES) -> VoterSetWatch:
     return VoterSetWatch(stores, DEFAULT_LIMITS, 0)
 
 
-def after(one: VoterSetWatch, acceptors: dict[str, str], until_ms: int, charter: VoterSet = CHARTER) -> tuple[str, ...] | None:
+def after(
+    one: VoterSetWatch, acceptors: dict[str, str], until_ms: int, voter_set: VoterSet = VOTER_SET
+) -> tuple[str, ...] | None:
     """Poll with the same responses from the first second until `until_ms`, and return the decision."""
     decided = None
     for now_ms in range(STEP_MS, until_ms + 1, STEP_MS):
-        decided = one.look(charter, acceptors, now_ms)
+        decided = one.look(voter_set, acceptors, now_ms)
     return decided
 
 
-def test_g11_voter_set_is_unchanged_while_all_voters_respond() -> None:
+@pytest.mark.guarantee("G11")
+def test_voter_set_is_unchanged_while_all_voters_respond() -> None:
     one = watch()
     assert after(one, IDS, 60_000) is None
     assert one.health is not None
     assert (one.health.may_lose, one.health.gone, one.health.lost) == (1, {}, False)
 
 
-def test_g11_emptied_store_is_readmitted_at_once_with_its_new_acceptor_id() -> None:
+@pytest.mark.guarantee("G11")
+def test_emptied_store_is_readmitted_at_once_with_its_new_acceptor_id() -> None:
     one = watch()
-    assert one.look(CHARTER, IDS | {"store-2": "another"}, STEP_MS) == ("store-1", "store-2", "store-3")
+    assert one.look(VOTER_SET, IDS | {"store-2": "another"}, STEP_MS) == ("store-1", "store-2", "store-3")
 
 
-def test_g11_unresponsive_voter_is_replaced_by_a_spare_only_after_the_timeout() -> None:
+@pytest.mark.guarantee("G11")
+def test_unresponsive_voter_is_replaced_by_a_spare_only_after_the_timeout() -> None:
     one = watch()
     assert after(one, without("store-2"), GONE_MS - STEP_MS) is None
-    assert one.look(CHARTER, without("store-2"), GONE_MS) == ("store-1", "store-4", "store-3")
+    assert one.look(VOTER_SET, without("store-2"), GONE_MS) == ("store-1", "store-4", "store-3")
 
 
 def test_evacuated_store_is_replaced_as_a_voter_and_never_chosen_as_one() -> None:
     one = watch()
     one.change(STORES, frozenset({"store-2"}))
-    assert one.look(CHARTER, IDS, STEP_MS) == ("store-1", "store-4", "store-3")
+    assert one.look(VOTER_SET, IDS, STEP_MS) == ("store-1", "store-4", "store-3")
     one.change(STORES, frozenset({"store-4"}))
     assert after(one, without("store-2"), GONE_MS) is None
 
@@ -61,7 +66,7 @@ def test_evacuated_store_is_replaced_as_a_voter_and_never_chosen_as_one() -> Non
 def test_repeatedly_restarting_voter_is_not_replaced() -> None:
     one = watch()
     for now_ms in range(STEP_MS, 100_000, STEP_MS):
-        assert one.look(CHARTER, IDS if now_ms % 5_000 == 0 else without("store-2"), now_ms) is None
+        assert one.look(VOTER_SET, IDS if now_ms % 5_000 == 0 else without("store-2"), now_ms) is None
 
 
 def test_without_a_spare_the_voter_set_is_unchanged_and_the_lost_voter_is_reported() -> None:
@@ -99,8 +104,8 @@ def test_single_voter_set_grows_to_three_as_stores_are_added() -> None:
 
 def test_supervisor_pause_does_not_count_towards_voter_timeouts() -> None:
     one = watch()
-    assert one.look(CHARTER, IDS, STEP_MS) is None
-    assert one.look(CHARTER, without("store-2"), STEP_MS + 3 * GONE_MS) is None
+    assert one.look(VOTER_SET, IDS, STEP_MS) is None
+    assert one.look(VOTER_SET, without("store-2"), STEP_MS + 3 * GONE_MS) is None
     assert after(one, IDS, STEP_MS) is None
 
 
@@ -115,18 +120,19 @@ def test_two_lost_voters_of_five_are_replaced_as_far_as_spares_allow() -> None:
 MACHINES = {"store-1": "1", "store-2": "2", "store-3": "3", "store-4": "1", "store-5": "2", "store-6": "3"}
 
 
-def test_g11_voters_are_on_different_machines_if_possible() -> None:
+@pytest.mark.guarantee("G11")
+def test_voters_are_on_different_machines_if_possible() -> None:
     stores = tuple(MACHINES)
     ids = {name: f"id of {name}" for name in stores}
     one = VoterSetWatch(stores, DEFAULT_LIMITS, 0)
     left = {name: acceptor for name, acceptor in ids.items() if MACHINES[name] != "3"}
     decided = None
     for now_ms in range(0, GONE_MS + STEP_MS, STEP_MS):
-        decided = one.look(CHARTER, left, now_ms, MACHINES)
+        decided = one.look(VOTER_SET, left, now_ms, MACHINES)
     assert decided == ("store-1", "store-2", "store-4"), "machine 3 is lost"
 
-    charter = VoterSet(2, {name: ids[name] for name in decided})
-    looks = [one.look(charter, ids, now_ms, MACHINES) for now_ms in range(2 * GONE_MS, 4 * GONE_MS, STEP_MS)]
+    voter_set = VoterSet(2, {name: ids[name] for name in decided})
+    looks = [one.look(voter_set, ids, now_ms, MACHINES) for now_ms in range(2 * GONE_MS, 4 * GONE_MS, STEP_MS)]
     assert looks[0] is None, "it may be gone again in a moment"
     spread = next(found for found in looks if found is not None)
     assert {MACHINES[name] for name in spread} == {"1", "2", "3"}
@@ -139,5 +145,5 @@ def test_lost_voter_is_replaced_on_a_machine_without_a_voter() -> None:
     one = VoterSetWatch(stores, DEFAULT_LIMITS, 0)
     left = {name: acceptor for name, acceptor in ids.items() if name != "store-3"}
     for now_ms in range(0, GONE_MS, STEP_MS):
-        assert one.look(CHARTER, left, now_ms, at) is None
-    assert one.look(CHARTER, left, GONE_MS, at) == ("store-1", "store-2", "store-5")
+        assert one.look(VOTER_SET, left, now_ms, at) is None
+    assert one.look(VOTER_SET, left, GONE_MS, at) == ("store-1", "store-2", "store-5")

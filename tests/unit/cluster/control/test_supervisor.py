@@ -315,9 +315,9 @@ def test_run_file_tracks_moved_actors_and_another_systems_file_is_untouched(tmp_
     assert not (tmp_path / "absent.json").exists()
 
 
-async def ask(supervisor: Supervisor, say: MessageType, *items: Any) -> Any:
+async def ask(supervisor: Supervisor, message_type: MessageType, *items: Any) -> Any:
     async with connection_to(await supervisor.ready(), TOKEN) as connection:
-        return await connection.request(say, *items)
+        return await connection.request(message_type, *items)
 
 
 def test_changing_a_running_system_notifies_its_session_actors() -> None:
@@ -404,7 +404,8 @@ def test_machine_that_ray_is_draining_is_evacuated_automatically() -> None:
     in_world(test, told=told)
 
 
-def test_session_actors_crowded_on_one_machine_are_rebalanced_by_moving_the_spare_g11() -> None:
+@pytest.mark.guarantee("G11")
+def test_session_actors_crowded_on_one_machine_are_rebalanced_by_moving_the_spare() -> None:
     one, other = "127.0.0.2", "127.0.0.3"
     record = desired().record._replace(places=Places({"store-1": one, "store-2": other}, {}), stores_asked=True)
 
@@ -421,7 +422,8 @@ def test_session_actors_crowded_on_one_machine_are_rebalanced_by_moving_the_spar
     in_world(test, told=replace(desired(), record=record, host="127.0.0.4"))
 
 
-def test_store_on_a_drained_machine_is_restarted_while_a_partition_needs_it_g2_g11() -> None:
+@pytest.mark.guarantee("G2", "G11")
+def test_store_on_a_drained_machine_is_restarted_while_a_partition_needs_it() -> None:
     """This happens, for example, after a power failure in the middle of a drain."""
     one, other = "127.0.0.2", "127.0.0.3"
     places = Places({"store-1": one, "store-2": other}, {})
@@ -442,7 +444,8 @@ def test_store_on_a_drained_machine_is_restarted_while_a_partition_needs_it_g2_g
     in_world(test, told=told)
 
 
-def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive_g11() -> None:
+@pytest.mark.guarantee("G11")
+def test_one_supervisor_leads_and_the_standby_takes_over_when_it_is_unresponsive() -> None:
     machines = Places({"store-1": "127.0.0.2", "store-2": "127.0.0.3"}, {})
     told = replace(desired(), record=desired().record._replace(places=machines))
 

@@ -29,7 +29,7 @@ async def system(**sizes: int) -> AsyncIterator[FakeSessionActor]:
     """Yield a fake SessionActor with the given number of messages in each session."""
     actor = FakeSessionActor(Cluster())
     for session, size in sizes.items():
-        say(actor, session, size)
+        message_type(actor, session, size)
     await actor.start()
     try:
         yield actor
@@ -37,7 +37,7 @@ async def system(**sizes: int) -> AsyncIterator[FakeSessionActor]:
         await actor.server.close()
 
 
-def say(actor: FakeSessionActor, session: str, count: int) -> None:
+def message_type(actor: FakeSessionActor, session: str, count: int) -> None:
     said = actor.cluster.sessions.setdefault(session, [])
     said += [(f"ann/{'0' * 32}", n, b"%d" % n) for n in range(len(said) + 1, len(said) + count + 1)]
 
@@ -59,7 +59,8 @@ def flat(found: list[list[tuple[str, int]]]) -> list[tuple[str, int]]:
 
 
 @in_loop
-async def test_retried_task_yields_the_same_blocks_despite_other_page_sizes_and_new_messages_G3() -> None:
+@pytest.mark.guarantee("G3")
+async def test_retried_task_yields_the_same_blocks_despite_other_page_sizes_and_new_messages() -> None:
     async with system(a=250, b=130, c=7) as actor:
         part = await part_of(actor)
         actor.page_messages = 30
@@ -67,8 +68,8 @@ async def test_retried_task_yields_the_same_blocks_despite_other_page_sizes_and_
         assert [len(block) for block in once] == [100, 100, 100, 87]
         assert flat(once) == [(name, seq) for name, size in (("a", 250), ("b", 130), ("c", 7)) for seq in range(1, size + 1)]
         actor.page_messages = 70
-        say(actor, "a", 50)
-        say(actor, "bb", 50)
+        message_type(actor, "a", 50)
+        message_type(actor, "bb", 50)
         assert await run(part, is_again=True) == once
 
 
@@ -84,7 +85,8 @@ async def test_messages_trimmed_before_a_dataset_is_created_are_omitted_with_or_
 
 
 @in_loop
-async def test_first_attempt_skips_trimmed_messages_but_a_retry_fails_G8() -> None:
+@pytest.mark.guarantee("G8")
+async def test_first_attempt_skips_trimmed_messages_but_a_retry_fails() -> None:
     async with system(a=20, b=20) as actor:
         part = await part_of(actor)
         trim(actor, {"b": 8})
@@ -97,13 +99,13 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
     """Simulate trimming each session in `gone` below the given seq."""
     whole = actor.answer
 
-    def without(connection: Any, say: int, items: list[Any]) -> Any:
-        if say == MessageType.RECORDS:
+    def without(connection: Any, message_type: int, items: list[Any]) -> Any:
+        if message_type == MessageType.RECORDS:
             for at, (session, after, last, _) in enumerate(items[2]):
                 if after + 1 < gone.get(session, 1) and after < last:
-                    before = whole(connection, say, [*items[:2], items[2][:at]])[0] if at else b""
+                    before = whole(connection, message_type, [*items[:2], items[2][:at]])[0] if at else b""
                     return [before, [session, gone[session]]]
-        return whole(connection, say, items)
+        return whole(connection, message_type, items)
 
     actor.answer = without  # type: ignore[method-assign]
 

@@ -80,14 +80,14 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
     """Simulate trimming each session in `gone` below the given seq."""
     whole = actor.answer
 
-    def without(connection: Any, say: int, items: list[Any]) -> Any:
-        answer = whole(connection, say, items)
-        if say == MessageType.SESSIONS:
+    def without(connection: Any, message_type: int, items: list[Any]) -> Any:
+        answer = whole(connection, message_type, items)
+        if message_type == MessageType.SESSIONS:
             return [[[name, gone.get(name, 1), last] for name, _, last in answer[0]], answer[1]]
-        if say == MessageType.RECORDS:
+        if message_type == MessageType.RECORDS:
             for at, (session, after, last, _) in enumerate(items[2]):
                 if after + 1 < gone.get(session, 1) and after < last:
-                    before = whole(connection, say, [*items[:2], items[2][:at]])[0] if at else b""
+                    before = whole(connection, message_type, [*items[:2], items[2][:at]])[0] if at else b""
                     return [before, [session, gone[session]]]
         return answer
 
@@ -434,10 +434,10 @@ async def test_concurrent_trim_is_not_reported_as_damage_but_real_differences_ar
         trim(actor, gone)
         answered = actor.answer
 
-        def trimmed_then(connection: Any, say: int, items: list[Any]) -> Any:
+        def trimmed_then(connection: Any, message_type: int, items: list[Any]) -> Any:
             """Trim messages just after the stores have listed them."""
-            answer = answered(connection, say, items)
-            if say == MessageType.SESSIONS and later:
+            answer = answered(connection, message_type, items)
+            if message_type == MessageType.SESSIONS and later:
                 gone["a"] = later.pop(0)
             return answer
 

@@ -95,7 +95,8 @@ def test_no_body_can_break_a_read_or_forge_another_sender(bodies: list[bytes]) -
 
 
 @in_system
-async def test_a_retry_through_another_gateway_is_stored_once_and_another_body_is_refused_g5(system: System) -> None:
+@pytest.mark.guarantee("G5")
+async def test_a_retry_through_another_gateway_is_stored_once_and_another_body_is_refused(system: System) -> None:
     async with serving(system) as ask, serving(system) as other:
         both = await asyncio.gather(*(one("POST", "stream/s", 1, **producer(0)) for one in (ask, other)))
         assert sorted((one.status, int(one.headers["stream-next-offset"])) for one in both) == [(200, 1), (204, 1)]
@@ -104,7 +105,8 @@ async def test_a_retry_through_another_gateway_is_stored_once_and_another_body_i
 
 
 @in_system
-async def test_one_of_many_posts_with_the_same_if_match_succeeds_and_its_retry_is_no_conflict_g5_g8(system: System) -> None:
+@pytest.mark.guarantee("G5", "G8")
+async def test_one_of_many_posts_with_the_same_if_match_succeeds_and_its_retry_is_no_conflict(system: System) -> None:
     async with serving(system) as ask:
         post = partial(ask, "POST", "stream/s", if_match=f'"{0:016}"', **producer(0))
         statuses = [one.status for one in await asyncio.gather(*(post(k, trilogue_sender=k) for k in range(9)))]
@@ -114,7 +116,8 @@ async def test_one_of_many_posts_with_the_same_if_match_succeeds_and_its_retry_i
 
 
 @in_system
-async def test_session_written_by_python_is_visible_and_refuses_python_sends_while_closed_g8(system: System) -> None:
+@pytest.mark.guarantee("G8")
+async def test_session_written_by_python_is_visible_and_refuses_python_sends_while_closed(system: System) -> None:
     client = system.client
     await client.send("p", b"plain")
     async with serving(system) as ask:
@@ -272,7 +275,8 @@ async def test_a_mounted_gateway_opens_at_its_first_request_and_a_signal_ends_it
 
 
 @in_system
-async def test_readers_share_one_subscription_and_a_slow_reader_misses_nothing_and_delays_no_other_g7(system: System) -> None:
+@pytest.mark.guarantee("G7")
+async def test_readers_share_one_subscription_and_a_slow_reader_misses_nothing_and_delays_no_other(system: System) -> None:
     async with serving(system) as ask:
         slow, *others = readers = [ask("GET", SSE) for _ in range(20)]
         await asyncio.sleep(1)

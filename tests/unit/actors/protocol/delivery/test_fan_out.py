@@ -129,7 +129,8 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_each_reader_gets_each_seq_once_in_order_and_within_its_credit_G7(steps: list[tuple[str, Any]]) -> None:
+@pytest.mark.guarantee("G7")
+def test_each_reader_gets_each_seq_once_in_order_and_within_its_credit(steps: list[tuple[str, Any]]) -> None:
     readers = Readers()
     after: dict[int, int] = {}
     for what, value in steps:
@@ -159,7 +160,8 @@ def test_new_run_is_delivered_immediately_to_a_caught_up_reader() -> None:
     assert (readers.got[1], readers.pages) == ([1, 2, 3], [])
 
 
-def test_credit_granted_before_the_first_session_is_added_counts_G7() -> None:
+@pytest.mark.guarantee("G7")
+def test_credit_granted_before_the_first_session_is_added_counts() -> None:
     """The client may grant more credit while the sessions' heads are being looked up."""
     readers = Readers()
     readers.commit(5)
@@ -256,7 +258,8 @@ def test_all_subscriptions_of_a_lost_connection_are_removed() -> None:
     assert readers.machine.handle(CreditEvent("c", 1, 5, 5)) == []
 
 
-def test_page_with_a_gap_breaks_an_invariant_G7() -> None:
+@pytest.mark.guarantee("G7")
+def test_page_with_a_gap_breaks_an_invariant() -> None:
     readers = Readers()
     readers.commit(3)
     readers.subscribe(1, 0, 10)

@@ -109,7 +109,8 @@ def partition(request: pytest.FixtureRequest) -> Partition:
 # ---------------------------------------------------------------------- duplicates
 
 
-def test_repeated_key_is_logged_as_an_alias_and_the_next_number_follows_G4_G5(partition: Partition) -> None:
+@pytest.mark.guarantee("G4", "G5")
+def test_repeated_key_is_logged_as_an_alias_and_the_next_number_follows(partition: Partition) -> None:
     assert partition.submit(ANN, 1, (b"pay", "k")) == [("s", ANN, 1, 1, 1, False)]
     heard = partition.submit(ANN, 2, (b"pay", "k"), (b"next", None))
     assert heard == [("s", ANN, 2, 1, 1, REPEATED_KEY), ("s", ANN, 3, 1, 2, False)]
@@ -141,7 +142,8 @@ def test_key_of_an_uncommitted_message_is_honoured_and_its_alias_commits_after_i
     assert partition.settle([]) == [("s", ANN, 2, 1, 3, False), ("s", BOB, 2, 1, 3, REPEATED_KEY)]
 
 
-def test_conflicting_key_is_refused_permanently_and_later_messages_are_out_of_order_G8(partition: Partition) -> None:
+@pytest.mark.guarantee("G8")
+def test_conflicting_key_is_refused_permanently_and_later_messages_are_out_of_order(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     heard = partition.submit(ANN, 2, (b"a", None), (b"other", "k"), (b"b", None), (b"c", "l"))
     assert heard[0][2:5] == (3, 1, Code.CONFLICTING_KEY)
@@ -154,7 +156,8 @@ def test_conflicting_key_is_refused_permanently_and_later_messages_are_out_of_or
     assert partition.submit(ANN, 4, (b"b", None), (b"c", "l")) == [("s", ANN, 4, 2, 3, False)]
 
 
-def test_retry_of_an_alias_gets_the_same_seq_and_a_different_body_is_a_conflict_G5(partition: Partition) -> None:
+@pytest.mark.guarantee("G5")
+def test_retry_of_an_alias_gets_the_same_seq_and_a_different_body_is_a_conflict(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     partition.submit(ANN, 2, (b"pay", "k"))
     partition.take_over()
@@ -171,7 +174,8 @@ def test_out_of_order_run_with_keys_is_refused_entirely(partition: Partition) ->
     assert len(partition.log) == 1
 
 
-def test_oversized_keyed_message_leaves_no_gap_and_does_not_use_its_key_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_oversized_keyed_message_leaves_no_gap_and_does_not_use_its_key() -> None:
     partition = Partition()
     large = bytes(partition.limits.body_bytes_max + 1)
     heard = partition.submit(ANN, 1, (b"a", "a"), (large, "k"), (b"b", "b"))
@@ -183,7 +187,8 @@ def test_oversized_keyed_message_leaves_no_gap_and_does_not_use_its_key_G8() -> 
 # ---------------------------------------------------------------------- time
 
 
-def test_key_expires_exactly_after_its_lifetime_under_any_writer_G5(partition: Partition) -> None:
+@pytest.mark.guarantee("G5")
+def test_key_expires_exactly_after_its_lifetime_under_any_writer(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
     began = partition.now_us
     partition.now_us = began + HONOURED_US - 1
@@ -229,7 +234,8 @@ def test_store_is_queried_once_for_a_session_with_few_keys_and_per_new_key_for_o
 
 
 @pytest.mark.parametrize("tells_all", [True, False])
-def test_key_cache_is_bounded_and_evicted_keys_are_looked_up_again_G5(tells_all: bool) -> None:
+@pytest.mark.guarantee("G5")
+def test_key_cache_is_bounded_and_evicted_keys_are_looked_up_again(tells_all: bool) -> None:
     partition = Partition(FEW, tells_all)
     for session in ("s1", "s2", "s3"):
         partition.submit(ANN, 1, (b"1", "k1"), session=session)

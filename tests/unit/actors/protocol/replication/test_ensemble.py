@@ -34,11 +34,11 @@ def wanted(
     failed: Collection[Replica] = (),
     slow: Collection[Replica] = (),
     *,
-    wish: ReplicationOptions = STRICT,
+    options: ReplicationOptions = STRICT,
 ) -> set[Replica] | None:
     """Call `replacement` with replicas in place of keys, and return the result as a set."""
     keys = {member.key for member in failed}, {member.key for member in slow}
-    found = choose_replicas(wish, members, {member.key: member for member in up}, *keys, {}, ())
+    found = choose_replicas(options, members, {member.key: member for member in up}, *keys, {}, ())
     return None if found is None else set(found)
 
 
@@ -49,7 +49,8 @@ def test_healthy_ensemble_is_not_changed() -> None:
     assert wanted(ABC, up=(A, B, C, D, E)) is None
 
 
-def test_failed_replica_is_replaced_by_a_connected_store_G11() -> None:
+@pytest.mark.guarantee("G11")
+def test_failed_replica_is_replaced_by_a_connected_store() -> None:
     assert wanted(ABC, up=(A, B, D), failed=[C]) == {A, B, D}
 
 
@@ -68,7 +69,7 @@ def test_failed_spare_is_not_chosen() -> None:
 
 def test_spares_are_chosen_in_the_configured_order_not_in_connection_order() -> None:
     assert wanted(ABC, up=(E, B, D, A), failed=[C]) == {A, B, D}
-    assert wanted(ABC, up=(A, D, B, E), failed=[C], wish=STRICT._replace(order=tuple(reversed(ORDER)))) == {A, B, E}
+    assert wanted(ABC, up=(A, D, B, E), failed=[C], options=STRICT._replace(order=tuple(reversed(ORDER)))) == {A, B, E}
 
 
 def test_store_missing_from_the_configured_order_is_chosen_last() -> None:
@@ -78,8 +79,8 @@ def test_store_missing_from_the_configured_order_is_chosen_last() -> None:
 
 
 def test_replica_that_truncated_a_damaged_tail_is_preferred_over_other_spares() -> None:
-    wish = STRICT._replace(order=tuple(reversed(ORDER)))
-    assert wanted(ABC, up=(A, B, damaged(C), D), failed=[C], wish=wish) == {A, B, damaged(C)}
+    options = STRICT._replace(order=tuple(reversed(ORDER)))
+    assert wanted(ABC, up=(A, B, damaged(C), D), failed=[C], options=options) == {A, B, damaged(C)}
 
 
 def test_remaining_replicas_keep_their_order() -> None:
@@ -92,7 +93,7 @@ def test_remaining_replicas_keep_their_order() -> None:
 
 def test_slow_replica_is_replaced_only_if_a_spare_is_available() -> None:
     assert wanted(ABC, up=(A, B, C), slow=[C]) is None
-    assert wanted(ABC, up=(A, B, C), slow=[C], wish=REDUCED) is None, "a slow replica must not reduce the copies"
+    assert wanted(ABC, up=(A, B, C), slow=[C], options=REDUCED) is None, "a slow replica must not reduce the copies"
     assert wanted(ABC, up=(A, B, C, D), slow=[C]) == {A, B, D}
 
 
@@ -110,16 +111,17 @@ def test_failed_replica_is_replaced_before_a_slow_replica() -> None:
 
 
 @pytest.mark.parametrize("wish", [STRICT, REDUCED], ids=["strict", "reduced"])
-def test_single_spare_replaces_only_one_of_two_slow_replicas_G1(wish: ReplicationOptions) -> None:
-    found = wanted(ABC, up=(A, B, C, D), slow=[B, C], wish=wish)
+@pytest.mark.guarantee("G1")
+def test_single_spare_replaces_only_one_of_two_slow_replicas(options: ReplicationOptions) -> None:
+    found = wanted(ABC, up=(A, B, C, D), slow=[B, C], options=options)
     assert found is not None
     assert len(found) == 3
     assert {A, D} < found
 
 
 def test_spare_restores_a_reduced_ensemble_before_it_replaces_a_slow_replica() -> None:
-    assert wanted((A, B), up=(A, B, D), slow=[B], wish=REDUCED) == {A, B, D}
-    assert wanted((A, B), up=(A, B, D, E), slow=[B], wish=REDUCED) == {A, D, E}
+    assert wanted((A, B), up=(A, B, D), slow=[B], options=REDUCED) == {A, B, D}
+    assert wanted((A, B), up=(A, B, D, E), slow=[B], options=REDUCED) == {A, D, E}
 
 
 # ---------------------------------------------------------------------- an isolated writer
@@ -130,7 +132,8 @@ def test_writer_that_reaches_only_one_replica_changes_nothing() -> None:
     assert wanted(ABC, up=(D, E), failed=ABC) is None
 
 
-def test_permanently_replaced_replica_does_not_count_as_unreachable_G11() -> None:
+@pytest.mark.guarantee("G11")
+def test_permanently_replaced_replica_does_not_count_as_unreachable() -> None:
     assert wanted(ABC, up=(A, emptied(B), D, E), failed=[B, C]) == {A, emptied(B), D}
     assert wanted(ABC, up=(A, emptied(B), emptied(C)), failed=[B, C]) == {A, emptied(B), emptied(C)}
 
@@ -139,7 +142,8 @@ def test_full_replicas_count_as_reachable() -> None:
     assert wanted(ABC, up=(A, B, C, D, E), failed=[B, C]) == {A, D, E}
 
 
-def test_ensemble_is_declared_again_after_all_replicas_lost_their_data_G11() -> None:
+@pytest.mark.guarantee("G11")
+def test_ensemble_is_declared_again_after_all_replicas_lost_their_data() -> None:
     anew = (damaged(A), damaged(B), damaged(C))
     assert wanted(ABC, up=anew, failed=ABC) == set(anew)
 
@@ -169,18 +173,21 @@ def spread(
     return None if found is None else set(found)
 
 
-def test_lost_replica_is_replaced_by_a_store_on_a_machine_without_a_copy_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_lost_replica_is_replaced_by_a_store_on_a_machine_without_a_copy() -> None:
     assert spread(ABC, {A: "1", B: "2", D: "1", E: "4"}, failed=[C]) == {A, B, E}
     assert spread(ABC, {A: "1", B: "2", D: "1"}, failed=[C]) == {A, B, D}, "two copies on one machine are better than no third"
     assert spread(ABC, {A: "1", B: "2", D: "1", E: "4"}, failed=[C], slow=[E]) == {A, B, D}
 
 
-def test_unresponsive_replica_is_not_replaced_by_a_store_on_the_same_machine_g11() -> None:
+@pytest.mark.guarantee("G11")
+def test_unresponsive_replica_is_not_replaced_by_a_store_on_the_same_machine() -> None:
     """That store may have lost power too, and detecting this would take another second."""
     assert spread(ABC, {A: "1", B: "2", C: "3", D: "3", E: "1"}, slow=[C]) == {A, B, E}
 
 
-def test_copies_spread_again_once_a_store_on_a_third_machine_has_stayed_connected_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_copies_spread_again_once_a_store_on_a_third_machine_has_stayed_connected() -> None:
     up = {A: "1", B: "2", D: "1", E: "3"}
     assert spread((A, B, D), up) is None, "a new store may disconnect again soon"
     assert spread((A, B, D), up, settled=[E]) == {A, B, E}
@@ -197,54 +204,56 @@ def test_partition_waits_if_no_spare_is_available() -> None:
 
 
 def test_smaller_ensemble_is_declared_if_min_copies_allows_it() -> None:
-    assert wanted(ABC, up=(A, B), failed=[C], wish=REDUCED) == {A, B}
+    assert wanted(ABC, up=(A, B), failed=[C], options=REDUCED) == {A, B}
 
 
 def test_smaller_ensemble_is_never_below_min_copies() -> None:
-    assert wanted((A, B), up=(A,), failed=[B], wish=REDUCED) is None
-    assert wanted((A, B), up=(A, D), failed=[B], wish=REDUCED) == {A, D}
+    assert wanted((A, B), up=(A,), failed=[B], options=REDUCED) is None
+    assert wanted((A, B), up=(A, D), failed=[B], options=REDUCED) == {A, D}
 
 
 def test_smaller_ensemble_grows_back_as_soon_as_a_store_is_available() -> None:
-    assert wanted((A, B), up=(A, B), wish=REDUCED) is None
-    assert wanted((A, B), up=(A, B, C), wish=REDUCED) == {A, B, C}
-    assert wanted((A, B), up=(A, B, C), slow=[C], wish=REDUCED) == {A, B, C}, "a slow copy is better than none"
+    assert wanted((A, B), up=(A, B), options=REDUCED) is None
+    assert wanted((A, B), up=(A, B, C), options=REDUCED) == {A, B, C}
+    assert wanted((A, B), up=(A, B, C), slow=[C], options=REDUCED) == {A, B, C}, "a slow copy is better than none"
 
 
 def test_draining_store_is_replaced_by_a_spare_and_is_never_chosen() -> None:
     leaving = STRICT._replace(leaving=frozenset({"store-a"}))
-    assert wanted((A, B, C), up=(A, B, C, D), wish=leaving) == {B, C, D}
-    assert wanted((A, B, C), up=(A, B, C), wish=leaving) is None, "a draining store stays until a spare exists"
-    assert wanted((B, C, D), up=(A, B, C, D), wish=leaving) is None
-    assert wanted((B, C, D), up=(A, B, C), wish=leaving) is None, "a draining store does not replace a lost replica"
+    assert wanted((A, B, C), up=(A, B, C, D), options=leaving) == {B, C, D}
+    assert wanted((A, B, C), up=(A, B, C), options=leaving) is None, "a draining store stays until a spare exists"
+    assert wanted((B, C, D), up=(A, B, C, D), options=leaving) is None
+    assert wanted((B, C, D), up=(A, B, C), options=leaving) is None, "a draining store does not replace a lost replica"
 
 
 # ---------------------------------------------------------------------- changing the number of copies
 
 
-def test_extra_copies_are_added_on_spare_stores_and_existing_replicas_stay_g2() -> None:
+@pytest.mark.guarantee("G2")
+def test_extra_copies_are_added_on_spare_stores_and_existing_replicas_stay() -> None:
     five = ReplicationOptions(5, 3, ORDER)
-    assert wanted(ABC, up=(A, B, C, D, E), wish=five) == {A, B, C, D, E}
-    assert wanted(ABC, up=(A, B, C, D), wish=five) == {A, B, C, D}, "one extra copy is better than none"
-    assert wanted((A, B, C, D), up=(A, B, C, D), wish=five) is None
+    assert wanted(ABC, up=(A, B, C, D, E), options=five) == {A, B, C, D, E}
+    assert wanted(ABC, up=(A, B, C, D), options=five) == {A, B, C, D}, "one extra copy is better than none"
+    assert wanted((A, B, C, D), up=(A, B, C, D), options=five) is None
 
 
 def test_least_useful_replicas_are_removed_if_there_are_too_many() -> None:
     all_five = (E, D, C, B, A)
     assert wanted(all_five, up=all_five) == {A, B, C}, "the configured order decides"
     assert wanted(all_five, up=all_five, slow=[A]) == {B, C, D}
-    assert wanted(all_five, up=all_five, wish=STRICT._replace(leaving=frozenset({"store-b"}))) == {A, C, D}
+    assert wanted(all_five, up=all_five, options=STRICT._replace(leaving=frozenset({"store-b"}))) == {A, C, D}
     assert wanted(all_five, up=(B, C, D, E)) == {B, C, D}, "a disconnected replica is removed first"
     assert wanted(all_five, up=(A, B, D, E), failed=[C]) == {A, B, D}
     assert spread(all_five, {A: "1", B: "1", C: "1", D: "2", E: "3"}) == {A, D, E}
 
 
-def test_two_lost_replicas_of_five_are_replaced_g11() -> None:
+@pytest.mark.guarantee("G11")
+def test_two_lost_replicas_of_five_are_replaced() -> None:
     """Two of five replicas may share a machine and fail together."""
     members, (x, y) = (A, B, C, D, E), (Replica(name, name, 1) for name in "xy")
     five = ReplicationOptions(5, 5, ORDER)
-    assert wanted(members, up=(A, B, C, x, y), failed=[D, E], wish=five) == {A, B, C, x, y}
-    assert wanted(members, up=(A, B, x, y), failed=[C, D, E], wish=five._replace(min_copies=3)) is None
+    assert wanted(members, up=(A, B, C, x, y), failed=[D, E], options=five) == {A, B, C, x, y}
+    assert wanted(members, up=(A, B, x, y), failed=[C, D, E], options=five._replace(min_copies=3)) is None
 
 
 # ---------------------------------------------------------------------- all rules at once

@@ -56,7 +56,7 @@ class Driver:
         *members: Replica,
         ranges: tuple[Range, ...] = (),
         tail: Sequence[bytes] = (),
-        wish: ReplicationOptions = STRICT,
+        options: ReplicationOptions = STRICT,
         fenced: bool = True,
     ) -> None:
         """Connect all replicas. With `fenced`, they have also accepted the fence and hold all committed frames."""
@@ -66,7 +66,7 @@ class Driver:
         self.log = LogWriter(
             log_id=LOG_ID, partition=PARTITION, version=VERSION, record=self.record, committed=10, committed_crc=LAST_CRC,
             tail=[Frame(head(frame).index, head(frame).header_crc, frame) for frame in tail],
-            wish=wish, limits=LIMITS,
+            options=options, limits=LIMITS,
         )  # fmt: skip
         for member in self.record.ranges[-1].members if fenced else ():
             self.up(member)
@@ -139,7 +139,8 @@ def test_frame_chains_to_the_previous_frame_and_carries_committed_upto(driver: D
     assert (second.index, second.prev_crc, second.committed_upto) == (12, first.header_crc, 10)
 
 
-def test_frame_is_committed_only_when_every_replica_has_confirmed_G1(driver: Driver) -> None:
+@pytest.mark.guarantee("G1")
+def test_frame_is_committed_only_when_every_replica_has_confirmed(driver: Driver) -> None:
     frame = driver.propose()
     assert driver.stored(A, frame) == []
     assert driver.stored(B, frame) == []
@@ -149,7 +150,8 @@ def test_frame_is_committed_only_when_every_replica_has_confirmed_G1(driver: Dri
     assert driver.log.copies == 3
 
 
-def test_repeated_confirmation_from_one_replica_counts_once_G1(driver: Driver) -> None:
+@pytest.mark.guarantee("G1")
+def test_repeated_confirmation_from_one_replica_counts_once(driver: Driver) -> None:
     frame = driver.propose()
     for _ in range(3):
         assert driver.stored(A, frame) == []
@@ -166,7 +168,8 @@ def test_commits_are_in_order_regardless_of_the_order_of_confirmations(driver: D
     assert driver.stored(B, frames[2]) == [FramesCommittedEffect(13)]
 
 
-def test_confirmation_for_another_epoch_is_ignored_G9(driver: Driver) -> None:
+@pytest.mark.guarantee("G9")
+def test_confirmation_for_another_epoch_is_ignored(driver: Driver) -> None:
     frame = driver.propose()
     driver.stored(A, frame)
     driver.stored(B, frame)
@@ -175,7 +178,8 @@ def test_confirmation_for_another_epoch_is_ignored_G9(driver: Driver) -> None:
     assert driver.log.committed == 10
 
 
-def test_confirmation_from_a_store_that_is_not_a_replica_is_ignored_G1(driver: Driver) -> None:
+@pytest.mark.guarantee("G1")
+def test_confirmation_from_a_store_that_is_not_a_replica_is_ignored(driver: Driver) -> None:
     frame = driver.propose()
     driver.up(D)
     for store in (A, B, D, damaged(C), emptied(C)):
@@ -195,20 +199,22 @@ def test_confirmation_of_a_frame_that_was_never_sent_breaks_an_invariant(driver:
 
 def shrinking() -> tuple[Driver, bytes]:
     """Lose A without a spare, so that a compare-and-set for {B, C} and frame 11 are both in flight."""
-    driver = Driver(wish=REDUCED)
+    driver = Driver(options=REDUCED)
     frame = driver.propose()
     assert range_of(driver.lost(A)) == Range(11, (B, C))
     return driver, frame
 
 
-def test_old_ensemble_must_confirm_until_the_compare_and_set_finishes_G1() -> None:
+@pytest.mark.guarantee("G1")
+def test_old_ensemble_must_confirm_until_the_compare_and_set_finishes() -> None:
     driver, frame = shrinking()
     assert driver.everybody_stored(frame, B, C) == []
     assert driver.settled()[0] == FramesCommittedEffect(11)
     assert (driver.log.copies, driver.log.version) == (2, VERSION + 1)
 
 
-def test_new_ensemble_must_confirm_while_the_compare_and_set_is_in_flight_G1() -> None:
+@pytest.mark.guarantee("G1")
+def test_new_ensemble_must_confirm_while_the_compare_and_set_is_in_flight() -> None:
     driver = Driver()
     driver.up(D)
     driver.lost(C)
@@ -220,7 +226,8 @@ def test_new_ensemble_must_confirm_while_the_compare_and_set_is_in_flight_G1() -
     assert driver.stored(D, frame) == [FramesCommittedEffect(11)], "both ensembles have confirmed"
 
 
-def test_unanswered_compare_and_set_is_never_treated_as_failed_G1() -> None:
+@pytest.mark.guarantee("G1")
+def test_unanswered_compare_and_set_is_never_treated_as_failed() -> None:
     """BookKeeper #1591: however long the register takes to respond, neither ensemble alone may commit a frame."""
     driver, frame = shrinking()
     driver.everybody_stored(frame, B, C)
@@ -287,7 +294,8 @@ def test_replica_that_knows_of_more_commits_than_the_writer_is_accepted(driver: 
 
 
 @pytest.mark.parametrize("tail", [[], [TailEntry(9, 1, 5)], [TailEntry(10, 1, 5)]])
-def test_replica_that_lacks_a_committed_frame_is_replaced_G2(driver: Driver, tail: list[TailEntry]) -> None:
+@pytest.mark.guarantee("G2")
+def test_replica_that_lacks_a_committed_frame_is_replaced(driver: Driver, tail: list[TailEntry]) -> None:
     driver.up(D)
     driver.lost(B)
     driver.lost(D)
@@ -319,7 +327,8 @@ def test_window_is_bounded_and_commits_free_it(driver: Driver) -> None:
 # ---------------------------------------------------------------------- rule 4: join, copy, compare-and-set
 
 
-def test_lost_replica_is_replaced_by_a_spare_that_joins_at_the_first_uncommitted_frame_G11(driver: Driver) -> None:
+@pytest.mark.guarantee("G11")
+def test_lost_replica_is_replaced_by_a_spare_that_joins_at_the_first_uncommitted_frame(driver: Driver) -> None:
     driver.up(D)
     driver.propose()
     assert driver.lost(C) == [SendJoinEffect(D.key, 1, 11, LAST_CRC, [])]
@@ -354,7 +363,7 @@ def test_joined_store_is_sent_the_uncommitted_frames_and_every_new_frame(driver:
 
 
 def test_frames_committed_while_a_store_joins_are_kept_for_it() -> None:
-    driver = Driver(A, B, wish=REDUCED)
+    driver = Driver(A, B, options=REDUCED)
     assert asks_join(driver.up(C)) == [(C.key, 1)]
     frames = [driver.propose() for _ in range(3)]
     for frame in frames:
@@ -372,7 +381,8 @@ OWN, _ = encode_frame(
 TAKEN = [*TAIL, OWN]
 
 
-def test_store_becomes_a_replica_only_when_it_holds_all_that_an_earlier_epoch_may_have_committed_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_store_becomes_a_replica_only_when_it_holds_all_that_an_earlier_epoch_may_have_committed() -> None:
     driver = Driver(tail=TAIL)
     driver.up(D)
     assert driver.lost(C) == [SendJoinEffect(D.key, 1, 11, LAST_CRC, [])]
@@ -414,7 +424,7 @@ def test_join_response_from_a_disconnected_store_is_ignored(driver: Driver) -> N
 
 
 def test_abandoned_ensemble_change_leaves_no_confirmation_behind() -> None:
-    driver = Driver(wish=REDUCED, tail=TAIL)
+    driver = Driver(options=REDUCED, tail=TAIL)
     driver.up(D)
     driver.lost(C)
     driver.joined(D, 1)
@@ -426,8 +436,9 @@ def test_abandoned_ensemble_change_leaves_no_confirmation_behind() -> None:
     assert driver.stored(B, OWN) == [FramesCommittedEffect(14)]
 
 
-def test_commits_wait_for_a_caught_up_new_store_and_continue_if_it_is_lost_G11() -> None:
-    driver = Driver(A, B, wish=REDUCED)
+@pytest.mark.guarantee("G11")
+def test_commits_wait_for_a_caught_up_new_store_and_continue_if_it_is_lost() -> None:
+    driver = Driver(A, B, options=REDUCED)
     driver.up(C)
     frames = [driver.propose(), driver.propose()]
     driver.everybody_stored(frames[0])
@@ -455,7 +466,8 @@ def test_loss_of_the_departing_replica_does_not_affect_the_ensemble_change() -> 
     assert range_of(driver.joined(D, 1)) == Range(11, (A, B, D))
 
 
-def test_sent_compare_and_set_takes_effect_even_if_its_new_replica_is_lost_G1(driver: Driver) -> None:
+@pytest.mark.guarantee("G1")
+def test_sent_compare_and_set_takes_effect_even_if_its_new_replica_is_lost(driver: Driver) -> None:
     driver.up(D)
     driver.lost(C)
     driver.joined(D, 1)
@@ -467,7 +479,7 @@ def test_sent_compare_and_set_takes_effect_even_if_its_new_replica_is_lost_G1(dr
 
 def test_store_that_joins_too_slowly_is_dropped() -> None:
     """Otherwise the writer would have to keep all frames since the join indefinitely."""
-    driver = Driver(A, B, wish=REDUCED)
+    driver = Driver(A, B, options=REDUCED)
     driver.up(C)
     for _ in range(LIMITS.join_frames_max + 1):
         driver.everybody_stored(driver.propose())
@@ -476,7 +488,8 @@ def test_store_that_joins_too_slowly_is_dropped() -> None:
     assert (asked.store, asked.number, asked.first) == (C.key, 2, driver.log.committed + 1)
 
 
-def test_store_that_does_not_join_in_time_is_replaced_by_another_spare_G11(driver: Driver) -> None:
+@pytest.mark.guarantee("G11")
+def test_store_that_does_not_join_in_time_is_replaced_by_another_spare(driver: Driver) -> None:
     driver.tick(0)
     driver.up(D)
     driver.up(E)
@@ -486,7 +499,7 @@ def test_store_that_does_not_join_in_time_is_replaced_by_another_spare_G11(drive
 
 
 def test_only_one_ensemble_change_runs_at_a_time() -> None:
-    driver = Driver(A, B, wish=REDUCED)
+    driver = Driver(A, B, options=REDUCED)
     assert asks_join(driver.up(C)) == [(C.key, 1)]
     assert driver.up(D) == []
     assert driver.log.spares == [C.name, D.name]
@@ -564,8 +577,9 @@ def test_lagging_replica_that_catches_up_in_time_is_kept(driver: Driver) -> None
     assert driver.tick(100 + LIMITS.member_lag_ms) == []
 
 
-def test_lagging_replica_is_replaced_only_if_a_spare_is_available_G1() -> None:
-    driver = Driver(wish=REDUCED)
+@pytest.mark.guarantee("G1")
+def test_lagging_replica_is_replaced_only_if_a_spare_is_available() -> None:
+    driver = Driver(options=REDUCED)
     driver.everybody_stored(driver.propose(), A, B)
     driver.tick(100)
     assert driver.tick(100 + LIMITS.member_lag_ms) == [], "a slow replica must not reduce the copies"
@@ -634,7 +648,7 @@ def test_isolated_writer_does_not_churn_spares(driver: Driver) -> None:
 
 
 def test_smaller_ensemble_is_declared_without_a_join_and_acks_report_fewer_copies() -> None:
-    driver = Driver(wish=REDUCED)
+    driver = Driver(options=REDUCED)
     assert range_of(driver.lost(C)) == Range(11, (A, B))
     assert driver.log.copies == 3, "not declared yet"
     driver.settled()
@@ -643,8 +657,9 @@ def test_smaller_ensemble_is_declared_without_a_join_and_acks_report_fewer_copie
     assert driver.everybody_stored(frame, A, B) == [FramesCommittedEffect(11)]
 
 
-def test_smaller_ensemble_grows_back_when_a_store_becomes_available_G1() -> None:
-    driver = Driver(wish=REDUCED)
+@pytest.mark.guarantee("G1")
+def test_smaller_ensemble_grows_back_when_a_store_becomes_available() -> None:
+    driver = Driver(options=REDUCED)
     driver.lost(C)
     driver.settled()
     driver.everybody_stored(driver.propose())
@@ -659,7 +674,8 @@ def test_smaller_ensemble_grows_back_when_a_store_becomes_available_G1() -> None
     assert driver.log.copies == 3
 
 
-def test_ensemble_that_lost_all_its_data_is_declared_again_from_the_writers_tail_G2_G11() -> None:
+@pytest.mark.guarantee("G2", "G11")
+def test_ensemble_that_lost_all_its_data_is_declared_again_from_the_writers_tail() -> None:
     anew = [damaged(member) for member in ABC]
     driver = Driver(fenced=False, tail=TAIL)
     effects = [effect for member in anew for effect in driver.up(member)]
@@ -695,7 +711,8 @@ def test_older_frames_are_backfilled_from_the_replicas_that_hold_them() -> None:
     assert set(copy.sources) == set(keys(A, B, C))
 
 
-def test_backfill_prefers_sources_whose_tail_was_not_truncated_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_backfill_prefers_sources_whose_tail_was_not_truncated() -> None:
     driver = Driver(ranges=(Range(1, ABC), Range(11, (D, E, B))), fenced=False)
     for member in (damaged(A), D, E, B):
         driver.up(member)
@@ -728,7 +745,8 @@ def test_one_replica_is_backfilled_at_a_time() -> None:
     assert copy.store == D.key
 
 
-def test_completion_of_an_abandoned_backfill_is_ignored_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_completion_of_an_abandoned_backfill_is_ignored() -> None:
     """The store was lost in between and may hold less after a new join, so a merge would credit it with frames it lacks."""
     driver, _ = merging()
     driver.lost(D)
@@ -754,7 +772,7 @@ def test_no_backfill_starts_while_an_earlier_replica_in_the_ensemble_is_disconne
 
 
 def test_no_backfill_starts_while_no_store_has_the_older_frames() -> None:
-    driver = Driver(ranges=(Range(1, ABC), Range(11, (D, E))), wish=ReplicationOptions(2, 2, STRICT.order), fenced=False)
+    driver = Driver(ranges=(Range(1, ABC), Range(11, (D, E))), options=ReplicationOptions(2, 2, STRICT.order), fenced=False)
     for member in (D, E):
         driver.up(member)
         assert driver.fenced(member, base=11) == []
@@ -784,9 +802,10 @@ def test_ensemble_change_waits_for_the_outcome_of_a_merge() -> None:
 # ---------------------------------------------------------------------- rule 4: what a new replica holds when it is declared
 
 
-def test_store_holds_all_committed_frames_since_its_join_before_its_range_is_declared_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_store_holds_all_committed_frames_since_its_join_before_its_range_is_declared() -> None:
     """Otherwise ranges would merge over frames that the store lacks, and a takeover from that store alone would lose them."""
-    driver = Driver(A, B, wish=REDUCED)
+    driver = Driver(A, B, options=REDUCED)
     driver.up(C)
     frames = [driver.propose(), driver.propose()]
     driver.everybody_stored(frames[1])
@@ -796,8 +815,9 @@ def test_store_holds_all_committed_frames_since_its_join_before_its_range_is_dec
     assert range_of(driver.stored(C, frames[1])) == Range(13, (A, B, C))
 
 
-def test_ranges_never_merge_over_frames_that_a_replica_lacks_G2() -> None:
-    driver = Driver(A, B, wish=REDUCED)
+@pytest.mark.guarantee("G2")
+def test_ranges_never_merge_over_frames_that_a_replica_lacks() -> None:
+    driver = Driver(A, B, options=REDUCED)
     driver.up(C)
     frames = [driver.propose(), driver.propose()]
     driver.everybody_stored(frames[1])
@@ -810,12 +830,14 @@ def test_ranges_never_merge_over_frames_that_a_replica_lacks_G2() -> None:
 
 
 @pytest.mark.parametrize("code", [Code.DEPOSED, Code.NOT_CHAINED])
-def test_refused_append_stops_the_writer_G9(driver: Driver, code: Code) -> None:
+@pytest.mark.guarantee("G9")
+def test_refused_append_stops_the_writer(driver: Driver, code: Code) -> None:
     (ended,) = driver.told(FramesRefusedEvent(A.key, EPOCH, code, "epoch 5 does"))
     assert ended == WriterStoppedEffect(f"{A.key} refuses epoch 4: epoch 5 does")
 
 
-def test_failed_compare_and_set_stops_the_writer_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_failed_compare_and_set_stops_the_writer() -> None:
     driver, frame = shrinking()
     driver.everybody_stored(frame, B, C)
     assert driver.told(RecordWriteResultEvent(9, "the record is another writer's")) == [
@@ -824,7 +846,8 @@ def test_failed_compare_and_set_stops_the_writer_G9() -> None:
     assert driver.log.committed == 10
 
 
-def test_failed_compare_and_set_of_a_merge_stops_the_writer_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_failed_compare_and_set_of_a_merge_stops_the_writer() -> None:
     driver, _ = merging()
     driver.told(BackfillDoneEvent(1, D.key, 1))
     assert kinds(driver.told(RecordWriteResultEvent(9, "another writer's"))) == ["Ended"]
@@ -882,7 +905,7 @@ def test_idle_writer_announces_nothing_while_a_frame_is_in_flight() -> None:
 
 
 def test_only_replicas_with_the_whole_log_may_be_queried_for_sessions() -> None:
-    driver = Driver(A, B, wish=REDUCED)
+    driver = Driver(A, B, options=REDUCED)
     driver.up(C)
     driver.joined(C, 1, base=1)
     assert driver.log.whole == list(keys(A, B)), "C is not a replica yet"
@@ -892,7 +915,8 @@ def test_only_replicas_with_the_whole_log_may_be_queried_for_sessions() -> None:
     assert driver.log.whole == list(keys(B, C))
 
 
-def test_connected_but_unresponsive_replica_is_reported_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_connected_but_unresponsive_replica_is_reported() -> None:
     driver = Driver()
     driver.told(WriterTickEvent(0))
     frame = driver.propose()
@@ -905,7 +929,8 @@ def test_connected_but_unresponsive_replica_is_reported_G8() -> None:
     assert driver.log.holding_up == []
 
 
-def test_backfill_of_a_store_that_left_the_ensemble_and_rejoined_is_ignored_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_backfill_of_a_store_that_left_the_ensemble_and_rejoined_is_ignored() -> None:
     """The new join may have truncated the backfilled frames, and a merge would still credit the store with them."""
     driver, (copy,) = merging()
     frame = driver.propose()
@@ -923,7 +948,8 @@ def test_backfill_of_a_store_that_left_the_ensemble_and_rejoined_is_ignored_G2()
     assert driver.told(BackfillDoneEvent(copy.number, D.key, 1)) == []
 
 
-def test_writer_reports_the_number_of_machines_that_hold_each_message_g1() -> None:
+@pytest.mark.guarantee("G1")
+def test_writer_reports_the_number_of_machines_that_hold_each_message() -> None:
     driver = Driver(fenced=False)
     for member, machine in ((A, "one"), (B, "one"), (C, "two"), (D, "three")):
         driver.told(StoreUpEvent(member, machine))

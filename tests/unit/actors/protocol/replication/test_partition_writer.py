@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.messages import pack_records
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
@@ -57,7 +59,7 @@ class Calm:
         copies = len(record.ranges[-1].members) if record is not None else len(desks)
         stores = tuple(desk.member.name for desk in desks)
         self.machine = PartitionWriter(
-            log_id=LOG_ID, partition=PARTITION, writer="w", address="h:1", stores=stores, wish=ReplicationOptions(copies, copies, ORDER),
+            log_id=LOG_ID, partition=PARTITION, writer="w", address="h:1", stores=stores, options=ReplicationOptions(copies, copies, ORDER),
             limits=LIMITS,
         )  # fmt: skip
         self._carry_out(self.machine.begin([StoreUpEvent(desk.member) for desk in desks], lost))
@@ -119,7 +121,8 @@ def record_of(*ranges: tuple[int, tuple[Replica, ...]]) -> PartitionRecord:
 # ---------------------------------------------------------------------- a new partition
 
 
-def test_partition_without_a_record_is_created_on_its_initial_stores_and_opens_G11() -> None:
+@pytest.mark.guarantee("G11")
+def test_partition_without_a_record_is_created_on_its_initial_stores_and_opens() -> None:
     calm = Calm(InMemoryStore(A), InMemoryStore(B), InMemoryStore(C))
     assert isinstance(calm.effects[0], ReadRecord)
     assert {effect.store for effect in calm.found(Inspect)} == {A.key, B.key, C.key}
@@ -129,18 +132,21 @@ def test_partition_without_a_record_is_created_on_its_initial_stores_and_opens_G
     assert calm.found(FramesCommittedEffect) == [FramesCommittedEffect(1)]
 
 
-def test_creation_waits_until_every_initial_store_has_responded_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_creation_waits_until_every_initial_store_has_responded() -> None:
     calm = Calm(InMemoryStore(A), InMemoryStore(B), InMemoryStore(C), mute=C)
     assert (calm.machine.why_waiting, calm.register) == (("asking the stores", [C.name]), (0, None))
     calm.speak()
     assert calm.machine.why_waiting == ("", [])
 
 
-def test_epoch_of_a_new_partition_is_above_all_that_its_stores_have_seen_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_epoch_of_a_new_partition_is_above_all_that_its_stores_have_seen() -> None:
     assert Calm(InMemoryStore(A), InMemoryStore(B, epoch=7), InMemoryStore(C)).machine.epoch == 8
 
 
-def test_partition_without_a_record_is_not_created_if_its_stores_hold_frames_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_partition_without_a_record_is_not_created_if_its_stores_hold_frames() -> None:
     calm = Calm(InMemoryStore(A), InMemoryStore(B, chain(1, 1), epoch=1), InMemoryStore(C))
     assert "store-b had frames" in calm.machine.ended
     assert calm.found(WriteRecordEffect) == []
@@ -156,7 +162,8 @@ def test_replicas_fenced_by_the_takeover_are_not_fenced_again() -> None:
     assert calm.found(Inspect) == []
 
 
-def test_replica_lost_before_the_takeover_is_replaced_without_a_grace_period_G11() -> None:
+@pytest.mark.guarantee("G11")
+def test_replica_lost_before_the_takeover_is_replaced_without_a_grace_period() -> None:
     def joined(lost: tuple[str, ...]) -> list[str]:
         desks = InMemoryStore(A, chain(1), epoch=1), InMemoryStore(B, chain(1), epoch=1), InMemoryStore(D)
         return [one.store for one in Calm(*desks, record=record_of((1, (A, B, C))), lost=lost).found(SendJoinEffect)]
@@ -165,7 +172,8 @@ def test_replica_lost_before_the_takeover_is_replaced_without_a_grace_period_G11
     assert joined((C.key,)) == [D.key]
 
 
-def test_sessions_are_read_once_and_only_after_the_inherited_tail_is_committed_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_sessions_are_read_once_and_only_after_the_inherited_tail_is_committed() -> None:
     desks = InMemoryStore(A, chain(1, 1), epoch=1), InMemoryStore(B, chain(1), epoch=1)
     calm = Calm(*desks, record=record_of((1, (A, B, C))))
     assert calm.found(RecoveredEffect) == []
@@ -175,7 +183,8 @@ def test_sessions_are_read_once_and_only_after_the_inherited_tail_is_committed_G
     assert calm.found(RecoveredEffect) == [RecoveredEffect(3)]
 
 
-def test_sessions_are_not_read_before_a_replica_holds_the_whole_log_G3() -> None:
+@pytest.mark.guarantee("G3")
+def test_sessions_are_not_read_before_a_replica_holds_the_whole_log() -> None:
     """A replica that is still being backfilled would report "no such session", and seqs would restart at 1."""
     frames = chain(1, 1)
     new = InMemoryStore(B, epoch=1)
@@ -187,7 +196,8 @@ def test_sessions_are_not_read_before_a_replica_holds_the_whole_log_G3() -> None
     assert len(calm.found(RecoveredEffect)) == 1
 
 
-def test_stopped_writer_produces_no_effects_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_stopped_writer_produces_no_effects() -> None:
     calm = Calm(InMemoryStore(A), InMemoryStore(B), InMemoryStore(C))
     calm.feed(FramesRefusedEvent(A.key, 1, Code.DEPOSED, "epoch 2 does"))
     assert calm.effects[-1] == WriterStoppedEffect(f"{A.key} refuses epoch 1: epoch 2 does")

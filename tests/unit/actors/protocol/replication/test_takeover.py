@@ -50,9 +50,9 @@ class Attempt:
 
     def __init__(self, record: PartitionRecord = RECORD) -> None:
         self.record = record
-        wish = ReplicationOptions(3, 3, tuple(member.name for member in (A, B, C, D)))
+        options = ReplicationOptions(3, 3, tuple(member.name for member in (A, B, C, D)))
         self.machine = Takeover(
-            log_id=LOG_ID, partition=PARTITION, writer="writer", address="h:1", wish=wish, limits=LIMITS
+            log_id=LOG_ID, partition=PARTITION, writer="writer", address="h:1", options=options, limits=LIMITS
         )  # fmt: skip
         self.now_ms = 0
         self.ticked(10_000)
@@ -119,7 +119,8 @@ def test_stores_of_the_last_range_are_queried_for_the_writers_heartbeat() -> Non
     assert attempt.machine.waiting_for == [C.name]
 
 
-def test_epoch_is_above_the_record_and_all_that_the_stores_have_seen_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_epoch_is_above_the_record_and_all_that_the_stores_have_seen() -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -139,7 +140,8 @@ def test_claim_waits_for_every_reachable_store() -> None:
     assert [type(effect) for effect in attempt.ticked(10)] == [WriteRecordEffect]
 
 
-def test_claim_waits_one_heartbeat_timeout_for_an_unresponsive_replica_g11() -> None:
+@pytest.mark.guarantee("G11")
+def test_claim_waits_one_heartbeat_timeout_for_an_unresponsive_replica() -> None:
     """A machine that loses power closes no connections, and must not delay the takeover until TCP times out."""
     attempt = Attempt()
     attempt.up(*ABC)
@@ -150,7 +152,8 @@ def test_claim_waits_one_heartbeat_timeout_for_an_unresponsive_replica_g11() -> 
 
 
 @pytest.mark.parametrize(("machines", "claims"), [("abh", True), ("abc", False), ("hhh", False)])
-def test_claim_does_not_wait_again_for_a_store_on_the_dead_writers_machine_g11(machines: str, claims: bool) -> None:
+@pytest.mark.guarantee("G11")
+def test_claim_does_not_wait_again_for_a_store_on_the_dead_writers_machine(machines: str, claims: bool) -> None:
     attempt = Attempt()
     for member, machine in zip(ABC, machines, strict=True):
         attempt.machine.handle(StoreUpEvent(member, machine))
@@ -181,7 +184,8 @@ def test_writer_with_a_recent_heartbeat_at_one_store_is_not_replaced() -> None:
 
 
 @pytest.mark.parametrize("silent_ms", [-1, SILENT_MS, 10 * SILENT_MS])
-def test_writer_that_times_out_during_the_check_is_replaced_G11(silent_ms: int) -> None:
+@pytest.mark.guarantee("G11")
+def test_writer_that_times_out_during_the_check_is_replaced(silent_ms: int) -> None:
     attempt = Attempt()
     attempt.up(*ABC)
     attempt.read()
@@ -244,7 +248,8 @@ def test_no_request_is_sent_while_the_claim_is_pending() -> None:
     assert attempt.machine.handle(RecordWriteResultEvent(VERSION + 1)) == [SendFenceEffect(member.key, 5) for member in ABC]
 
 
-def test_failed_compare_and_set_aborts_the_attempt_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_failed_compare_and_set_aborts_the_attempt() -> None:
     attempt = Attempt()
     attempt.up(A, B)
     attempt.read()
@@ -253,7 +258,8 @@ def test_failed_compare_and_set_aborts_the_attempt_G9() -> None:
     assert ended(attempt.machine.handle(RecordWriteResultEvent(VERSION + 3, "another writer's"))) == "another writer's"
 
 
-def test_refused_fence_aborts_the_attempt_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_refused_fence_aborts_the_attempt() -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
     assert "epoch 7 was seen" in ended(attempt.machine.handle(FenceRefusedEvent(B.key, "epoch 7 was seen here")))
@@ -274,7 +280,8 @@ def test_takeover_waits_briefly_for_all_connected_replicas() -> None:
     assert attempt.ticked(1) == [Fetch(A.key, 1, 2)]
 
 
-def test_one_certain_response_is_enough_G11() -> None:
+@pytest.mark.guarantee("G11")
+def test_one_certain_response_is_enough() -> None:
     attempt = Attempt()
     attempt.claimed(B)
     assert attempt.fenced(B, BASE) == [Fetch(B.key, 1, 2)]
@@ -291,7 +298,8 @@ def test_one_certain_response_is_enough_G11() -> None:
     ],
     ids=["longer", "later epoch", "later epoch beats longer", "two are empty"],
 )
-def test_tail_with_the_highest_epoch_and_index_is_chosen_G2(logs: tuple[list[bytes], ...], source: Replica) -> None:
+@pytest.mark.guarantee("G2")
+def test_tail_with_the_highest_epoch_and_index_is_chosen(logs: tuple[list[bytes], ...], source: Replica) -> None:
     attempt = Attempt()
     attempt.claimed(*ABC)
     effects = [effect for member, frames in zip(ABC, logs, strict=True) for effect in attempt.fenced(member, frames)]
@@ -331,14 +339,16 @@ def test_empty_log_is_taken_over() -> None:
     assert took_over(attempt.fenced(A, [])).log.open_at == 0
 
 
-def test_response_of_a_replica_with_a_raised_incarnation_is_not_certain_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_response_of_a_replica_with_a_raised_incarnation_is_not_certain() -> None:
     attempt = Attempt()
     attempt.claimed(damaged(A), B)
     assert attempt.fenced(damaged(A), LONGER, certain=False) == []
     assert attempt.fenced(B, BASE) == [Fetch(B.key, 1, 2)]
 
 
-def test_uncertain_replicas_are_used_only_when_all_have_responded_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_uncertain_replicas_are_used_only_when_all_have_responded() -> None:
     attempt = Attempt()
     attempt.claimed(damaged(A), damaged(B))
     assert attempt.fenced(damaged(A), LONGER, certain=False) == attempt.fenced(damaged(B), BASE, certain=False) == []
@@ -348,7 +358,8 @@ def test_uncertain_replicas_are_used_only_when_all_have_responded_G2() -> None:
     assert took_over(attempt.machine.handle(FramesFetchedEvent(LATER))).log.members == ABC, "until they rejoin"
 
 
-def test_uncertain_replicas_backfill_each_other_before_the_tail_is_chosen_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_uncertain_replicas_backfill_each_other_before_the_tail_is_chosen() -> None:
     a, b, c = (damaged(member) for member in ABC)
     log = chain(1, 2, 4, 4, 4)
     attempt = Attempt()
@@ -365,7 +376,8 @@ def test_uncertain_replicas_backfill_each_other_before_the_tail_is_chosen_G2() -
     )
 
 
-def test_new_store_with_a_replicas_name_does_not_count_as_that_replica_G2() -> None:
+@pytest.mark.guarantee("G2")
+def test_new_store_with_a_replicas_name_does_not_count_as_that_replica() -> None:
     """BookKeeper #4812: an empty directory under an old name must not be taken as proof that the replica held nothing."""
     attempt = Attempt()
     attempt.claimed(damaged(A), damaged(B))
@@ -382,7 +394,8 @@ def test_replica_in_the_record_is_certain_even_if_it_reports_uncertainty() -> No
     assert attempt.fenced(damaged(A), BASE, certain=False) == [Fetch(damaged(A).key, 1, 2)]
 
 
-def test_tail_is_chosen_once_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_tail_is_chosen_once() -> None:
     attempt = Attempt()
     attempt.claimed(A, B)
     attempt.fenced(A, BASE)
@@ -394,7 +407,8 @@ def test_tail_is_chosen_once_G9() -> None:
     assert not attempt.machine.has_fenced(B.key), "it is fenced again, by the log writer"
 
 
-def test_log_that_ends_below_a_committed_frame_is_reported_as_proof_of_loss_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_log_that_ends_below_a_committed_frame_is_reported_as_proof_of_loss() -> None:
     attempt = Attempt()
     attempt.claimed(A)
     text = ended(attempt.machine.handle(FencedEvent(A.key, FenceResponse(5, True, 1, answer(BASE).tail))))
@@ -402,7 +416,8 @@ def test_log_that_ends_below_a_committed_frame_is_reported_as_proof_of_loss_G8()
     assert "trilogue verify" in text
 
 
-def test_log_that_ends_below_the_last_range_is_reported_as_proof_of_loss_G8() -> None:
+@pytest.mark.guarantee("G8")
+def test_log_that_ends_below_the_last_range_is_reported_as_proof_of_loss() -> None:
     attempt = Attempt(RECORD._replace(ranges=(Range(1, ABC), Range(4, ABC))))
     attempt.claimed(A)
     assert "proof of loss" in ended(attempt.fenced(A, BASE))
@@ -454,7 +469,8 @@ def test_pages_that_do_not_chain_to_each_other_are_refused() -> None:
         attempt.machine.handle(FramesFetchedEvent(chain(1, 1, 2, salt=b"other")[2:]))
 
 
-def test_frames_that_chain_but_differ_from_the_chosen_tail_are_refused_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_frames_that_chain_but_differ_from_the_chosen_tail_are_refused() -> None:
     """A writer of a higher epoch may have superseded the frames since. Choosing the tail once fixes their CRCs."""
     with pytest.raises(ProtocolError):
         fetching().machine.handle(FramesFetchedEvent(chain(7, 7, 7, before=LOG[:1])[1:]))

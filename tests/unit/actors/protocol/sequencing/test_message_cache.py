@@ -139,7 +139,8 @@ STEPS = st.one_of(
 
 @settings(max_examples=200)
 @given(st.lists(STEPS, min_size=15, max_size=40), st.integers(1, 8), st.sampled_from([NO_LIMIT, 100]), st.booleans())
-def test_every_hit_matches_the_log_whatever_happens_while_a_page_is_in_flight_G7(story, limit, size_bytes, is_small):
+@pytest.mark.guarantee("G7")
+def test_every_hit_matches_the_log_whatever_happens_while_a_page_is_in_flight(story, limit, size_bytes, is_small):
     bytes_max, sessions_max = (3_000, 2) if is_small else (NO_LIMIT, 3)
     partition = Partition(Tails(bytes_max, 900 if is_small else NO_LIMIT, sessions_max, messages_min=2))
     for name, *arguments in story:
@@ -168,7 +169,8 @@ def test_session_is_served_from_the_cache_after_its_first_read():
 
 
 @pytest.mark.parametrize("commits", [False, True])
-def test_writer_that_may_have_been_replaced_does_not_serve_from_the_cache_G8(commits):
+@pytest.mark.guarantee("G8")
+def test_writer_that_may_have_been_replaced_does_not_serve_from_the_cache(commits):
     tails = Tails()
     tails.admit("a", 0, 5)
     tails.extend([run_of("a", 1, [b"secret"])])

@@ -154,7 +154,8 @@ def refusals(effects: list[Any]) -> list[Any]:
 # ---------------------------------------------------------------------- new runs
 
 
-def test_new_run_gets_the_sessions_next_seqs_and_is_acked_when_it_is_committed_G1(partition: Partition) -> None:
+@pytest.mark.guarantee("G1")
+def test_new_run_gets_the_sessions_next_seqs_and_is_acked_when_it_is_committed(partition: Partition) -> None:
     assert partition.submit(1, b"a", b"b") == []
     assert partition.submit(1, b"c", sender=BOB) == []
     assert partition.machine.waiting == 2
@@ -164,7 +165,8 @@ def test_new_run_gets_the_sessions_next_seqs_and_is_acked_when_it_is_committed_G
     assert [(run[3], run[4], run[7]) for run in readable.runs] == [(1, 1, [b"a", b"b"]), (1, 3, [b"c"])]
 
 
-def test_no_ack_is_sent_for_an_uncommitted_frame_G1(partition: Partition) -> None:
+@pytest.mark.guarantee("G1")
+def test_no_ack_is_sent_for_an_uncommitted_frame(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.cut()
     partition.submit(2, b"b")
@@ -174,7 +176,8 @@ def test_no_ack_is_sent_for_an_uncommitted_frame_G1(partition: Partition) -> Non
     assert [ack[2] for ack in acks(partition.commit())] == [2]
 
 
-def test_readers_see_committed_messages_only_G7(partition: Partition) -> None:
+@pytest.mark.guarantee("G7")
+def test_readers_see_committed_messages_only(partition: Partition) -> None:
     partition.submit(1, b"a", b"b")
     assert partition.head("s") == 0
     partition.cut()
@@ -184,7 +187,8 @@ def test_readers_see_committed_messages_only_G7(partition: Partition) -> None:
     assert partition.head("unknown") == 0
 
 
-def test_each_source_gets_its_own_acks_and_each_session_its_own_seqs_G3(partition: Partition) -> None:
+@pytest.mark.guarantee("G3")
+def test_each_source_gets_its_own_acks_and_each_session_its_own_seqs(partition: Partition) -> None:
     partition.submit(1, b"a", source="c1")
     partition.submit(1, b"b", session="t", source="c2")
     partition.submit(2, b"c", source="c1")
@@ -210,7 +214,8 @@ def test_stored_at_never_decreases_even_if_the_clock_does() -> None:
 # ---------------------------------------------------------------------- out of order
 
 
-def test_run_that_leaves_a_gap_is_refused_with_the_expected_number_and_is_not_stored_G4(
+@pytest.mark.guarantee("G4")
+def test_run_that_leaves_a_gap_is_refused_with_the_expected_number_and_is_not_stored(
     partition: Partition,
 ) -> None:
     partition.store(1, b"a")
@@ -229,7 +234,8 @@ def test_unknown_sender_must_begin_with_1(partition: Partition) -> None:
 # ---------------------------------------------------------------------- retries
 
 
-def test_retry_is_acked_with_the_original_seq_G5(partition: Partition) -> None:
+@pytest.mark.guarantee("G5")
+def test_retry_is_acked_with_the_original_seq(partition: Partition) -> None:
     partition.store(1, b"a", b"b")
     partition.store(1, b"x", sender=BOB)
     assert partition.recall(partition.submit(1, b"a", b"b", source="other")) == [
@@ -238,7 +244,8 @@ def test_retry_is_acked_with_the_original_seq_G5(partition: Partition) -> None:
     assert partition.machine.waiting == 0
 
 
-def test_retry_before_the_commit_waits_for_it_G1_G5(partition: Partition) -> None:
+@pytest.mark.guarantee("G1", "G5")
+def test_retry_before_the_commit_waits_for_it(partition: Partition) -> None:
     partition.submit(1, b"a")
     assert partition.submit(1, b"a", source="again") == []
     partition.cut()
@@ -246,7 +253,8 @@ def test_retry_before_the_commit_waits_for_it_G1_G5(partition: Partition) -> Non
     assert acks(partition.commit()) == [("s", ALICE, 1, 1, 1, False), ("s", ALICE, 1, 1, 1, True), ("s", ALICE, 1, 1, 1, True)]
 
 
-def test_retry_waits_for_the_frame_of_its_original_when_the_backlog_spans_several_frames_G1(partition: Partition) -> None:
+@pytest.mark.guarantee("G1")
+def test_retry_waits_for_the_frame_of_its_original_when_the_backlog_spans_several_frames(partition: Partition) -> None:
     for n in range(1, 11):
         partition.submit(n, b"12345678")
     partition.submit(10, b"12345678", source="again")
@@ -278,7 +286,8 @@ def test_early_retry_from_the_same_source_is_covered_by_the_original_ack_without
     assert acks(effects) == [("s", ALICE, 1, 2, 1, False), ("s", ALICE, 3, 1, 3, False)]
 
 
-def test_early_retry_from_the_same_source_with_a_different_body_is_a_conflict_G5(partition: Partition) -> None:
+@pytest.mark.guarantee("G5")
+def test_early_retry_from_the_same_source_with_a_different_body_is_a_conflict(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.submit(2, b"b")
     partition.submit(1, b"a", b"B")
@@ -288,7 +297,8 @@ def test_early_retry_from_the_same_source_with_a_different_body_is_a_conflict_G5
     assert [(refusal.code, refusal.first_n) for refusal in refusals(effects)] == [(Code.CONFLICTING_RETRY, 2)]
 
 
-def test_part_of_a_retry_above_the_last_number_is_stored_as_new_G5(partition: Partition) -> None:
+@pytest.mark.guarantee("G5")
+def test_part_of_a_retry_above_the_last_number_is_stored_as_new(partition: Partition) -> None:
     partition.store(1, b"a", b"b")
     early = partition.recall(partition.submit(2, b"b", b"c", b"d"))
     assert acks(early) == [("s", ALICE, 2, 1, 2, True)]
@@ -296,7 +306,8 @@ def test_part_of_a_retry_above_the_last_number_is_stored_as_new_G5(partition: Pa
     assert acks(partition.commit()) == [("s", ALICE, 3, 2, 3, False)]
 
 
-def test_retry_of_runs_interleaved_with_other_senders_gets_each_original_seq_G5(partition: Partition) -> None:
+@pytest.mark.guarantee("G5")
+def test_retry_of_runs_interleaved_with_other_senders_gets_each_original_seq(partition: Partition) -> None:
     partition.store(1, b"a")
     partition.store(1, b"x", sender=BOB)
     partition.store(2, b"b", b"c")
@@ -306,7 +317,8 @@ def test_retry_of_runs_interleaved_with_other_senders_gets_each_original_seq_G5(
     ]
 
 
-def test_same_number_with_a_different_body_is_a_conflict_and_the_rest_is_acked_G5_G8(partition: Partition) -> None:
+@pytest.mark.guarantee("G5", "G8")
+def test_same_number_with_a_different_body_is_a_conflict_and_the_rest_is_acked(partition: Partition) -> None:
     partition.store(1, b"a", b"b", b"c")
     effects = partition.recall(partition.submit(1, b"a", b"B", b"c"))
     assert acks(effects) == [("s", ALICE, 1, 1, 1, True), ("s", ALICE, 3, 1, 3, True)]
@@ -322,14 +334,16 @@ def test_conflict_is_reported_only_after_the_original_is_committed(partition: Pa
     assert refusals(partition.commit())[0].code == Code.CONFLICTING_RETRY
 
 
-def test_retry_is_refused_temporarily_if_no_store_responds_G8(partition: Partition) -> None:
+@pytest.mark.guarantee("G8")
+def test_retry_is_refused_temporarily_if_no_store_responds(partition: Partition) -> None:
     partition.store(1, b"a")
     (recall,) = partition.submit(1, b"a")
     (refusal,) = refusals(partition.machine.handle(RecalledEvent(recall.retry, None)))
     assert (refusal.code, refusal.code.final) == (Code.UNAVAILABLE, False)
 
 
-def test_assigned_number_missing_from_the_log_breaks_an_invariant_G2(partition: Partition) -> None:
+@pytest.mark.guarantee("G2")
+def test_assigned_number_missing_from_the_log_breaks_an_invariant(partition: Partition) -> None:
     with pytest.raises(InvariantBroken, match="is not in the log"):
         partition.machine.handle(RecalledEvent(Retry("c", "s", ALICE, 1, [b"a"]), []))
 
@@ -343,7 +357,8 @@ def test_deduplication_takes_precedence_over_other_refusals(partition: Partition
 # ---------------------------------------------------------------------- limits and names
 
 
-def test_oversized_message_within_a_run_is_refused_before_it_gets_a_seq_G8(partition: Partition) -> None:
+@pytest.mark.guarantee("G8")
+def test_oversized_message_within_a_run_is_refused_before_it_gets_a_seq(partition: Partition) -> None:
     too_large, after = refusals(partition.submit(1, b"a", b"b", b"123456789", b"c", b"d"))
     assert (too_large.code, too_large.first_n, too_large.messages) == (Code.MESSAGE_TOO_LARGE, 3, 1)
     assert (after.code, after.first_n, after.messages, after.expected_n) == (Code.OUT_OF_ORDER, 4, 2, 3)
@@ -432,7 +447,8 @@ def test_malformed_run_is_a_protocol_error(run: Any) -> None:
 # ---------------------------------------------------------------------- skips
 
 
-def test_abandoned_number_consumes_its_n_but_no_seq_G3(partition: Partition) -> None:
+@pytest.mark.guarantee("G3")
+def test_abandoned_number_consumes_its_n_but_no_seq(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.give_up(2)
     partition.submit(3, b"c")
@@ -492,7 +508,8 @@ def test_frame_cannot_be_cut_without_records_or_out_of_order(partition: Partitio
         partition.machine.cut_frame(5)
 
 
-def test_new_writer_continues_an_existing_session_and_recognizes_its_retries_G5() -> None:
+@pytest.mark.guarantee("G5")
+def test_new_writer_continues_an_existing_session_and_recognizes_its_retries() -> None:
     before = Partition()
     before.store(1, b"a", b"b", b"c")
     before.store(1, b"d", sender=BOB)
@@ -655,7 +672,8 @@ TestAgainstAModel = AgainstAModel.TestCase
 TestAgainstAModel.settings = settings(max_examples=150, stateful_step_count=40)
 
 
-def test_only_committed_runs_become_readable_G7(partition: Partition) -> None:
+@pytest.mark.guarantee("G7")
+def test_only_committed_runs_become_readable(partition: Partition) -> None:
     partition.submit(1, b"a")
     partition.give_up(2)
     partition.cut()

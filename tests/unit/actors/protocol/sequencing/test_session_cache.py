@@ -85,7 +85,8 @@ def refused(effects: list[Any]) -> list[tuple[str, int, Code]]:
 # ---------------------------------------------------------------------- 1: uncached states are unknown
 
 
-def test_uncached_session_gets_no_seq_before_a_store_reports_its_state_G3_G5(writer: Writer) -> None:
+@pytest.mark.guarantee("G3", "G5")
+def test_uncached_session_gets_no_seq_before_a_store_reports_its_state(writer: Writer) -> None:
     assert writer.submit(("s", ALICE, 4), ("t", BOB, 1)) == []
     assert writer.machine.waiting == 0
     assert writer.machine.parked_bytes > 0
@@ -97,27 +98,31 @@ def test_uncached_session_gets_no_seq_before_a_store_reports_its_state_G3_G5(wri
     assert writer.machine.parked_bytes == 0
 
 
-def test_retry_in_an_uncached_session_is_resolved_from_the_log_regardless_of_age_G5(writer: Writer) -> None:
+@pytest.mark.guarantee("G5")
+def test_retry_in_an_uncached_session_is_resolved_from_the_log_regardless_of_age(writer: Writer) -> None:
     writer.submit(("s", ALICE, 2))
     (recall,) = writer.tell(StoredSessionState(7, {ALICE: 3}, True))
     assert isinstance(recall, RecallEffect)
     assert (recall.retry.first_n, writer.machine.waiting) == (2, 0)
 
 
-def test_uncached_session_refuses_a_number_that_leaves_a_gap_G4(writer: Writer) -> None:
+@pytest.mark.guarantee("G4")
+def test_uncached_session_refuses_a_number_that_leaves_a_gap(writer: Writer) -> None:
     writer.submit(("s", ALICE, 9))
     (effect,) = writer.tell(StoredSessionState(7, {ALICE: 3}, True))
     assert [(r.code, r.expected_n) for r in effect.refusals] == [(Code.OUT_OF_ORDER, 4)]
 
 
-def test_abandoned_number_in_an_uncached_session_also_waits_for_the_state_G3(writer: Writer) -> None:
+@pytest.mark.guarantee("G3")
+def test_abandoned_number_in_an_uncached_session_also_waits_for_the_state(writer: Writer) -> None:
     assert writer.do(NumbersAbandonedEvent("c", [["s", ALICE, 4]], 7)) == []
     writer.submit(("s", ALICE, 5))
     assert writer.tell(StoredSessionState(7, {ALICE: 3}, True)) == []
     assert acked(writer.commit()) == [("s", ALICE, 4, 0), ("s", ALICE, 5, 8)]
 
 
-def test_new_sender_skips_the_lookup_only_if_all_senders_are_cached_G5(writer: Writer) -> None:
+@pytest.mark.guarantee("G5")
+def test_new_sender_skips_the_lookup_only_if_all_senders_are_cached(writer: Writer) -> None:
     writer.store("s")
     assert writer.submit(("s", BOB, 1)) == []
     assert (writer.machine.waiting, writer.asked) == (1, []), "all senders of a new session are known"
@@ -142,7 +147,8 @@ def test_invalid_names_are_not_looked_up(writer: Writer, session: str, sender: s
 # ---------------------------------------------------------------------- 2: eviction
 
 
-def test_least_recently_used_session_is_evicted_and_reloaded_unchanged_G3_G5(writer: Writer) -> None:
+@pytest.mark.guarantee("G3", "G5")
+def test_least_recently_used_session_is_evicted_and_reloaded_unchanged(writer: Writer) -> None:
     for session in "stu":
         writer.store(session)
     assert writer.machine.hot_sessions == 2
@@ -161,7 +167,8 @@ def test_session_in_use_is_not_evicted(writer: Writer) -> None:
     assert writer.asked == []
 
 
-def test_session_with_uncommitted_records_is_not_evicted_G1_G3(writer: Writer) -> None:
+@pytest.mark.guarantee("G1", "G3")
+def test_session_with_uncommitted_records_is_not_evicted(writer: Writer) -> None:
     writer.submit(*((session, ALICE, 1) for session in "stuv"))
     writer.tell(*[NEW] * 4)
     writer.machine.cut_frame(11)
@@ -192,7 +199,8 @@ def test_many_pinned_sessions_do_not_block_the_eviction_of_others() -> None:
     assert writer.machine.hot_sessions == 2
 
 
-def test_oldest_senders_are_evicted_and_looked_up_again_G5(writer: Writer) -> None:
+@pytest.mark.guarantee("G5")
+def test_oldest_senders_are_evicted_and_looked_up_again(writer: Writer) -> None:
     writer.store("s")
     for sender in (BOB, CAROL):
         writer.submit(("s", sender, 1))
@@ -205,7 +213,8 @@ def test_oldest_senders_are_evicted_and_looked_up_again_G5(writer: Writer) -> No
     assert acked(writer.commit()) == [("s", ALICE, 2, 5)]
 
 
-def test_sender_with_uncommitted_records_is_not_evicted_G1_G5(writer: Writer) -> None:
+@pytest.mark.guarantee("G1", "G5")
+def test_sender_with_uncommitted_records_is_not_evicted(writer: Writer) -> None:
     writer.store("s")
     writer.submit(("s", ALICE, 2), ("s", BOB, 1), ("s", CAROL, 1))
     writer.machine.cut_frame(12)
@@ -242,7 +251,8 @@ def test_evicting_an_unmodified_state_does_not_make_lookups_cover_newer_frames(w
 # ---------------------------------------------------------------------- 4 and 5: ordering and stale results
 
 
-def test_submissions_to_a_session_being_looked_up_keep_their_order_G4(writer: Writer) -> None:
+@pytest.mark.guarantee("G4")
+def test_submissions_to_a_session_being_looked_up_keep_their_order(writer: Writer) -> None:
     writer.submit(("s", ALICE, 1), source="c1")
     writer.submit(("s", ALICE, 2), source="c1")
     writer.submit(("s", ALICE, 3), source="c2")
@@ -267,7 +277,8 @@ def test_cached_sender_waits_behind_an_uncached_sender_and_keeps_its_numbers(wri
     assert acked(writer.commit()) == [("s", ALICE, 5, 9), ("s", BOB, 1, 10), ("s", ALICE, 6, 11)], "the lookup result is stale"
 
 
-def test_failed_lookup_temporarily_refuses_the_waiting_runs_and_preserves_order_G8(writer: Writer) -> None:
+@pytest.mark.guarantee("G8")
+def test_failed_lookup_temporarily_refuses_the_waiting_runs_and_preserves_order(writer: Writer) -> None:
     writer.submit(("s", ALICE, 1), ("s", ALICE, 2))
     writer.do(NumbersAbandonedEvent("c", [["s", BOB, 1]], 7))
     writer.do(HeadsRequestedEvent("reader", ["s"]))
@@ -308,7 +319,8 @@ def test_senders_beyond_the_lookup_limit_are_looked_up_in_batches() -> None:
 # ---------------------------------------------------------------------- readers
 
 
-def test_reader_gets_the_current_heads_once_its_last_session_is_loaded_G7(writer: Writer) -> None:
+@pytest.mark.guarantee("G7")
+def test_reader_gets_the_current_heads_once_its_last_session_is_loaded(writer: Writer) -> None:
     writer.store("s")
     assert writer.do(HeadsRequestedEvent("r", ["s", "t", "u"])) == []
     writer.submit(("s", ALICE, 2))

@@ -139,7 +139,8 @@ STEPS = st.lists(
 
 @settings(max_examples=400)
 @given(STEPS)
-def test_g2_any_sequence_of_appends_fences_joins_damage_and_backfills_matches_the_model(steps: list[Any]) -> None:
+@pytest.mark.guarantee("G2")
+def test_any_sequence_of_appends_fences_joins_damage_and_backfills_matches_the_model(steps: list[Any]) -> None:
     held, plain = StoreContents(7, DEFAULT_LIMITS), Plain()
     held.replay(FenceRecord(3, 1, "w", ""))
     state = held.state.partition(3)
@@ -215,7 +216,8 @@ def test_row_behaves_like_a_list_that_grows_at_both_ends(steps: list[tuple[str, 
 # ---------------------------------------------------------------------- joins
 
 
-def test_g2_join_within_the_chain_truncates_nothing() -> None:
+@pytest.mark.guarantee("G2")
+def test_join_within_the_chain_truncates_nothing() -> None:
     state = holding(*LOG[:10])
     for number, first in enumerate((1, 5, 10, 11), 1):
         before = LOG[first - 2].header_crc if first > 1 else 0
@@ -223,7 +225,8 @@ def test_g2_join_within_the_chain_truncates_nothing() -> None:
         assert (state.base, state.last_index) == (1, 10)
 
 
-def test_g2_join_outside_the_chain_keeps_only_committed_frames_and_those_in_the_record() -> None:
+@pytest.mark.guarantee("G2")
+def test_join_outside_the_chain_keeps_only_committed_frames_and_those_in_the_record() -> None:
     state = holding(*chain_of(10, committed=8))
     assert state.committed_upto == 2
     assert state.join(1, 20, 99, [(5, 7), (9, 9)]) == [(1, 2), (5, 7), (9, 9)]
@@ -232,7 +235,8 @@ def test_g2_join_outside_the_chain_keeps_only_committed_frames_and_those_in_the_
     assert state.answer() == FenceResponse(2, True, 20, [TailEntry(19, 0, 99)])
 
 
-def test_g9_uncommitted_frames_of_an_old_epoch_are_dropped_by_a_join() -> None:
+@pytest.mark.guarantee("G9")
+def test_uncommitted_frames_of_an_old_epoch_are_dropped_by_a_join() -> None:
     state = holding(*LOG[:5], header(6, 1, LOG[4], 5, b"junk"))
     assert state.join(1, 7, LOG[5].header_crc, []) == [(1, 5)]
     assert state.crc_at(6) is None
@@ -270,7 +274,8 @@ def test_joined_store_accepts_frames_from_its_base_onward() -> None:
 
 
 @pytest.mark.parametrize("order", ["rising", "falling", "odd ones first"])
-def test_g2_backfilled_frames_join_the_chain_as_soon_as_they_connect(order: str) -> None:
+@pytest.mark.guarantee("G2")
+def test_backfilled_frames_join_the_chain_as_soon_as_they_connect(order: str) -> None:
     state = PartitionState(certain=True)
     state.obey(Fence(4, "w", ""))
     state.join(1, 21, LOG[19].header_crc, [])
@@ -315,14 +320,16 @@ def filled_in(state: PartitionState) -> list[int]:
     return taken
 
 
-def test_g2_missing_frames_are_requested_newest_first_and_then_corrupted_frames() -> None:
+@pytest.mark.guarantee("G2")
+def test_missing_frames_are_requested_newest_first_and_then_corrupted_frames() -> None:
     state = damaged(4, 5, 9, bad=(2, 11))
     assert (state.base, held(state)) == (10, [1, 2, 3, 6, 7, 8, 10, 11, 12])
     assert filled_in(state) == [9, 5, 4, 11, 2]
     assert (state.base, state.older, held(state)) == (1, [], [*range(1, 13)])
 
 
-def test_g2_wrong_frame_below_a_hole_is_ignored_and_replaced() -> None:
+@pytest.mark.guarantee("G2")
+def test_wrong_frame_below_a_hole_is_ignored_and_replaced() -> None:
     """A lost frame may have superseded it: for example, an uncommitted frame 6 of epoch 1 becomes visible again."""
     wrong = header(6, 1, LOG[4], 0, b"superseded")
     state = damaged(7, candidates=(wrong,))
@@ -351,7 +358,8 @@ def test_corrupted_frame_is_forgotten_when_a_join_drops_it() -> None:
 # ---------------------------------------------------------------------- superseding frames
 
 
-def test_g2_frame_of_an_older_epoch_supersedes_a_newer_one_after_a_higher_fence() -> None:
+@pytest.mark.guarantee("G2")
+def test_frame_of_an_older_epoch_supersedes_a_newer_one_after_a_higher_fence() -> None:
     # Epoch 3 wrote its frame 6 only to this store. Epoch 4 took over from a store that still had frame 6 of epoch 2.
     old = header(6, 2, LOG[4], 4)
     state = holding(*LOG[:5], header(6, 3, LOG[4], 5), fence=Fence(3, "w3", ""))
@@ -363,7 +371,8 @@ def test_g2_frame_of_an_older_epoch_supersedes_a_newer_one_after_a_higher_fence(
         state.take(header(6, 3, LOG[4], 5))
 
 
-def test_g2_nothing_supersedes_a_committed_frame() -> None:
+@pytest.mark.guarantee("G2")
+def test_nothing_supersedes_a_committed_frame() -> None:
     state = holding(*LOG[:5])
     state.obey(Fence(2, "v", ""))
     with pytest.raises(InvariantBroken, match="would replace a committed one"):

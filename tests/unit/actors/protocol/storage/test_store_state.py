@@ -97,7 +97,8 @@ def test_fence_is_written_and_its_response_waits_for_the_sync() -> None:
     assert tell == RespondEffect("source", [MessageType.REPLY, 9, 0, [0, True, 1, []]], after_sync=True)
 
 
-def test_fence_with_a_lower_or_equal_epoch_of_another_writer_is_refused_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_fence_with_a_lower_or_equal_epoch_of_another_writer_is_refused() -> None:
     store = Book()
     store.fence(5, "first")
     assert refusal(store.fence(4, "second")) == Code.DEPOSED
@@ -148,7 +149,8 @@ def test_partitions_do_not_share_a_fence(store: Book) -> None:
 # ---------------------------------------------------------------------- appends
 
 
-def test_append_is_written_and_its_confirmation_waits_for_the_sync_G1(store: Book) -> None:
+@pytest.mark.guarantee("G1")
+def test_append_is_written_and_its_confirmation_waits_for_the_sync(store: Book) -> None:
     assert store.append(F1, F2) == [
         WriteFrame(PARTITION, 1, F1),
         WriteFrame(PARTITION, 2, F2),
@@ -157,12 +159,14 @@ def test_append_is_written_and_its_confirmation_waits_for_the_sync_G1(store: Boo
 
 
 @pytest.mark.parametrize(("epoch", "writer"), [(1, "other"), (2, "w"), (0, ""), (0, "w")])
-def test_only_the_fenced_writer_is_obeyed_G9(store: Book, epoch: int, writer: str) -> None:
+@pytest.mark.guarantee("G9")
+def test_only_the_fenced_writer_is_obeyed(store: Book, epoch: int, writer: str) -> None:
     assert refusal(store.append(frame(1, 0), epoch=epoch, writer=writer)) == Code.DEPOSED
     assert store.state.view(PARTITION).last_index == 0
 
 
-def test_deposed_writer_is_refused_immediately_G9(store: Book) -> None:
+@pytest.mark.guarantee("G9")
+def test_deposed_writer_is_refused_immediately(store: Book) -> None:
     store.append(F1)
     store.fence(2, "next")
     tell = store.append(F2)[0]
@@ -209,7 +213,8 @@ def test_two_frames_of_one_epoch_at_one_index_break_an_invariant(store: Book) ->
         store.append(frame(1, 1, body=b"other"))
 
 
-def test_committed_frame_is_never_replaced_G2(store: Book) -> None:
+@pytest.mark.guarantee("G2")
+def test_committed_frame_is_never_replaced(store: Book) -> None:
     store.append(F1, F2)
     store.fence(2)
     with pytest.raises(InvariantBroken, match="replace a committed one"):
@@ -313,7 +318,8 @@ def test_decreasing_fences_in_the_journal_break_an_invariant() -> None:
 # ---------------------------------------------------------------------- joins and backfills
 
 
-def test_join_is_written_with_the_kept_intervals_and_its_response_waits_for_the_sync_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_join_is_written_with_the_kept_intervals_and_its_response_waits_for_the_sync() -> None:
     store = Book()
     write, tell = store.join(1, 50, 7, (3, 4), epoch=2)
     fence = Fence(2, "w", "host:1")
@@ -323,7 +329,8 @@ def test_join_is_written_with_the_kept_intervals_and_its_response_waits_for_the_
     assert refusal(store.append(frame(1, 1), epoch=1)) == Code.DEPOSED
 
 
-def test_join_of_a_deposed_writer_is_refused_and_changes_nothing_G9(store: Book) -> None:
+@pytest.mark.guarantee("G9")
+def test_join_of_a_deposed_writer_is_refused_and_changes_nothing(store: Book) -> None:
     store.append(F1, F2)
     store.fence(5, "later")
     assert refusal(store.join(1, 50, 7, epoch=4)) == Code.DEPOSED
@@ -346,7 +353,8 @@ def lacks(base: int, index: int = 0, wanted: int = 0) -> RespondEffect:
     return RespondEffect("source", [MessageType.REPLY, 9, 0, [base, index, wanted]], after_sync=True)
 
 
-def test_g2_joined_store_accepts_frames_from_its_base_and_is_backfilled_below_it() -> None:
+@pytest.mark.guarantee("G2")
+def test_joined_store_accepts_frames_from_its_base_and_is_backfilled_below_it() -> None:
     store = Book()
     store.join(1, 3, crc(F2), epoch=2)
     assert refusal(store.append(F1, epoch=2)) == Code.NOT_CHAINED
@@ -361,7 +369,8 @@ def test_g2_joined_store_accepts_frames_from_its_base_and_is_backfilled_below_it
     assert store.answer(3).base == 1
 
 
-def test_g2_corrupted_frame_is_repaired_only_by_the_same_frame(store: Book) -> None:
+@pytest.mark.guarantee("G2")
+def test_corrupted_frame_is_repaired_only_by_the_same_frame(store: Book) -> None:
     store.append(F1, F2, F3)
     store.state.partition(PARTITION).bad.add(2)
     for other in (F1, F3, frame(2, 1, F1, 0, b"another")):
@@ -372,7 +381,8 @@ def test_g2_corrupted_frame_is_repaired_only_by_the_same_frame(store: Book) -> N
     )
 
 
-def test_only_the_fenced_writer_may_backfill_G9() -> None:
+@pytest.mark.guarantee("G9")
+def test_only_the_fenced_writer_may_backfill() -> None:
     store = Book()
     store.join(1, 3, crc(F2), epoch=2)
     assert refusal(store.fill(F1, epoch=1)) == Code.DEPOSED

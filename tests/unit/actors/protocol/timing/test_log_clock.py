@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.messages import LEAPS, ClockJumps
+from trilogue.actors.protocol.messages import JUMPS, ClockJumps
 from trilogue.actors.protocol.timing.log_clock import (
     AHEAD_SLOWER,
     ClockReading,
@@ -79,7 +79,7 @@ def test_log_written_by_a_clock_that_was_ahead_expires_nothing_early_and_keeps_a
     last = TODAY + YEAR
     clock = LogClock(last, (), ClockReading(TODAY), 0, LIMITS)
     told = clock.look(TODAY, 0)
-    assert told == ClockJumps(LEAPS, ((TODAY, last),), last)
+    assert told == ClockJumps(JUMPS, ((TODAY, last),), last)
     assert clock.ago(MINUTE, 0) == TODAY - MINUTE, "what was stored a minute ago is a minute old"
     assert clock.ahead_us(0) == YEAR
     passed = 10 * MINUTE
@@ -96,10 +96,10 @@ def test_store_expires_nothing_early_from_a_future_log_before_a_writer_logs_the_
 
 def test_next_writer_of_a_future_log_adds_no_clock_jump_and_computes_the_same_ages() -> None:
     first = LogClock(TODAY + YEAR, (), ClockReading(TODAY), 0, LIMITS)
-    leaps = first.look(TODAY, 0)
-    assert leaps is not None
+    jumps = first.look(TODAY, 0)
+    assert jumps is not None
     last = first.now_us(DAY)
-    second = LogClock(last, leaps.leaps, ClockReading(TODAY + DAY), 0, LIMITS)
+    second = LogClock(last, jumps.jumps, ClockReading(TODAY + DAY), 0, LIMITS)
     assert second.look(TODAY + DAY, 0) is None
     assert second.ago(HOUR, 0) == first.ago(HOUR, DAY)
     assert second.ago(3 * DAY, 0) == first.ago(3 * DAY, DAY) < TODAY
@@ -109,7 +109,7 @@ def test_correcting_a_clock_that_was_behind_ages_nothing() -> None:
     """A machine without a clock battery boots with the time of its last shutdown, and NTP then adds the weekend."""
     clock = LogClock(TODAY, (), ClockReading(TODAY), 0, LIMITS)
     told = clock.look(TODAY + 3 * DAY + HOUR, HOUR)
-    assert told == ClockJumps(LEAPS, ((TODAY + HOUR, TODAY + 3 * DAY + HOUR),), TODAY + 3 * DAY + HOUR)
+    assert told == ClockJumps(JUMPS, ((TODAY + HOUR, TODAY + 3 * DAY + HOUR),), TODAY + 3 * DAY + HOUR)
     assert clock.now_us(HOUR) == TODAY + 3 * DAY + HOUR
     assert clock.ago(DAY, HOUR) == TODAY + HOUR - DAY
 
@@ -147,7 +147,7 @@ def test_number_of_clock_jumps_is_bounded_and_merging_them_ages_nothing() -> Non
     for hour in range(1, 30):
         told = clock.look(TODAY + hour * (DAY + HOUR), hour * HOUR)
         assert told is not None
-        assert len(told.leaps) <= LIMITS.clock_leaps_max
+        assert len(told.jumps) <= LIMITS.clock_leaps_max
         assert clock.ago(hour * HOUR, hour * HOUR) <= TODAY
 
 
@@ -163,32 +163,32 @@ def lives(draw: st.DrawFn) -> list[tuple[int, int, bool]]:
 def test_under_one_writer_ages_are_never_overstated_and_log_time_never_goes_backwards(
     life: list[tuple[int, int, bool]],
 ) -> None:
-    clock, began, real, leaps = LogClock(0, (), ClockReading(TODAY), 0, LIMITS), 0, 0, ()
+    clock, began, real, jumps = LogClock(0, (), ClockReading(TODAY), 0, LIMITS), 0, 0, ()
     stored: list[tuple[int, int]] = [(0, clock.now_us(0))]
     for passed, wrong, taken_over in life:
         real += passed
         last = stored[-1][1]
         if taken_over:
-            clock, began = LogClock(last, leaps, ClockReading(TODAY + real + wrong), real, LIMITS), len(stored)
+            clock, began = LogClock(last, jumps, ClockReading(TODAY + real + wrong), real, LIMITS), len(stored)
         if (told := clock.look(TODAY + real + wrong, real)) is not None:
-            leaps = told.leaps
+            jumps = told.jumps
             assert told.stored_at_us >= last
         now = clock.now_us(real)
         assert now >= last
         stored.append((real, now))
         for at, stored_us in stored[began:]:
-            assert stored_us > ago(leaps, now, real - at + 1), "the age must not be overstated"
+            assert stored_us > ago(jumps, now, real - at + 1), "the age must not be overstated"
 
 
 @given(st.lists(st.tuples(st.integers(1, 50), st.integers(1, 50)), max_size=8), st.integers(0, 900), st.integers(0, 900))
 def test_ago_counts_only_the_time_between_clock_jumps(steps: list[tuple[int, int]], age: int, more: int) -> None:
-    leaps, at = [], 0
-    for before, leap in steps:
-        leaps.append((at + before, at + before + leap))
-        at += before + leap
+    jumps, at = [], 0
+    for before, jump in steps:
+        jumps.append((at + before, at + before + jump))
+        at += before + jump
     now = at + 10
-    skipped = {time for from_us, to_us in leaps for time in range(from_us + 1, to_us + 1)}
+    skipped = {time for from_us, to_us in jumps for time in range(from_us + 1, to_us + 1)}
     passed = [time for time in range(now, now - 2000, -1) if time not in skipped]
-    found = ago(leaps, now, age)
-    assert found in (passed[age], *(to_us for from_us, to_us in leaps if from_us == passed[age]))
-    assert ago(leaps, now, age + more) <= found
+    found = ago(jumps, now, age)
+    assert found in (passed[age], *(to_us for from_us, to_us in jumps if from_us == passed[age]))
+    assert ago(jumps, now, age + more) <= found

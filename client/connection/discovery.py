@@ -18,6 +18,7 @@ from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import NotAuthorized, Unavailable
 from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
 from trilogue.actors.text_files import read_text
+from trilogue.client import ownership
 from trilogue.client.addresses import split_addresses
 from trilogue.client.paths import users_directory
 

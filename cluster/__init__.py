@@ -28,8 +28,8 @@ __all__ = [
     "TerminalError",
 ]
 _HOMES = {
-    "Cluster": "cluster.launcher",
-    "launch": "cluster.launcher",
+    "Cluster": "cluster.on_ray.launcher",
+    "launch": "cluster.on_ray.launcher",
     "read_sessions": "cluster.export.datasets",
     "App": "cluster.app",
     "Workers": "cluster.app",

@@ -430,7 +430,7 @@ def _run(
     from trilogue.bench.output import plots
     from trilogue.bench.output.report import Progress, show, write_json
     from trilogue.bench.scenarios import all as scenarios
-    from trilogue.cluster.commands.show import OutputConsole
+    from trilogue.cluster.console import OutputConsole
 
     state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")
     with Progress() as progress, reporting_interruption("measuring", lambda: f"it was {progress.now}; {state}"):

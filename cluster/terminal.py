@@ -21,7 +21,7 @@ import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final, Protocol, TypeVar
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -30,6 +30,15 @@ INTERRUPTED: Final = 130
 Result = TypeVar("Result")
 Progress = Callable[[str], None]
 """A callback that shows the user the command's current step."""
+
+
+class Bars(Protocol):
+    """Progress bars for work that has several parts of known size."""
+
+    def advance(self, part: str, done: int, total: int) -> None:
+        """Report that `done` of the part's `total` units are complete."""
+        ...
+
 
 # ---------------------------------------------------------------------- streams
 
@@ -58,6 +67,17 @@ def json_text(value: Any, indent: int | None = None) -> str:
     text = json.dumps(value, indent=indent, ensure_ascii=not speaks_utf8)
     # JSON allows these characters in strings, but they control terminals or end lines.
     return re.sub("[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+def size(count: int | None) -> str:
+    """Format a byte count with a binary unit, or as "?" if it is unknown."""
+    if count is None:
+        return "?"
+    value, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
+    while value >= 1024 and len(units) > 1:
+        value /= 1024
+        units.pop(0)
+    return f"{value:.0f} {units[0]}" if units[0] == "B" else f"{value:.1f} {units[0]}"
 
 
 def one_line(error: BaseException) -> str:

@@ -22,7 +22,7 @@ from rich.text import Text
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.bench.load.checker import Verdict
 from trilogue.bench.load.workload import Ints
-from trilogue.cluster.commands.show import OutputConsole
+from trilogue.cluster.console import OutputConsole
 
 
 @dataclass(frozen=True, slots=True)

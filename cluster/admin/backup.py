@@ -29,7 +29,6 @@ from trilogue.actors.protocol.replication.partition_record import PartitionRecor
 from trilogue.actors.store.acceptor import Acceptor
 from trilogue.cluster.admin.rescue import EPOCH_STEP
 from trilogue.cluster.admin.rescue_plan import VACANT
-from trilogue.cluster.commands.show import Bars
 from trilogue.cluster.files import (
     MEMORY_DEFAULT,
     ClusterRecord,
@@ -41,6 +40,7 @@ from trilogue.cluster.files import (
 )
 from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.cluster.status import gather, leading
+from trilogue.cluster.terminal import Bars
 
 ONLY, NEXT = store_name(1), store_name(2)
 

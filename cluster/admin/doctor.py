@@ -23,13 +23,14 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.platforms import platform_problem
-from trilogue.cluster.commands.show import niceness_in_words, problems_in_words, size
+from trilogue.cluster.commands.show import niceness_in_words, problems_in_words
 from trilogue.cluster.config.placement import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.on_ray.head import HEAD_PORTS
 from trilogue.cluster.status import gather, leading
+from trilogue.cluster.terminal import size
 
 SYNC_SLOW_S, SYNC_TOO_FAST_S = 0.02, 0.000_01
 FREE_SHARE_MIN: Final = 0.05

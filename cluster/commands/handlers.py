@@ -21,7 +21,8 @@ from trilogue.client.handlers import operating
 from trilogue.client.handlers.calls import Group
 from trilogue.cluster.app import App, start_workers
 from trilogue.cluster.commands.cli import Address, Data, Json, end_with, named_by
-from trilogue.cluster.commands.show import PROBLEMS_SHOWN, Named, OutputConsole
+from trilogue.cluster.commands.show import PROBLEMS_SHOWN, Named
+from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of, locate, stop_workers
 from trilogue.cluster.on_ray.launcher import join_system
 from trilogue.cluster.terminal import reporting_interruption, shell_command_line

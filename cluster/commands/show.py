@@ -9,57 +9,30 @@ from __future__ import annotations
 import datetime
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
-from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.cluster.config.settings import describe_retention, option_text
+from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.metrics.definitions import backfilling_replicas
 from trilogue.cluster.status import leading
-from trilogue.cluster.terminal import shell_command_line, silence
+from trilogue.cluster.terminal import Bars, shell_command_line, size
 
 if TYPE_CHECKING:
     from trilogue.cluster.admin.rescue import RescueFacts
     from trilogue.cluster.admin.up_down import UpResult
 
-WIDTH_WITHOUT_TERMINAL: Final = 200
 PROBLEMS_SHOWN: Final = 20
 CLOCK_SHOWN_S: Final = 5
 Named = Sequence[object]
 """The `--data` or `--address` option that the user passed, to be repeated in suggested commands."""
 
 
-class OutputConsole(Console):
-    """A console for standard output or standard error."""
-
-    def __init__(self, *, stderr: bool = False, highlight: bool = False) -> None:
-        super().__init__(stderr=stderr, highlight=highlight, emoji=False)
-        if not self.is_terminal:
-            self.width = WIDTH_WITHOUT_TERMINAL
-
-    def write_line(self, text: str, style: str | None = None) -> None:
-        """Write plain text without wrapping it."""
-        self.print(text, style=style, markup=False, soft_wrap=True)
-
-    def on_broken_pipe(self) -> None:
-        """Discard further output instead of exiting."""
-        self.quiet = True
-        silence(self.file)
-
-
 # ---------------------------------------------------------------------- progress
-
-
-class Bars(Protocol):
-    """Progress bars for work that has several parts of known size."""
-
-    def advance(self, part: str, done: int, total: int) -> None:
-        """Report that `done` of the part's `total` units are complete."""
-        ...
 
 
 @contextmanager
@@ -330,17 +303,6 @@ def niceness_in_words(actors: Mapping[str, Mapping[str, Any]]) -> str:
         f"the actors run at niceness {niceness}: busy programs starve them; start Ray with RAY_worker_niceness=0 on each node, "
         "and not under `nice`"
     )
-
-
-def size(count: int | None) -> str:
-    """Format a byte count with a binary unit, or as "?" if it is unknown."""
-    if count is None:
-        return "?"
-    value, units = float(count), ["B", "KiB", "MiB", "GiB", "TiB"]
-    while value >= 1024 and len(units) > 1:
-        value /= 1024
-        units.pop(0)
-    return f"{value:.0f} {units[0]}" if units[0] == "B" else f"{value:.1f} {units[0]}"
 
 
 # ---------------------------------------------------------------------- nodes

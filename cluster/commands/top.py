@@ -18,9 +18,11 @@ from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.counters import BUCKETS_S
 from trilogue.cluster.admin.nodes import machines_of
-from trilogue.cluster.commands.show import OutputConsole, problems_in_words, size
+from trilogue.cluster.commands.show import problems_in_words
+from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import Watcher
+from trilogue.cluster.terminal import size
 
 BARS: Final = "▁▂▃▄▅▆▇█"
 LOOKS_KEPT_MAX: Final = 60

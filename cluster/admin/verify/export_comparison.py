@@ -35,7 +35,7 @@ from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import one_line
 
 if TYPE_CHECKING:
-    from trilogue.cluster.commands.show import Bars
+    from trilogue.cluster.terminal import Bars
 
 Parts = AsyncGenerator[pa.Table, None]
 BATCH_ROWS: Final = 16 * 1024

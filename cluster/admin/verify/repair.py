@@ -18,7 +18,6 @@ from trilogue.actors.protocol.errors import LaunchError
 from trilogue.cluster.admin.verify.accept_loss import replace_lost_frames
 from trilogue.cluster.admin.verify.running_system import verify
 from trilogue.cluster.admin.verify.stopped_system import verify_down
-from trilogue.cluster.commands.show import Bars
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import LocatedSystem, data_unless_running, locate
@@ -26,7 +25,7 @@ from trilogue.cluster.on_ray.launcher import start_isolated
 from trilogue.cluster.on_ray.migration import migrate_data
 from trilogue.cluster.on_ray.startup import start_lock
 from trilogue.cluster.status import gather
-from trilogue.cluster.terminal import run, shell_command_line
+from trilogue.cluster.terminal import Bars, run, shell_command_line
 
 START_TIMEOUT_S: Final = 180
 LOSSY_START_TIMEOUT_S: Final = 30

@@ -18,9 +18,9 @@ from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
-from trilogue.cluster.commands.show import Bars
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.status import gather
+from trilogue.cluster.terminal import Bars
 
 
 class StoreCopy(NamedTuple):

@@ -23,12 +23,11 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store.contents import StoreContents
 from trilogue.cluster.admin.verify.log_checker import Findings, PartitionChecker
 from trilogue.cluster.admin.verify.running_system import verify
-from trilogue.cluster.commands.show import Bars
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import redis_credentials
 from trilogue.cluster.files import ClusterRecord, read_record, store_names
 from trilogue.cluster.locate import data_unless_running, locate
-from trilogue.cluster.terminal import run, shell_command_line
+from trilogue.cluster.terminal import Bars, run, shell_command_line
 
 ALL = "the stores"
 

@@ -19,7 +19,7 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX
 from trilogue.cluster.commands import cli
 from trilogue.cluster.commands import session_commands as talk
-from trilogue.cluster.commands.show import OutputConsole
+from trilogue.cluster.console import OutputConsole
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_command_line
 

@@ -134,9 +134,9 @@ class Client:
         if key is not None:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
-        lane = self._outbox.hand_over(session, body, sender, future, time_ns() // 1000, key)
+        queue = self._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
         if deadline_s is not None:
-            self._watch(lane, future, deadline_s)
+            self._watch(queue, future, deadline_s)
         return future
 
     async def send(
@@ -151,9 +151,9 @@ class Client:
         if key is not None:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
-        lane = self._outbox.hand_over(session, body, sender, future, time_ns() // 1000, key, True)
+        queue = self._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key, True)
         if deadline_s is not None:
-            self._watch(lane, future, deadline_s)
+            self._watch(queue, future, deadline_s)
         return await future
 
     async def write(self, session: str, body: bytes, *, n: int, sender: str | None = None) -> Ack:
@@ -526,10 +526,10 @@ class Client:
         self._outbox.flush(flushed)
         await flushed
 
-    def _watch(self, lane: SenderQueue, waiter: Waiter, deadline_s: float, passed_s: float = 0.0) -> None:
+    def _watch(self, queue: SenderQueue, waiter: Waiter, deadline_s: float, passed_s: float = 0.0) -> None:
         """Give up the queue's newest message after `deadline_s`, of which `passed_s` have already elapsed."""
         due = self._loop.time() + deadline_s - passed_s
-        self._deadlines.watch(lane, waiter, due, deadline_s)
+        self._deadlines.watch(queue, waiter, due, deadline_s)
         self._due.at(due)
 
     def _expire(self) -> None:

@@ -96,7 +96,7 @@ class SyncClient:
         self._main: asyncio.Task[None] | None = None  # The main task of the client's thread.
         self._calls: set[Future[Any]] = set()  # Calls that wait for the client's thread.
         self._lock = threading.RLock()  # Reentrant, because a signal handler may call `post` during a `post`.
-        self._queue: list[tuple[str, bytes, str | None, Future[Ack], str | None, float | None, float]] = []
+        self._posts: list[tuple[str, bytes, str | None, Future[Ack], str | None, float | None, float]] = []
         self._queued_bytes = 0
 
     # ------------------------------------------------------------------ sending
@@ -116,12 +116,12 @@ class SyncClient:
         with self._lock:
             if self._closed:
                 raise ClientClosed(CLOSED)
-            self._client._outbox.check_room(len(self._queue), self._queued_bytes, len(body), key_bytes)
+            self._client._outbox.check_room(len(self._posts), self._queued_bytes, len(body), key_bytes)
             at = monotonic() if deadline_s is not None else 0.0
-            if not self._queue:  # Schedule first, or an interrupt after the append would strand the message.
+            if not self._posts:  # Schedule first, or an interrupt after the append would strand the message.
                 loop.call_soon_threadsafe(self._take)
             self._queued_bytes += len(body) + key_bytes
-            self._queue.append((session, body, sender, future, key, deadline_s, at))
+            self._posts.append((session, body, sender, future, key, deadline_s, at))
         return future
 
     def send(
@@ -159,7 +159,7 @@ class SyncClient:
         """The number of messages that have no outcome yet. See `Client.waiting`."""
         ownership.check(self._pid)
         with self._lock:
-            return self._client.waiting + len(self._queue)
+            return self._client.waiting + len(self._posts)
 
     @property
     def conflicts(self) -> list[str]:
@@ -408,16 +408,16 @@ class SyncClient:
     def _take(self) -> None:
         """Move the queued posts into the outbox. Runs in the client's loop."""
         with self._lock:
-            queue, self._queue, self._queued_bytes = self._queue, [], 0
-            for session, body, sender, future, key, deadline_s, at in queue:
+            posts, self._posts, self._queued_bytes = self._posts, [], 0
+            for session, body, sender, future, key, deadline_s, at in posts:
                 if not future.set_running_or_notify_cancel():
                     continue
                 try:
-                    lane = self._client._outbox.hand_over(session, body, sender, future, time_ns() // 1000, key)
-                    if lane.flow is not None:
-                        lane.flow.pacer.is_awaited = True  # A thread may be blocked on any of these futures.
+                    queue = self._client._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
+                    if queue.flow is not None:
+                        queue.flow.pacer.is_awaited = True  # A thread may be blocked on any of these futures.
                     if deadline_s is not None:
-                        self._client._watch(lane, future, deadline_s, monotonic() - at)
+                        self._client._watch(queue, future, deadline_s, monotonic() - at)
                 except Exception as error:
                     future.set_exception(error)
 

@@ -157,12 +157,12 @@ class PartitionLink:
         if not self._is_watched:
             self._watch()
 
-    def _submit_now(self, lane: SenderQueue) -> bool:
+    def _submit_now(self, queue: SenderQueue) -> bool:
         """Submit the client's only pending message directly. Return False if it must take the normal path through `pump`."""
         connection = self.connection
         if connection is None or not connection.writable:
             return False
-        run = self.flow.take_alone(lane, self._loop.time())
+        run = self.flow.take_alone(queue, self._loop.time())
         if run is None:
             return False
         connection.send([SUBMIT, [run]])

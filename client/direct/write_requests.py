@@ -121,9 +121,9 @@ class Writes:
         runs: dict[tuple[str, str], list[Any]] = {}
         thens: list[Then] = []
         room = self._limits.submit_bytes_max
-        while waiting and room > 0 and (lane := (waiting[0][0][0], waiting[0][0][1])) not in runs:
+        while waiting and room > 0 and (sender := (waiting[0][0][0], waiting[0][0][1])) not in runs:
             run, then = waiting.popleft()
-            runs[lane] = run
+            runs[sender] = run
             thens.append(then)
             room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(run[4]) + sum(map(len, run[4]))
         return [*runs.values()], thens

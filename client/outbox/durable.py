@@ -24,9 +24,9 @@ from trilogue.actors.protocol.errors import ClientClosed, OutboxDiskFull, Outbox
 from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TRIES, Limits
 from trilogue.client.outbox.outbox import GIVEN_UP_BEFORE, OnDurable, Outbox, SenderQueue, logger
 
-RIDING_LANES_MAX = 64
+RIDING_QUEUES_MAX = 64
 
-LaneRow = tuple[str, str, str, int, int]  # session, sender, outbox_id, next_n, retired
+QueueRow = tuple[str, str, str, int, int]  # session, sender, outbox_id, next_n, retired
 NumberRow = tuple[str, str, str, int]  # session, sender, outbox_id, n
 CursorRow = tuple[str, str, int]  # name, session, the last confirmed seq
 StoredRun = list[Any]
@@ -38,7 +38,7 @@ class OutboxCommit(NamedTuple):
 
     batch_id: int  # The id under which `runs` is stored, or 0 if there are no runs.
     runs: list[StoredRun]
-    lanes: list[LaneRow]
+    queues: list[QueueRow]
     delete: list[int]
     outbox_id: str | None  # The outbox id for new sender queues, or None to keep the current id.
     forget_retired: bool  # Delete the rows of retired sender queues, because no batch refers to them any more.
@@ -51,7 +51,7 @@ class OutboxContents(NamedTuple):
     """The contents of an outbox file at the time it was opened."""
 
     outbox_id: str
-    lanes: list[LaneRow]
+    queues: list[QueueRow]
     batches: list[tuple[int, list[StoredRun]]]  # In commit order.
     given_up: tuple[NumberRow, ...] = ()
     log_is_lost: bool = False  # True if the WAL file was lost, so the last commits may be missing.
@@ -60,29 +60,29 @@ class OutboxContents(NamedTuple):
 class FileBatch:
     """A batch in the file. `unsettled` counts the sender queues that still have a pending message in it."""
 
-    __slots__ = ("bytes", "id", "lanes", "messages", "unsettled")
+    __slots__ = ("bytes", "id", "messages", "queues", "unsettled")
 
     def __init__(self, number: int) -> None:
         self.id = number
         self.unsettled = 0
-        self.lanes: list[SenderQueue] = []
+        self.queues: list[SenderQueue] = []
         self.messages = self.bytes = 0
 
-    def add(self, lane: SenderQueue, last_n: int, messages: int, size: int) -> None:
+    def add(self, queue: SenderQueue, last_n: int, messages: int, size: int) -> None:
         """Record that the batch holds `messages` messages of this sender queue, up to number `last_n`."""
         self.unsettled += 1
-        self.lanes.append(lane)
+        self.queues.append(queue)
         self.messages += messages
         self.bytes += size
-        if lane.batches is None:
-            lane.batches = deque()
-        lane.batches.append((last_n, self))
+        if queue.batches is None:
+            queue.batches = deque()
+        queue.batches.append((last_n, self))
 
 
 class QueueSlice(NamedTuple):
     """The messages of one sender queue in the commit that is in flight."""
 
-    lane: SenderQueue
+    queue: SenderQueue
     outbox_id: str
     messages: int
     size_bytes: int
@@ -92,7 +92,7 @@ class GivenUpNumbers:
     """Tracks which given-up message numbers must be written to the file, and which can be deleted from it."""
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[SenderQueue, int, OnDurable]] = []  # Holds `n + lane.shift`, which survives renumbering.
+        self._waiting: list[tuple[SenderQueue, int, OnDurable]] = []  # Holds `n + queue.shift`, which survives renumbering.
         self._under_way: list[tuple[SenderQueue, int, OnDurable]] = []
         self._in_file: dict[tuple[str, str, str], int] = {}  # The highest given-up number of each sender queue.
 
@@ -101,9 +101,9 @@ class GivenUpNumbers:
         """Whether any number is waiting to be written."""
         return bool(self._waiting)
 
-    def add(self, lane: SenderQueue, n: int, tell: OnDurable) -> None:
+    def add(self, queue: SenderQueue, n: int, tell: OnDurable) -> None:
         """Schedule this number for a later commit, and call `tell` when it is durable."""
-        self._waiting.append((lane, n + lane.shift, tell))
+        self._waiting.append((queue, n + queue.shift, tell))
 
     def found(self, rows: Iterable[NumberRow]) -> None:
         """Record that these numbers are in the file."""
@@ -115,22 +115,22 @@ class GivenUpNumbers:
         """Return the rows for the next commit. `saving` maps each sender queue to its number of messages in that commit."""
         rows: list[NumberRow] = []
         waiting, self._waiting = self._waiting, []
-        for lane, place, tell in waiting:
-            n = place - lane.shift
-            if n < lane.first_n:
+        for queue, place, tell in waiting:
+            n = place - queue.shift
+            if n < queue.first_n:
                 continue  # The message is already settled.
-            if n < lane.first_n + lane.saved + saving.get(lane, 0):
-                rows.append((lane.session, lane.sender, lane.outbox_id, n))
-                self._under_way.append((lane, place, tell))
+            if n < queue.first_n + queue.saved + saving.get(queue, 0):
+                rows.append((queue.session, queue.sender, queue.outbox_id, n))
+                self._under_way.append((queue, place, tell))
             else:
-                self._waiting.append((lane, place, tell))
+                self._waiting.append((queue, place, tell))
         self.found(rows)
         return tuple(rows)
 
-    def settled(self, lanes: Iterable[LaneRow]) -> tuple[NumberRow, ...]:
+    def settled(self, queues: Iterable[QueueRow]) -> tuple[NumberRow, ...]:
         """Return the rows that can be deleted, given the first unsettled number of each sender queue."""
         rows: list[NumberRow] = []
-        for session, sender, outbox_id, next_n, _ in lanes if self._in_file else ():
+        for session, sender, outbox_id, next_n, _ in queues if self._in_file else ():
             key = (session, sender, outbox_id)
             if key in self._in_file:
                 rows.append((*key, next_n))
@@ -141,9 +141,9 @@ class GivenUpNumbers:
     def tell_unsaved(self) -> None:
         """On a full disk, notify the waiters whose message is unsaved too, since both will be written together."""
         for entries in (self._waiting, self._under_way):
-            for at, (lane, place, tell) in enumerate(entries):
-                if place - lane.shift >= lane.first_n + lane.saved:
-                    entries[at] = (lane, place, _nobody)
+            for at, (queue, place, tell) in enumerate(entries):
+                if place - queue.shift >= queue.first_n + queue.saved:
+                    entries[at] = (queue, place, _nobody)
                     tell(None)
 
     def drop(self) -> None:
@@ -190,13 +190,13 @@ class FileOutbox(Outbox):
         self._is_resting = False  # True while a commit that found the disk full waits for its retry.
         self._marks_done = 0  # Total number of sender queues that commits have removed from `dirty`.
         self._savers: deque[tuple[int, OnDurable]] = deque()  # `when_saved` callbacks, with their target `_marks_done`.
-        self._rows: list[LaneRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
+        self._rows: list[QueueRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
         self._retired = False  # True if the file has rows of retired sender queues.
         self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
         self._renamed: set[SenderQueue] = set()  # Renumbered sender queues for the next commit.
         self._renaming: set[SenderQueue] = set()  # Renumbered sender queues in the commit in flight.
         self._deletable: list[FileBatch] = []
-        self._deletable_lanes: dict[SenderQueue, None] = {}
+        self._deletable_queues: dict[SenderQueue, None] = {}
         self._deletable_messages = self._deletable_bytes = 0
         self._cursors: dict[tuple[str, str], int] = {}  # confirmed seqs for the next commit, by name and session
         self._confirmers: list[OnDurable] = []  # `confirm` callbacks that wait for the next commit.
@@ -210,7 +210,7 @@ class FileOutbox(Outbox):
         self.path = path
         self.outbox_id = self._stored_id = stored.outbox_id
         numbers: dict[tuple[str, str, str], int] = {}
-        for session, sender, outbox_id, next_n, retired in stored.lanes:
+        for session, sender, outbox_id, next_n, retired in stored.queues:
             numbers[(session, sender, outbox_id)] = next_n
             self._retired |= bool(retired)
             if not retired:
@@ -225,14 +225,14 @@ class FileOutbox(Outbox):
                 self._now_deletable(batch)
         self._given_up.found(stored.given_up)
         for session, sender, outbox_id, n in stored.given_up:
-            given = self.lanes.get((session, sender))
+            given = self.queues.get((session, sender))
             if given is not None and given.outbox_id == outbox_id and given.first_n <= n < given.next_n:
                 given.refusals[n] = GIVEN_UP_BEFORE
-        for lane in self.lanes.values():
-            lane.submitted_n = lane.next_n - 1  # A previous process may have submitted all these messages.
-            self.saved(lane, len(lane.bodies), lane.size_bytes)
-            self.messages += lane.saved
-            self.bytes += lane.saved_bytes + lane.key_bytes
+        for queue in self.queues.values():
+            queue.submitted_n = queue.next_n - 1  # A previous process may have submitted all these messages.
+            self.saved(queue, len(queue.bodies), queue.size_bytes)
+            self.messages += queue.saved
+            self.bytes += queue.saved_bytes + queue.key_bytes
         if stored.log_is_lost:
             self._number_anew()
 
@@ -242,14 +242,14 @@ class FileOutbox(Outbox):
         self.conflicts.append(f"{text}: messages that the previous process had accepted may be lost")
         logger.warning("%s", self.conflicts[-1])
         self.forget_idle()
-        for lane in self.lanes.values():
-            lane.conflicted = True  # Queued messages keep their numbers; later messages get a new outbox id.
+        for queue in self.queues.values():
+            queue.conflicted = True  # Queued messages keep their numbers; later messages get a new outbox id.
 
-    def _adopt(self, lane: SenderQueue) -> None:
-        if (lane.session, lane.sender) in self.lanes:
-            text = f"the outbox {self.path} has two numberings for sender {lane.sender!r} in session {lane.session!r}"
+    def _adopt(self, queue: SenderQueue) -> None:
+        if (queue.session, queue.sender) in self.queues:
+            text = f"the outbox {self.path} has two numberings for sender {queue.sender!r} in session {queue.session!r}"
             raise OutboxUnusable(f"{text}: use another file (this one is left as it is)")
-        self.lanes[(lane.session, lane.sender)] = lane
+        self.queues[(queue.session, queue.sender)] = queue
 
     def _restore_run(self, batch: FileBatch, run: StoredRun, numbers: dict[tuple[str, str, str], int]) -> None:
         session, sender, outbox_id, first_n, times, bodies, *keys = run
@@ -257,16 +257,16 @@ class FileOutbox(Outbox):
         last_n = first_n + len(bodies) - 1
         if last_n < settled:
             return
-        lane = self.lanes.get((session, sender))
-        if lane is None or lane.outbox_id != outbox_id:
-            lane = SenderQueue(session, sender, outbox_id, max(first_n, settled))
-            self._adopt(lane)
+        queue = self.queues.get((session, sender))
+        if queue is None or queue.outbox_id != outbox_id:
+            queue = SenderQueue(session, sender, outbox_id, max(first_n, settled))
+            self._adopt(queue)
         known = max(settled - first_n, 0)
-        if first_n + known != lane.next_n:
-            text = f"the outbox {self.path} lacks number {lane.next_n} of sender {sender!r} in session {session!r}"
+        if first_n + known != queue.next_n:
+            text = f"the outbox {self.path} lacks number {queue.next_n} of sender {sender!r} in session {session!r}"
             raise OutboxUnusable(f"{text}: restore the file, or use another one (this one is left as it is)")
-        size = lane.restore(times[known:], bodies[known:], keys[0][known:] if keys else ())
-        batch.add(lane, last_n, len(bodies) - known, size)
+        size = queue.restore(times[known:], bodies[known:], keys[0][known:] if keys else ())
+        batch.add(queue, last_n, len(bodies) - known, size)
 
     # ------------------------------------------------------------------ commits
 
@@ -305,10 +305,11 @@ class FileOutbox(Outbox):
             self._next_batch += 1
             self._live += 1
         runs: list[StoredRun] = []
-        for lane, outbox_id, messages, _ in saving:
-            first, end = lane.saved, lane.saved + messages
-            run = [lane.session, lane.sender, outbox_id, lane.first_n + first, lane.times[first:end], lane.bodies[first:end]]
-            if keys := lane.keys_of(first, end):
+        for queue, outbox_id, messages, _ in saving:
+            first, end = queue.saved, queue.saved + messages
+            times, bodies = queue.times[first:end], queue.bodies[first:end]
+            run = [queue.session, queue.sender, outbox_id, queue.first_n + first, times, bodies]
+            if keys := queue.keys_of(first, end):
                 run.append(keys)
             runs.append(run)
         cursors, self._cursors = self._cursors, {}
@@ -316,12 +317,12 @@ class FileOutbox(Outbox):
         commit = OutboxCommit(
             batch_id=batch.id if saving else 0,
             runs=runs,
-            lanes=rows,
+            queues=rows,
             delete=delete,
             outbox_id=self.outbox_id if self.outbox_id != self._stored_id else None,
             forget_retired=forget,
             cursors=tuple((name, session, seq) for (name, session), seq in cursors.items()),
-            given_up=self._given_up.take({one.lane: one.messages for one in saving}) if self._given_up.due else (),
+            given_up=self._given_up.take({one.queue: one.messages for one in saving}) if self._given_up.due else (),
             settled=self._given_up.settled(rows),
         )
         self._under_way = (commit, saving, marks)
@@ -332,19 +333,19 @@ class FileOutbox(Outbox):
         saving: list[QueueSlice] = []
         room = self.limits.outbox_commit_bytes_max
         dirty, done = self.dirty, 0
-        for lane in dirty:
-            if room <= 0 and lane not in self._renamed:
+        for queue in dirty:
+            if room <= 0 and queue not in self._renamed:
                 break
-            messages, size = len(lane.bodies) - lane.saved, lane.size_bytes - lane.saved_bytes
-            if messages > 0 and size > room and lane not in self._renamed:
-                messages, size = lane.fit(lane.saved, len(lane.bodies), messages, room)
+            messages, size = len(queue.bodies) - queue.saved, queue.size_bytes - queue.saved_bytes
+            if messages > 0 and size > room and queue not in self._renamed:
+                messages, size = queue.fit(queue.saved, len(queue.bodies), messages, room)
             if messages > 0:
-                saving.append(QueueSlice(lane, lane.outbox_id, messages, size))
-                batch.add(lane, lane.first_n + lane.saved + messages - 1, messages, size)
-                room -= size + lane.overhead_bytes
-                if lane.saved + messages < len(lane.bodies):
+                saving.append(QueueSlice(queue, queue.outbox_id, messages, size))
+                batch.add(queue, queue.first_n + queue.saved + messages - 1, messages, size)
+                room -= size + queue.overhead_bytes
+                if queue.saved + messages < len(queue.bodies):
                     break
-            lane.dirty = False
+            queue.dirty = False
             done += 1
         self._renaming, self._renamed = self._renamed, set()
         self.dirty = dirty[done:]
@@ -369,9 +370,9 @@ class FileOutbox(Outbox):
             return
         if commit.outbox_id is not None:
             self._stored_id = commit.outbox_id
-        for lane, outbox_id, messages, size in saving:
-            if lane.outbox_id == outbox_id and lane.stopped is None:  # Skip queues that were renumbered or stopped meanwhile.
-                self.saved(lane, messages, size)
+        for queue, outbox_id, messages, size in saving:
+            if queue.outbox_id == outbox_id and queue.stopped is None:  # Skip queues that were renumbered or stopped meanwhile.
+                self.saved(queue, messages, size)
         self._marks_done += marks
         while self._savers and self._savers[0][0] <= self._marks_done:
             self._savers.popleft()[1](None)
@@ -401,12 +402,12 @@ class FileOutbox(Outbox):
         self._confirmers.append(tell)
         self.save()
 
-    def give_up(self, lane: SenderQueue, n: int, tell: OnDurable) -> None:
+    def give_up(self, queue: SenderQueue, n: int, tell: OnDurable) -> None:
         """Record that number `n` was given up, and call `tell` when that is durable."""
         if self.failed is not None:
             tell(self.failed)
             return
-        self._given_up.add(lane, n, tell)
+        self._given_up.add(queue, n, tell)
         if self._is_resting:
             self._given_up.tell_unsaved()
         self.save()
@@ -418,7 +419,7 @@ class FileOutbox(Outbox):
         assert self._under_way is not None
         commit, saving, marks = self._under_way
         if self._given_up.due:
-            more = self._given_up.take({one.lane: one.messages for one in saving})
+            more = self._given_up.take({one.queue: one.messages for one in saving})
             commit = commit._replace(given_up=commit.given_up + more)
             self._under_way = commit, saving, marks
         self._is_resting = False
@@ -438,14 +439,14 @@ class FileOutbox(Outbox):
         in_file = self._renamed | self._renaming  # The file has the messages of these queues under their old numbers.
         kept: list[tuple[QueueSlice, StoredRun]] = []
         for one, run in zip(saving, commit.runs, strict=True):
-            if one.lane in in_file or one.lane.outbox_id != one.outbox_id or not one.lane.batches:
+            if one.queue in in_file or one.queue.outbox_id != one.outbox_id or not one.queue.batches:
                 kept.append((one, run))
             else:
-                self._settle_part(one.lane.batches.pop()[1])
-        refused = self.refuse_unsaved([lane for lane in self.lanes.values() if lane not in in_file], error)
-        self.dirty = [lane for lane in self.dirty if lane.dirty]
+                self._settle_part(one.queue.batches.pop()[1])
+        refused = self.refuse_unsaved([queue for queue in self.queues.values() if queue not in in_file], error)
+        self.dirty = [queue for queue in self.dirty if queue.dirty]
         self._given_up.drop()
-        ends = {(lane.session, lane.sender, lane.outbox_id): lane.next_n for lane in self.lanes.values()}
+        ends = {(queue.session, queue.sender, queue.outbox_id): queue.next_n for queue in self.queues.values()}
         commit = commit._replace(
             batch_id=commit.batch_id if kept else 0,
             runs=[run for _, run in kept],
@@ -462,7 +463,7 @@ class FileOutbox(Outbox):
         self.failed = error
         self.refusal = self.refusal or error
         self._named.clear()
-        self.refuse_unsaved(self.lanes.values(), error)
+        self.refuse_unsaved(self.queues.values(), error)
         self.dirty = []
         self._tell_waiting(error)
         self._given_up.committed(error)
@@ -482,9 +483,9 @@ class FileOutbox(Outbox):
 
     # ------------------------------------------------------------------ deleting settled batches
 
-    def settled(self, lane: SenderQueue) -> None:
+    def settled(self, queue: SenderQueue) -> None:
         """Release the batches in which all messages of this sender queue are now settled."""
-        batches, first_n = lane.batches, lane.first_n
+        batches, first_n = queue.batches, queue.first_n
         while batches and batches[0][0] < first_n:
             self._settle_part(batches.popleft()[1])
 
@@ -498,7 +499,7 @@ class FileOutbox(Outbox):
         if not self._deletable:
             self._tidy_soon()
         self._deletable.append(batch)
-        self._deletable_lanes.update(dict.fromkeys(batch.lanes))
+        self._deletable_queues.update(dict.fromkeys(batch.queues))
         self._deletable_messages += batch.messages
         self._deletable_bytes += batch.bytes
 
@@ -506,52 +507,52 @@ class FileOutbox(Outbox):
     def _deletes_ride(self) -> bool:
         """Whether deletes should join the next commit: they update few sender queues, or they free a lot of data."""
         return (
-            len(self._deletable_lanes) <= RIDING_LANES_MAX
+            len(self._deletable_queues) <= RIDING_QUEUES_MAX
             or self._deletable_messages >= OUTBOX_DELETABLE_MAX
             or self._deletable_bytes >= self.limits.outbox_commit_bytes_max
         )
 
-    def _take_deletable(self, rows: list[LaneRow]) -> list[int]:
+    def _take_deletable(self, rows: list[QueueRow]) -> list[int]:
         """Return the batch ids to delete, and append the first unsettled number of each affected queue to `rows`."""
         delete = [batch.id for batch in self._deletable]
         rows += [
-            (lane.session, lane.sender, lane.outbox_id, lane.first_n, 0)
-            for lane in self._deletable_lanes
-            if lane.stopped is None and self.lanes.get((lane.session, lane.sender)) is lane
+            (queue.session, queue.sender, queue.outbox_id, queue.first_n, 0)
+            for queue in self._deletable_queues
+            if queue.stopped is None and self.queues.get((queue.session, queue.sender)) is queue
         ]
         self._live -= len(delete)
-        self._deletable, self._deletable_lanes = [], {}
+        self._deletable, self._deletable_queues = [], {}
         self._deletable_messages = self._deletable_bytes = 0
         return delete
 
     # ------------------------------------------------------------------ message numbering
 
-    def retire(self, lane: SenderQueue) -> None:
+    def retire(self, queue: SenderQueue) -> None:
         """Record the end of this queue's numbering in the next commit, after which its batches can be deleted."""
-        self._rows.append((lane.session, lane.sender, lane.outbox_id, lane.next_n, 1))
-        if lane.batches:
-            self._released += [batch for _, batch in lane.batches if isinstance(batch, FileBatch)]
-            lane.batches.clear()
+        self._rows.append((queue.session, queue.sender, queue.outbox_id, queue.next_n, 1))
+        if queue.batches:
+            self._released += [batch for _, batch in queue.batches if isinstance(batch, FileBatch)]
+            queue.batches.clear()
         self._tidy_soon()
 
-    def rename(self, lane: SenderQueue) -> None:
+    def rename(self, queue: SenderQueue) -> None:
         """Renumber the sender queue, and put all its messages at the front of the next commit."""
-        super().rename(lane)
-        for n in lane.refusals:
-            self._given_up.add(lane, n, _nobody)
-        if lane.bodies:
-            self._renamed.add(lane)
-            self.dirty.remove(lane)
-            self.dirty.insert(0, lane)
+        super().rename(queue)
+        for n in queue.refusals:
+            self._given_up.add(queue, n, _nobody)
+        if queue.bodies:
+            self._renamed.add(queue)
+            self.dirty.remove(queue)
+            self.dirty.insert(0, queue)
             waiting, self._savers = self._savers, deque()
             for _, tell in waiting:  # The order has changed, so each waiter must wait for all dirty queues.
                 self.when_saved(tell)
 
-    def abandon(self, lane: SenderQueue) -> None:
+    def abandon(self, queue: SenderQueue) -> None:
         """Stop the sender queue. Its batches stay in the file for the next process and its operator."""
-        super().abandon(lane)
-        self._rows.append((lane.session, lane.sender, lane.outbox_id, lane.first_n, 0))
-        lane.batches = None
+        super().abandon(queue)
+        self._rows.append((queue.session, queue.sender, queue.outbox_id, queue.first_n, 0))
+        queue.batches = None
 
     def left_behind(self, messages: int) -> TrilogueError:
         """Return the error for messages that are still pending at close. They remain in the file."""

@@ -123,13 +123,13 @@ class Flush:
 
     def __init__(self, waiter: Waiter) -> None:
         self.error: TrilogueError | None = None
-        self.lanes_left = 0
+        self.queues_left = 0
         self._waiter = waiter
 
     def passed(self) -> None:
         """Record that one more sender queue has settled all messages that this flush waits for."""
-        self.lanes_left -= 1
-        if self.lanes_left <= 0 and not self._waiter.done():
+        self.queues_left -= 1
+        if self.queues_left <= 0 and not self._waiter.done():
             self._waiter.set_result(None) if self.error is None else self._waiter.set_exception(self.error)
 
 
@@ -357,7 +357,7 @@ class Outbox:
     ) -> None:
         self.limits = limits
         self.outbox_id = fresh_id()
-        self.lanes: dict[tuple[str, str], SenderQueue] = {}
+        self.queues: dict[tuple[str, str], SenderQueue] = {}
         self.flows: dict[int, PartitionFlow] = {}  # By partition.
         self.partitions: int | None = None  # Known once the system has been reached.
         self.heads = Heads()
@@ -380,7 +380,7 @@ class Outbox:
 
     # ------------------------------------------------------------------ enqueueing
 
-    def hand_over(
+    def enqueue(
         self,
         session: str,
         body: bytes,
@@ -396,11 +396,11 @@ class Outbox:
         the same errors as `Client.post`, without enqueueing anything.
         """
         try:
-            lane = self._named.get((session, sender))
-        except TypeError:  # An unhashable session name; `_lane_named` reports it.
-            lane = None
-        if lane is None:
-            lane = self._lane_named(session, sender)
+            queue = self._named.get((session, sender))
+        except TypeError:  # An unhashable session name; `_queue_named` reports it.
+            queue = None
+        if queue is None:
+            queue = self._queue_named(session, sender)
         if type(body) is not bytes:
             body = as_bytes(body)
         size = len(body) + MESSAGE_OVERHEAD_BYTES
@@ -409,24 +409,24 @@ class Outbox:
             self.check_room(0, 0, len(body), taken - size)
         self.messages += 1
         self.bytes += taken
-        lane.bodies.append(body)
-        lane.times.append(now_us)
-        lane.futures.append(waiter)
-        lane.size_bytes += size
+        queue.bodies.append(body)
+        queue.times.append(now_us)
+        queue.futures.append(waiter)
+        queue.size_bytes += size
         if key is not None:
-            lane.keys[lane.next_n - 1 + lane.shift] = key
+            queue.keys[queue.next_n - 1 + queue.shift] = key
         # Fast path for a single message, which skips a loop iteration, `save` and `take` (3.2 µs instead of 5.5 µs).
-        if awaited and (flow := lane.flow) is not None:
-            if self.messages == 1 and not self.durable and flow.submit_now(lane):
-                return lane
+        if awaited and (flow := queue.flow) is not None:
+            if self.messages == 1 and not self.durable and flow.submit_now(queue):
+                return queue
             flow.pacer.is_awaited = True
-        if not lane.dirty:
-            lane.dirty = True
-            self.dirty.append(lane)
+        if not queue.dirty:
+            queue.dirty = True
+            self.dirty.append(queue)
             if not self._is_woken:
                 self._is_woken = True
                 self._wake()
-        return lane
+        return queue
 
     def check(self, session: str, body: bytes, sender: str | None) -> bytes:
         """Validate the names and the body's type, and return the body as bytes. Thread-safe."""
@@ -447,28 +447,28 @@ class Outbox:
             text = f"the outbox is full: {messages} messages, {size} bytes"
             raise Overloaded(f"{text}; await client.drain(), then send the message again")
 
-    def lane(self, session: str, sender: str) -> SenderQueue:
+    def queue(self, session: str, sender: str) -> SenderQueue:
         """Return the queue of this sender in this session, creating it if needed. Raises for invalid names."""
-        lane = self.lanes.get((session, sender))
-        if lane is None:
+        queue = self.queues.get((session, sender))
+        if queue is None:
             check_session(session)
             check_sender(sender)
-            if len(self.lanes) >= self.limits.lanes_max:
+            if len(self.queues) >= self.limits.lanes_max:
                 self.forget_idle()
-            lane = self.lanes[(session, sender)] = SenderQueue(session, sender, self.outbox_id)
+            queue = self.queues[(session, sender)] = SenderQueue(session, sender, self.outbox_id)
             if self.partitions is not None:
-                self.flow(partition_of(session, self.partitions)).add(lane)
-        return lane
+                self.flow(partition_of(session, self.partitions)).add(queue)
+        return queue
 
-    def _lane_named(self, session: str, sender: str | None) -> SenderQueue:
+    def _queue_named(self, session: str, sender: str | None) -> SenderQueue:
         """Validate the names on their first use, and cache their queue in `_named`."""
         if self.refusal is not None:
             raise type(self.refusal)(*self.refusal.args)
-        lane = self.lane(session, self._writer(session, sender))
-        if lane.stopped is not None:
-            raise type(lane.stopped)(*lane.stopped.args)
-        self._named[(session, sender)] = lane
-        return lane
+        queue = self.queue(session, self._writer(session, sender))
+        if queue.stopped is not None:
+            raise type(queue.stopped)(*queue.stopped.args)
+        self._named[(session, sender)] = queue
+        return queue
 
     def _writer(self, session: str, sender: str | None) -> str:
         """Return the sender name if it may write to the session. This rejects a forbidden message before it is enqueued."""
@@ -491,22 +491,22 @@ class Outbox:
         """Mark all messages as saved, so that they can be submitted. `FileOutbox` commits them first."""
         self._is_woken = False
         dirty, self.dirty = self.dirty, []
-        for lane in dirty:
-            lane.dirty = False
-            lane.saved = len(lane.bodies)
-            lane.saved_bytes = lane.size_bytes
-            if (flow := lane.flow) is not None:
+        for queue in dirty:
+            queue.dirty = False
+            queue.saved = len(queue.bodies)
+            queue.saved_bytes = queue.size_bytes
+            if (flow := queue.flow) is not None:
                 flow.pacer.has_grown = True
-                if not lane.queued and lane.saved > lane.sent:
-                    lane.queued = True
-                    flow.waiting.append(lane)
+                if not queue.queued and queue.saved > queue.sent:
+                    queue.queued = True
+                    flow.waiting.append(queue)
 
-    def saved(self, lane: SenderQueue, messages: int, size_bytes: int) -> None:
+    def saved(self, queue: SenderQueue, messages: int, size_bytes: int) -> None:
         """Mark the next `messages` messages of the queue as saved, so that they can be submitted."""
-        lane.saved += messages
-        lane.saved_bytes += size_bytes
-        if lane.flow is not None:
-            lane.flow.ready(lane)
+        queue.saved += messages
+        queue.saved_bytes += size_bytes
+        if queue.flow is not None:
+            queue.flow.ready(queue)
 
     def wake(self) -> None:
         """Request a call of `save`, because there are messages to save or submit."""
@@ -514,19 +514,19 @@ class Outbox:
             self._is_woken = True
             self._wake()
 
-    def mark(self, lane: SenderQueue) -> None:
+    def mark(self, queue: SenderQueue) -> None:
         """Record that the sender queue has unsaved messages."""
-        if not lane.dirty:
-            lane.dirty = True
-            self.dirty.append(lane)
+        if not queue.dirty:
+            queue.dirty = True
+            self.dirty.append(queue)
             self.wake()
 
     def route(self, partitions: int) -> None:
         """Assign each sender queue to its partition's flow, once the number of partitions is known."""
         if self.partitions is None:
             self.partitions = partitions
-            for lane in self.lanes.values():
-                self.flow(partition_of(lane.session, partitions)).add(lane)
+            for queue in self.queues.values():
+                self.flow(partition_of(queue.session, partitions)).add(queue)
 
     def flow(self, partition: int) -> PartitionFlow:
         """Return the partition's flow, creating it on first use."""
@@ -540,46 +540,46 @@ class Outbox:
     def forget_idle(self) -> None:
         """Evict the empty sender queues, and use a new outbox id for new queues."""
         self.outbox_id = self._fresh_id()
-        idle = [lane for lane in self.lanes.values() if not lane.bodies and lane.stopped is None]
-        for lane in idle:
-            del self.lanes[(lane.session, lane.sender)]
-            self.retire(lane)
-            if lane.flow is not None:
-                lane.flow.remove(lane)
+        idle = [queue for queue in self.queues.values() if not queue.bodies and queue.stopped is None]
+        for queue in idle:
+            del self.queues[(queue.session, queue.sender)]
+            self.retire(queue)
+            if queue.flow is not None:
+                queue.flow.remove(queue)
         self._named.clear()
 
-    def rename(self, lane: SenderQueue) -> None:
+    def rename(self, queue: SenderQueue) -> None:
         """Renumber the queue's messages under a new outbox id. None of them may have been submitted."""
-        flow = lane.flow
+        flow = queue.flow
         if flow is not None:
-            flow.remove(lane)
-        self.retire(lane)
-        suspect = lane.outbox_id == self.outbox_id
-        lane.rename(self._fresh_id())
-        lane.number_anew()
-        lane.conflicted = False
-        lane.early.clear()
-        lane.saved = lane.saved_bytes = 0
-        if lane.bodies:
-            self.mark(lane)
+            flow.remove(queue)
+        self.retire(queue)
+        suspect = queue.outbox_id == self.outbox_id
+        queue.rename(self._fresh_id())
+        queue.number_anew()
+        queue.conflicted = False
+        queue.early.clear()
+        queue.saved = queue.saved_bytes = 0
+        if queue.bodies:
+            self.mark(queue)
         if flow is not None:
-            flow.add(lane)
+            flow.add(queue)
         if suspect:
             self.forget_idle()
 
     # ------------------------------------------------------------------ hooks for `FileOutbox`
 
-    def settled(self, lane: SenderQueue) -> None:
+    def settled(self, queue: SenderQueue) -> None:
         """Handle newly settled messages of this queue, whose batches the file may no longer need."""
 
-    def give_up(self, lane: SenderQueue, n: int, tell: OnDurable) -> None:
+    def give_up(self, queue: SenderQueue, n: int, tell: OnDurable) -> None:
         """Record that number `n` was given up, and call `tell` once the next process would also skip it."""
         tell(None)
 
-    def retire(self, lane: SenderQueue) -> None:
+    def retire(self, queue: SenderQueue) -> None:
         """Record that the queue's numbering under its current outbox id has ended."""
 
-    def abandon(self, lane: SenderQueue) -> None:
+    def abandon(self, queue: SenderQueue) -> None:
         """Record that the queue has stopped. Its messages fail, but stay in the file if there is one."""
         self._named.clear()
 
@@ -610,30 +610,30 @@ class Outbox:
     def flush(self, waiter: Waiter) -> None:
         """Resolve `waiter` when all messages enqueued so far are settled, with an error if any was refused."""
         flush = Flush(waiter)
-        for lane in self.lanes.values():
-            if lane.bodies:
-                flush.lanes_left += 1
-                lane.flushes = [*(lane.flushes or ()), (lane.next_n - 1 + lane.shift, flush)]
-        if not flush.lanes_left:
+        for queue in self.queues.values():
+            if queue.bodies:
+                flush.queues_left += 1
+                queue.flushes = [*(queue.flushes or ()), (queue.next_n - 1 + queue.shift, flush)]
+        if not flush.queues_left:
             flush.passed()
 
     @property
     def given_up(self) -> int:
         """The number of given-up messages whose numbers the system has not skipped yet."""
-        return sum(len(lane.refusals) for lane in self.lanes.values())
+        return sum(len(queue.refusals) for queue in self.queues.values())
 
-    def unheard(self, lane: SenderQueue, n: int, error: TrilogueError) -> None:
+    def unheard(self, queue: SenderQueue, n: int, error: TrilogueError) -> None:
         """Log the refusal of a previous process's message, which has no future to report it."""
-        text = f"session {lane.session!r}, sender {lane.sender!r}, number {n}: {error}"
+        text = f"session {queue.session!r}, sender {queue.sender!r}, number {n}: {error}"
         self.conflicts.append(text)
         logger.warning("a message of a previous process was not stored: %s", text)
 
-    def refuse_unsaved(self, lanes: Iterable[SenderQueue], error: TrilogueError) -> int:
+    def refuse_unsaved(self, queues: Iterable[SenderQueue], error: TrilogueError) -> int:
         """Fail the unsaved messages of these queues, free their numbers, and return their count."""
         refused = 0
-        for lane in lanes:
-            futures, size = lane.drop_unsaved(error)
-            lane.dirty = lane.dirty and not futures
+        for queue in queues:
+            futures, size = queue.drop_unsaved(error)
+            queue.dirty = queue.dirty and not futures
             refused += len(futures)
             self.messages -= len(futures)
             self.bytes -= size
@@ -655,10 +655,10 @@ class Outbox:
         """Fail all pending waiters because the client is closing, and return them."""
         error = self.left_behind(self.messages)
         told: list[Waiter] = []
-        for lane in self.lanes.values():
-            for _, flush in lane.flushes or ():
+        for queue in self.queues.values():
+            for _, flush in queue.flushes or ():
                 flush.error = flush.error or error
-            futures, _ = lane.pop(len(lane.bodies))
+            futures, _ = queue.pop(len(queue.bodies))
             for future in futures:
                 if future is not None and not future.done():
                     future.set_exception(error)
@@ -688,34 +688,34 @@ class PartitionFlow:
 
     def __init__(self, partition: int, outbox: Outbox) -> None:
         self.partition = partition
-        self.lanes: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
+        self.queues: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
         self.is_open = False
         self.epoch = 0  # The highest epoch seen.
         self.waiting: deque[SenderQueue] = deque()
         self.in_flight_messages = 0
         self.in_flight_bytes = 0
         self.jitter = 0.0  # A random factor for retry delays.
-        self.submit_now: Callable[[SenderQueue], bool] = lambda lane: False  # Set by the link; submits a lone message directly.
+        self.submit_now: Callable[[SenderQueue], bool] = lambda _: False  # Set by the link; submits a lone message directly.
         self._outbox, self._limits = outbox, outbox.limits
         self.pacer = outbox.new_pacer()
         self._answers: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
         self._watched: list[SenderQueue] = []
 
-    def add(self, lane: SenderQueue) -> None:
+    def add(self, queue: SenderQueue) -> None:
         """Add a sender queue. Responses are matched to it by its session and current sender_id."""
-        lane.flow = self
-        self.lanes[(lane.session, lane.sender_id)] = lane
-        self.ready(lane)
+        queue.flow = self
+        self.queues[(queue.session, queue.sender_id)] = queue
+        self.ready(queue)
 
-    def remove(self, lane: SenderQueue) -> None:
+    def remove(self, queue: SenderQueue) -> None:
         """Remove a sender queue, so that responses to its current sender_id are ignored."""
-        self.lanes.pop((lane.session, lane.sender_id), None)
+        self.queues.pop((queue.session, queue.sender_id), None)
 
-    def ready(self, lane: SenderQueue, *, first: bool = False) -> None:
+    def ready(self, queue: SenderQueue, *, first: bool = False) -> None:
         """Schedule the queue if it has messages to submit. `first` puts it at the front, for a resubmission."""
-        if not lane.queued and lane.saved > lane.sent:
-            lane.queued = True
-            self.waiting.appendleft(lane) if first else self.waiting.append(lane)
+        if not queue.queued and queue.saved > queue.sent:
+            queue.queued = True
+            self.waiting.appendleft(queue) if first else self.waiting.append(queue)
 
     @property
     def busy(self) -> bool:
@@ -730,8 +730,8 @@ class PartitionFlow:
         if epoch < self.epoch:
             return False
         if epoch > self.epoch:
-            for lane in self.lanes.values():
-                lane.early.clear()
+            for queue in self.queues.values():
+                queue.early.clear()
         self.epoch = epoch
         self.is_open = True
         return True
@@ -741,11 +741,11 @@ class PartitionFlow:
         self.is_open = False
         self.pacer.release()
         watched, self._watched = self._watched, []
-        for lane in watched:
-            lane.watched = lane.held = False
-            lane.tries = lane.back_to = 0
-            lane.recall(0)
-            self.ready(lane)
+        for queue in watched:
+            queue.watched = queue.held = False
+            queue.tries = queue.back_to = 0
+            queue.recall(0)
+            self.ready(queue)
         self.in_flight_messages = self.in_flight_bytes = 0
 
     # ------------------------------------------------------------------ submissions
@@ -763,96 +763,96 @@ class PartitionFlow:
         given_up: list[list[Any]] = []
         again: list[SenderQueue] = []
         while waiting and messages_left > 0 and bytes_left > 0 and len(runs) < runs_max:
-            lane = waiting.popleft()
-            lane.queued = False
-            first, upto = lane.sent, lane.saved
-            if lane.conflicted or lane.refusals or lane.stopped is not None or lane.held:
-                upto = self._upto_in_trouble(lane, given_up, min(messages_left, run_messages_max), now)
-                if lane.sent != first:  # Numbers were given up, so the rest of the queue goes in the next submission.
-                    messages_left -= lane.sent - first
-                    bytes_left -= (lane.sent - first) * lane.overhead_bytes
-                    again.append(lane)
+            queue = waiting.popleft()
+            queue.queued = False
+            first, upto = queue.sent, queue.saved
+            if queue.conflicted or queue.refusals or queue.stopped is not None or queue.held:
+                upto = self._upto_in_trouble(queue, given_up, min(messages_left, run_messages_max), now)
+                if queue.sent != first:  # Numbers were given up, so the rest of the queue goes in the next submission.
+                    messages_left -= queue.sent - first
+                    bytes_left -= (queue.sent - first) * queue.overhead_bytes
+                    again.append(queue)
                     continue
             messages = upto - first
             if messages <= 0:
                 continue
-            size = lane.saved_bytes - lane.sent_bytes
-            if upto != lane.saved or messages > messages_left or messages > run_messages_max or size > bytes_left:
-                messages, size = lane.fit(first, upto, min(messages_left, run_messages_max), bytes_left)
-            if lane.keys and messages > limits.keyed_run_messages_max:
-                messages, size = lane.fit(first, upto, limits.keyed_run_messages_max, bytes_left)
+            size = queue.saved_bytes - queue.sent_bytes
+            if upto != queue.saved or messages > messages_left or messages > run_messages_max or size > bytes_left:
+                messages, size = queue.fit(first, upto, min(messages_left, run_messages_max), bytes_left)
+            if queue.keys and messages > limits.keyed_run_messages_max:
+                messages, size = queue.fit(first, upto, limits.keyed_run_messages_max, bytes_left)
             end = first + messages
-            run = [lane.session, lane.sender_id, lane.first_n + first, lane.times[first:end], lane.bodies[first:end]]
-            if lane.keys and (keys := lane.keys_of(first, end)):
+            run = [queue.session, queue.sender_id, queue.first_n + first, queue.times[first:end], queue.bodies[first:end]]
+            if queue.keys and (keys := queue.keys_of(first, end)):
                 run.append(keys)
                 bytes_left -= sum(len(key) for key in keys if key is not None)
             runs.append(run)
-            self._count_in(lane, messages, size, now)
+            self._count_in(queue, messages, size, now)
             messages_left -= messages
-            bytes_left -= size + lane.overhead_bytes
-            if end < lane.saved:
-                again.append(lane)
-        for lane in again:
-            self.ready(lane)
+            bytes_left -= size + queue.overhead_bytes
+            if end < queue.saved:
+                again.append(queue)
+        for queue in again:
+            self.ready(queue)
         if runs and not waiting:
             self.pacer.submitted(now)
         return (runs, given_up) if runs or given_up else None
 
-    def take_alone(self, lane: SenderQueue, now: float) -> list[Any] | None:
+    def take_alone(self, queue: SenderQueue, now: float) -> list[Any] | None:
         """Return the run for the client's only message, which must be packed immediately, or None to fall back to `take`."""
-        if not self.is_open or lane.conflicted or lane.refusals or lane.held or lane.keys or lane.stopped is not None:
+        if not self.is_open or queue.conflicted or queue.refusals or queue.held or queue.keys or queue.stopped is not None:
             return None
         if not self.pacer.submits_alone(now):
             return None
-        size = lane.size_bytes
-        lane.saved = lane.sent = 1
-        lane.saved_bytes = lane.sent_bytes = size
-        lane.tried_at = now
-        n = lane.first_n
-        if n > lane.submitted_n:
-            lane.submitted_n = n
+        size = queue.size_bytes
+        queue.saved = queue.sent = 1
+        queue.saved_bytes = queue.sent_bytes = size
+        queue.tried_at = now
+        n = queue.first_n
+        if n > queue.submitted_n:
+            queue.submitted_n = n
         self.in_flight_messages += 1
         self.in_flight_bytes += size
-        if not lane.watched:
-            lane.watched = True
-            self._watched.append(lane)
-        return [lane.session, lane.sender_id, n, lane.times, lane.bodies]
+        if not queue.watched:
+            queue.watched = True
+            self._watched.append(queue)
+        return [queue.session, queue.sender_id, n, queue.times, queue.bodies]
 
-    def _count_in(self, lane: SenderQueue, messages: int, size: int, now: float) -> None:
-        if lane.sent == 0:
-            lane.tried_at = now
-        lane.sent += messages
-        lane.sent_bytes += size
-        submitted_n = lane.first_n + lane.sent - 1
-        if submitted_n > lane.submitted_n:
-            lane.submitted_n = submitted_n
+    def _count_in(self, queue: SenderQueue, messages: int, size: int, now: float) -> None:
+        if queue.sent == 0:
+            queue.tried_at = now
+        queue.sent += messages
+        queue.sent_bytes += size
+        submitted_n = queue.first_n + queue.sent - 1
+        if submitted_n > queue.submitted_n:
+            queue.submitted_n = submitted_n
         self.in_flight_messages += messages
         self.in_flight_bytes += size
-        if not lane.watched:
-            lane.watched = True
-            self._watched.append(lane)
+        if not queue.watched:
+            queue.watched = True
+            self._watched.append(queue)
 
-    def _upto_in_trouble(self, lane: SenderQueue, given_up: list[list[Any]], messages_max: int, now: float) -> int:
+    def _upto_in_trouble(self, queue: SenderQueue, given_up: list[list[Any]], messages_max: int, now: float) -> int:
         """Return the index up to which this queue may be submitted, and add its next given-up numbers to `given_up`."""
-        if lane.stopped is not None or lane.held:
+        if queue.stopped is not None or queue.held:
             return 0
-        upto = lane.saved
-        if lane.conflicted:
-            upto = min(upto, lane.submitted_n - lane.first_n + 1)
-        n = lane.first_n + lane.sent
-        if n in lane.refusals and lane.sent < upto:
-            end = min(upto, lane.sent + messages_max)
-            while n in lane.refusals and lane.sent < end:
-                given_up.append([lane.session, lane.sender_id, n])
-                self._count_in(lane, 1, len(lane.bodies[lane.sent]) + MESSAGE_OVERHEAD_BYTES, now)
+        upto = queue.saved
+        if queue.conflicted:
+            upto = min(upto, queue.submitted_n - queue.first_n + 1)
+        n = queue.first_n + queue.sent
+        if n in queue.refusals and queue.sent < upto:
+            end = min(upto, queue.sent + messages_max)
+            while n in queue.refusals and queue.sent < end:
+                given_up.append([queue.session, queue.sender_id, n])
+                self._count_in(queue, 1, len(queue.bodies[queue.sent]) + MESSAGE_OVERHEAD_BYTES, now)
                 n += 1
             return 0
-        refused = min((number for number in lane.refusals if number > n), default=lane.next_n)
-        return min(upto, refused - lane.first_n)
+        refused = min((number for number in queue.refusals if number > n), default=queue.next_n)
+        return min(upto, refused - queue.first_n)
 
-    def _go_back(self, lane: SenderQueue, n: int) -> None:
+    def _go_back(self, queue: SenderQueue, n: int) -> None:
         """Rewind the queue, so that `n` and all later numbers are submitted again."""
-        messages, size = lane.recall(max(n - lane.first_n, 0))
+        messages, size = queue.recall(max(n - queue.first_n, 0))
         self.in_flight_messages -= messages
         self.in_flight_bytes -= size
 
@@ -863,23 +863,23 @@ class PartitionFlow:
         next_due: float | None = None
         still: list[SenderQueue] = []
         answers = [*self._answers]
-        for lane in self._watched:
-            if lane.sent == 0 and not lane.held:
-                lane.watched = False
+        for queue in self._watched:
+            if queue.sent == 0 and not queue.held:
+                queue.watched = False
                 continue
-            still.append(lane)
-            wait_s = retry_after_s(lane.tries, self.jitter)
-            due = lane.tried_at + wait_s
-            if not lane.held and (earlier := bisect_right(answers, (lane.tried_at, inf))):
+            still.append(queue)
+            wait_s = retry_after_s(queue.tries, self.jitter)
+            due = queue.tried_at + wait_s
+            if not queue.held and (earlier := bisect_right(answers, (queue.tried_at, inf))):
                 due = max(due, answers[earlier - 1][1] + wait_s)
             if due <= now:
-                lane.tries += 1
-                lane.tried_at = now
-                lane.held = False
-                lane.back_to = 0
-                self._go_back(lane, lane.first_n)
-                self.ready(lane, first=True)
-                due = now + retry_after_s(lane.tries, self.jitter)
+                queue.tries += 1
+                queue.tried_at = now
+                queue.held = False
+                queue.back_to = 0
+                self._go_back(queue, queue.first_n)
+                self.ready(queue, first=True)
+                due = now + retry_after_s(queue.tries, self.jitter)
             if next_due is None or due < next_due:
                 next_due = due
         self._watched = still
@@ -891,38 +891,38 @@ class PartitionFlow:
         """Settle runs that are stored on `copies` disks on `machines` machines. This is the hot path for acks."""
         if epoch < self.epoch:
             return
-        lanes = self.lanes
+        queues = self.queues
         outbox = self._outbox
         heads = outbox.heads.recent
         oldest = inf  # The earliest submission time of these runs.
         for session, sender_id, first_n, messages, first_seq, duplicate in runs:
-            lane = lanes.get((session, sender_id))
-            if lane is None:
+            queue = queues.get((session, sender_id))
+            if queue is None:
                 continue
-            is_next = first_n == lane.first_n and 0 < messages <= lane.sent and first_seq > 0
-            if not is_next or duplicate or lane.early or lane.refusals:
-                before = lane.first_n
-                self._take_outcome(lane, first_n, SubmitOutcome(messages, first_seq, duplicate, copies, epoch, None, machines))
-                if lane.first_n != before:  # Only settling the queue's first message restarts its retry delay.
-                    oldest, lane.tried_at = min(oldest, lane.tried_at), now
+            is_next = first_n == queue.first_n and 0 < messages <= queue.sent and first_seq > 0
+            if not is_next or duplicate or queue.early or queue.refusals:
+                before = queue.first_n
+                self._take_outcome(queue, first_n, SubmitOutcome(messages, first_seq, duplicate, copies, epoch, None, machines))
+                if queue.first_n != before:  # Only settling the queue's first message restarts its retry delay.
+                    oldest, queue.tried_at = min(oldest, queue.tried_at), now
                 continue
-            sender = lane.sender
-            session = lane.session
+            sender = queue.sender
+            session = queue.session
             seq = first_seq
             n = first_n
-            for future in self._pop(lane, messages):
+            for future in self._pop(queue, messages):
                 if future is not None and not future.done():
                     future.set_result(_new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines)))
                 seq += 1
                 n += 1
             if seq > heads.get(session, 1):
                 heads[session] = seq - 1
-            if lane.tried_at < oldest:
-                oldest = lane.tried_at
-            lane.tried_at = now
-            lane.tries = lane.back_to = 0
-            if lane.conflicted:
-                self._end_conflict(lane)
+            if queue.tried_at < oldest:
+                oldest = queue.tried_at
+            queue.tried_at = now
+            queue.tries = queue.back_to = 0
+            if queue.conflicted:
+                self._end_conflict(queue)
         if oldest != inf:
             answers = self._answers
             while answers and answers[-1][0] >= oldest:
@@ -941,110 +941,110 @@ class PartitionFlow:
         moved = False
         self.pacer.release()
         for session, sender_id, first_n, messages, code, text, expected_n in runs:
-            lane = self.lanes.get((session, sender_id))
-            if lane is None or lane.stopped is not None:
+            queue = self.queues.get((session, sender_id))
+            if queue is None or queue.stopped is not None:
                 continue
-            if first_n + messages <= lane.first_n or first_n > lane.submitted_n:
+            if first_n + messages <= queue.first_n or first_n > queue.submitted_n:
                 continue  # The run is already settled, or was never submitted.
             if code == Code.OUT_OF_ORDER:
-                self._out_of_order(lane, first_n, expected_n)
+                self._out_of_order(queue, first_n, expected_n)
             elif has_moved(code):
                 moved = True
             elif not is_final(code) or code == Code.CORRUPT:  # Corruption is transient, since the store gets repaired.
-                self._hold(lane, first_n, now)
+                self._hold(queue, first_n, now)
             elif code == Code.CONFLICTING_RETRY:
-                lane.conflicted = True
-                self._take_outcome(lane, first_n, SubmitOutcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
+                queue.conflicted = True
+                self._take_outcome(queue, first_n, SubmitOutcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
             elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED):
-                numbers = range(max(first_n, lane.first_n), min(first_n + messages, lane.submitted_n + 1))
-                self.give_up(lane, [n for n in numbers if n not in lane.refusals], error_of(code, text))
+                numbers = range(max(first_n, queue.first_n), min(first_n + messages, queue.submitted_n + 1))
+                self.give_up(queue, [n for n in numbers if n not in queue.refusals], error_of(code, text))
             else:
-                self._stop(lane, error_of(code, text))  # The names were refused, so no message of the queue can be stored.
+                self._stop(queue, error_of(code, text))  # The names were refused, so no message of the queue can be stored.
         if self._outbox.drainers:
             self._outbox.tell_drainers()
         return moved
 
-    def give_up(self, lane: SenderQueue, numbers: Sequence[int], error: TrilogueError) -> None:
+    def give_up(self, queue: SenderQueue, numbers: Sequence[int], error: TrilogueError) -> None:
         """Schedule a request to skip these numbers. Their waiters will get `error`."""
         if numbers:
-            lane.refusals.update(dict.fromkeys(numbers, error))
-            if numbers[0] - lane.first_n < lane.sent:
-                lane.back_to = numbers[0]
-                self._go_back(lane, numbers[0])
-            self.ready(lane, first=True)
+            queue.refusals.update(dict.fromkeys(numbers, error))
+            if numbers[0] - queue.first_n < queue.sent:
+                queue.back_to = numbers[0]
+                self._go_back(queue, numbers[0])
+            self.ready(queue, first=True)
 
-    def _out_of_order(self, lane: SenderQueue, first_n: int, expected_n: int) -> None:
+    def _out_of_order(self, queue: SenderQueue, first_n: int, expected_n: int) -> None:
         """Resubmit from `expected_n`. Repeated refusals for runs that were already in flight are ignored."""
-        if expected_n < lane.first_n:
+        if expected_n < queue.first_n:
             text = (
-                f"session {lane.session!r}: the system expects number {expected_n} of sender {lane.sender!r}, "
-                f"but it had acked all up to {lane.first_n - 1}: stop, and run `trilogue verify`"
+                f"session {queue.session!r}: the system expects number {expected_n} of sender {queue.sender!r}, "
+                f"but it had acked all up to {queue.first_n - 1}: stop, and run `trilogue verify`"
             )
-            self._stop(lane, ProofOfLoss(text))
-        elif expected_n <= first_n and not lane.held and lane.back_to != expected_n:
-            lane.back_to = expected_n
-            self._go_back(lane, expected_n)
-            self.ready(lane, first=True)
+            self._stop(queue, ProofOfLoss(text))
+        elif expected_n <= first_n and not queue.held and queue.back_to != expected_n:
+            queue.back_to = expected_n
+            self._go_back(queue, expected_n)
+            self.ready(queue, first=True)
 
-    def _hold(self, lane: SenderQueue, n: int, now: float) -> None:
+    def _hold(self, queue: SenderQueue, n: int, now: float) -> None:
         """After a transient refusal, hold `n` and all later messages until the next retry."""
-        self._go_back(lane, n)
-        lane.held = True
-        lane.tried_at = now
-        if not lane.watched:
-            lane.watched = True
-            self._watched.append(lane)
+        self._go_back(queue, n)
+        queue.held = True
+        queue.tried_at = now
+        if not queue.watched:
+            queue.watched = True
+            self._watched.append(queue)
 
-    def _stop(self, lane: SenderQueue, error: TrilogueError) -> None:
+    def _stop(self, queue: SenderQueue, error: TrilogueError) -> None:
         """Fail all messages of the queue and refuse new ones. Saved messages stay in the file."""
-        self._go_back(lane, lane.first_n)
-        lane.stopped = error
-        self._outbox.abandon(lane)
-        self._fail(lane, len(lane.bodies), error)
+        self._go_back(queue, queue.first_n)
+        queue.stopped = error
+        self._outbox.abandon(queue)
+        self._fail(queue, len(queue.bodies), error)
 
     # ------------------------------------------------------------------ outcomes
 
-    def _take_outcome(self, lane: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
+    def _take_outcome(self, queue: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
         """Handle an outcome off the fast path: a duplicate, an out-of-order outcome, a skip or a failure."""
-        if outcome.messages <= 0 or first_n + outcome.messages - 1 > lane.submitted_n:
+        if outcome.messages <= 0 or first_n + outcome.messages - 1 > queue.submitted_n:
             raise ProtocolError(f"a response for numbers from {first_n} on that were never submitted")
-        if first_n + outcome.messages <= lane.first_n:
+        if first_n + outcome.messages <= queue.first_n:
             return
-        lane.early[first_n] = outcome
-        before = lane.first_n
-        while lane.early:
-            start = next((n for n, early in lane.early.items() if n <= lane.first_n < n + early.messages), None)
+        queue.early[first_n] = outcome
+        before = queue.first_n
+        while queue.early:
+            start = next((n for n, early in queue.early.items() if n <= queue.first_n < n + early.messages), None)
             if start is None:
                 break
-            self._next_outcome(lane, start, lane.early.pop(start))
-        for n in [n for n, early in lane.early.items() if n + early.messages <= lane.first_n]:
-            del lane.early[n]
-        if lane.first_n != before:
-            lane.tries = lane.back_to = 0
-            self._end_conflict(lane)
+            self._next_outcome(queue, start, queue.early.pop(start))
+        for n in [n for n, early in queue.early.items() if n + early.messages <= queue.first_n]:
+            del queue.early[n]
+        if queue.first_n != before:
+            queue.tries = queue.back_to = 0
+            self._end_conflict(queue)
 
-    def _next_outcome(self, lane: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
-        known = lane.first_n - first_n
+    def _next_outcome(self, queue: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
+        known = queue.first_n - first_n
         messages = outcome.messages - known
         if outcome.error is not None:
-            self._fail(lane, messages, outcome.error)
+            self._fail(queue, messages, outcome.error)
             return
         if outcome.first_seq == 0:
-            for n in range(lane.first_n, lane.first_n + messages):
-                text = f"number {n} of sender {lane.sender!r} in session {lane.session!r} had been given up: send it again"
-                self._fail(lane, 1, lane.refusals.get(n) or ConflictingRetry(text))
+            for n in range(queue.first_n, queue.first_n + messages):
+                text = f"number {n} of sender {queue.sender!r} in session {queue.session!r} had been given up: send it again"
+                self._fail(queue, 1, queue.refusals.get(n) or ConflictingRetry(text))
             return
-        sender_id, n, seq = lane.sender_id, lane.first_n, outcome.first_seq + known
-        for future in self._pop(lane, messages):
-            lane.refusals.pop(n, None)
+        sender_id, n, seq = queue.sender_id, queue.first_n, outcome.first_seq + known
+        for future in self._pop(queue, messages):
+            queue.refusals.pop(n, None)
             if future is not None and not future.done():
                 # A message is a duplicate if its key was used before, or if its number was stored without being submitted from
                 # here (a copied or restored outbox). The client's own retries are not duplicates.
-                duplicate = outcome.duplicate == REPEATED_KEY or (bool(outcome.duplicate) and n > lane.retried_n)
+                duplicate = outcome.duplicate == REPEATED_KEY or (bool(outcome.duplicate) and n > queue.retried_n)
                 place = (
-                    lane.session,
+                    queue.session,
                     seq,
-                    lane.sender,
+                    queue.sender,
                     sender_id,
                     n,
                     outcome.copies,
@@ -1054,39 +1054,39 @@ class PartitionFlow:
                 )
                 future.set_result(Ack._make(place))
             n, seq = n + 1, seq + 1
-        self._outbox.heads.note(lane.session, seq - 1)
+        self._outbox.heads.note(queue.session, seq - 1)
 
-    def _fail(self, lane: SenderQueue, messages: int, error: TrilogueError) -> None:
+    def _fail(self, queue: SenderQueue, messages: int, error: TrilogueError) -> None:
         """Fail the next `messages` messages, which are not stored and never will be."""
-        n = lane.first_n
+        n = queue.first_n
         is_news = error is not GIVEN_UP_BEFORE
-        for _, flush in lane.flushes or ():
+        for _, flush in queue.flushes or ():
             flush.error = flush.error or (error if is_news else None)
-        for future in self._pop(lane, messages):
-            lane.refusals.pop(n, None)
+        for future in self._pop(queue, messages):
+            queue.refusals.pop(n, None)
             if future is None and is_news:
-                self._outbox.unheard(lane, n, error)
+                self._outbox.unheard(queue, n, error)
             elif future is not None and not future.done():
                 future.set_exception(type(error)(*error.args))
             n += 1
 
-    def _pop(self, lane: SenderQueue, messages: int) -> list[Waiter | None]:
+    def _pop(self, queue: SenderQueue, messages: int) -> list[Waiter | None]:
         """Remove the next `messages` settled messages, update all counters, and return their waiters."""
-        sent, sent_bytes = lane.sent, lane.sent_bytes
-        futures, size = lane.pop(messages)
-        self.in_flight_messages -= sent - lane.sent
-        self.in_flight_bytes -= sent_bytes - lane.sent_bytes
+        sent, sent_bytes = queue.sent, queue.sent_bytes
+        futures, size = queue.pop(messages)
+        self.in_flight_messages -= sent - queue.sent
+        self.in_flight_bytes -= sent_bytes - queue.sent_bytes
         outbox = self._outbox
         outbox.messages -= messages
         outbox.bytes -= size
-        if lane.batches:
-            outbox.settled(lane)
+        if queue.batches:
+            outbox.settled(queue)
         return futures
 
-    def _end_conflict(self, lane: SenderQueue) -> None:
+    def _end_conflict(self, queue: SenderQueue) -> None:
         """Switch to a new outbox id after a conflict, once all submitted messages are settled."""
-        if lane.conflicted and lane.first_n > lane.submitted_n and lane.stopped is None:
-            self._outbox.rename(lane)
+        if queue.conflicted and queue.first_n > queue.submitted_n and queue.stopped is None:
+            self._outbox.rename(queue)
 
 
 # ---------------------------------------------------------------------- giving up
@@ -1101,27 +1101,27 @@ def check_deadline(deadline_s: float) -> None:
 class GiveUpRequest:
     """Tracks one message that is given up at its deadline or by `cancel`."""
 
-    __slots__ = ("is_durable", "lane", "place", "waiter", "was_submitted", "why")
+    __slots__ = ("is_durable", "place", "queue", "waiter", "was_submitted", "why")
 
-    def __init__(self, lane: SenderQueue, place: int, waiter: Waiter, why: str) -> None:
-        self.lane, self.place, self.waiter, self.why = lane, place, waiter, why
+    def __init__(self, queue: SenderQueue, place: int, waiter: Waiter, why: str) -> None:
+        self.queue, self.place, self.waiter, self.why = queue, place, waiter, why
         self.is_durable = False  # True once the outbox file records that it was given up.
         self.was_submitted: bool | None = None  # Whether it was submitted before being given up; None until then.
 
     @property
     def n(self) -> int:
         """The message's current number, which renumbering can change."""
-        return self.place - self.lane.shift
+        return self.place - self.queue.shift
 
     @property
     def has_outcome(self) -> bool:
         """Whether the message's outcome is known."""
-        n, lane = self.n, self.lane
-        if not lane.first_n <= n < lane.next_n:
+        n, queue = self.n, self.queue
+        if not queue.first_n <= n < queue.next_n:
             return True
-        if lane.futures[n - lane.first_n] is not self.waiter:
+        if queue.futures[n - queue.first_n] is not self.waiter:
             return True  # It was refused before it was saved, and its number was reused.
-        return any(first <= n < first + early.messages for first, early in lane.early.items())
+        return any(first <= n < first + early.messages for first, early in queue.early.items())
 
     def tell(self, may_be_stored: bool) -> None:
         """Fail the message's waiter with `GivenUp`, unless it is already done."""
@@ -1131,7 +1131,7 @@ class GiveUpRequest:
     def error(self, may_be_stored: bool) -> GivenUp:
         """Return the `GivenUp` error for the message's waiter."""
         known = "it may have been stored, once: read the session" if may_be_stored else "it is not stored, and never will be"
-        text = f"a message of {self.lane.sender!r} in session {self.lane.session!r} {self.why}, and was given up: {known}"
+        text = f"a message of {self.queue.sender!r} in session {self.queue.session!r} {self.why}, and was given up: {known}"
         return GivenUp(text, may_be_stored)
 
 
@@ -1145,9 +1145,9 @@ class Deadlines:
         self._order = count()
         self._prune_at = DEADLINES_PRUNED_FROM
 
-    def watch(self, lane: SenderQueue, waiter: Waiter, due: float, deadline_s: float) -> None:
+    def watch(self, queue: SenderQueue, waiter: Waiter, due: float, deadline_s: float) -> None:
         """Give up the queue's newest message at time `due`."""
-        given = GiveUpRequest(lane, lane.next_n - 1 + lane.shift, waiter, f"had no answer within {deadline_s:g} s")
+        given = GiveUpRequest(queue, queue.next_n - 1 + queue.shift, waiter, f"had no answer within {deadline_s:g} s")
         heappush(self._due, (due, next(self._order), given))
         if len(self._due) > self._prune_at:
             self._due = [entry for entry in self._due if not entry[2].has_outcome]
@@ -1159,24 +1159,24 @@ class Deadlines:
 
         This scans all messages, which takes a few milliseconds for a full outbox.
         """
-        for lane in self._outbox.lanes.values():
-            if lane.next_n - 1 <= lane.submitted_n:
+        for queue in self._outbox.queues.values():
+            if queue.next_n - 1 <= queue.submitted_n:
                 continue
-            for n, other in enumerate(lane.futures, lane.first_n):
+            for n, other in enumerate(queue.futures, queue.first_n):
                 if other is waiter:
-                    if n > lane.submitted_n and n not in lane.refusals:
-                        self._give_up(GiveUpRequest(lane, n + lane.shift, waiter, "was cancelled"))
-                    return n > lane.submitted_n
+                    if n > queue.submitted_n and n not in queue.refusals:
+                        self._give_up(GiveUpRequest(queue, n + queue.shift, waiter, "was cancelled"))
+                    return n > queue.submitted_n
         return False
 
     def expire(self, now: float) -> float | None:
         """Give up the expired messages. Return when to call again, or None if no deadline remains."""
         while self._due and self._due[0][0] <= now:
             due, _, given = heappop(self._due)
-            if given.has_outcome or given.lane.stopped is not None:
+            if given.has_outcome or given.queue.stopped is not None:
                 continue
             if given.was_submitted is None:
-                if given.n not in given.lane.refusals:
+                if given.n not in given.queue.refusals:
                     self._give_up(given)
                     heappush(self._due, (due + self._settle_s, next(self._order), given))
             elif given.is_durable:
@@ -1186,16 +1186,16 @@ class Deadlines:
         return self._due[0][0] if self._due else None
 
     def _give_up(self, given: GiveUpRequest) -> None:
-        lane, n = given.lane, given.n
-        given.was_submitted = n <= lane.submitted_n
-        if lane.flow is not None:
-            lane.flow.give_up(lane, [n], given.error(may_be_stored=False))
+        queue, n = given.queue, given.n
+        given.was_submitted = n <= queue.submitted_n
+        if queue.flow is not None:
+            queue.flow.give_up(queue, [n], given.error(may_be_stored=False))
         else:
-            lane.refusals[n] = given.error(may_be_stored=False)
+            queue.refusals[n] = given.error(may_be_stored=False)
 
         def saved(failure: TrilogueError | None) -> None:
             given.is_durable = True
             if failure is not None or not given.was_submitted:
                 given.tell(may_be_stored=failure is not None)  # After a disk failure, the next process may still send it.
 
-        self._outbox.give_up(lane, n, saved)
+        self._outbox.give_up(queue, n, saved)

@@ -52,7 +52,7 @@ from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.runtime.locks import holder_of
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 from trilogue.actors.runtime.tasks import Timer
-from trilogue.client.outbox.durable import FileOutbox, LaneRow, OutboxCommit, OutboxContents, StoredRun
+from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents, QueueRow, StoredRun
 
 logger = logging.getLogger(__name__)
 
@@ -130,8 +130,8 @@ class OutboxFile:
             if commit.batch_id:
                 payload = _pack(commit.runs)
                 execute("INSERT INTO batches VALUES (?, ?, ?)", (commit.batch_id, payload, crc32(payload)))
-            if commit.lanes:
-                self._upsert(commit.lanes)
+            if commit.queues:
+                self._upsert(commit.queues)
             if commit.delete:
                 numbers = ",".join(map(str, commit.delete))
                 execute("DELETE FROM batches WHERE id IN (SELECT value FROM json_each(?))", (f"[{numbers}]",))
@@ -224,7 +224,7 @@ class OutboxFile:
             return False
         return True
 
-    def _upsert(self, rows: list[LaneRow]) -> None:
+    def _upsert(self, rows: list[QueueRow]) -> None:
         """Write the rows in few statements, because the thread must reacquire the GIL after each statement."""
         at = 0
         for size in UPSERT_ROWS:
@@ -234,7 +234,7 @@ class OutboxFile:
                 at += size
 
 
-def _flat(rows: Iterable[LaneRow]) -> list[Any]:
+def _flat(rows: Iterable[QueueRow]) -> list[Any]:
     return [value for row in rows for value in row]
 
 
@@ -315,14 +315,14 @@ def _open_current(path: str, outbox_id: str | None) -> sqlite3.Connection:
 def _load(path: str, database: sqlite3.Connection) -> OutboxContents:
     try:
         (outbox_id,) = database.execute("SELECT outbox_id FROM outbox").fetchone()
-        lanes = database.execute("SELECT session, sender, outbox_id, next_n, retired FROM lanes").fetchall()
+        queues = database.execute("SELECT session, sender, outbox_id, next_n, retired FROM lanes").fetchall()
         rows = database.execute("SELECT id, payload, crc FROM batches ORDER BY id")
         batches = [(number, _runs(path, number, payload, crc)) for number, payload, crc in rows]
         given_up = database.execute("SELECT * FROM given_up").fetchall()
         log_is_lost = bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = 'log_is_lost'").fetchone())
     except (sqlite3.Error, TypeError, ValueError) as error:
         raise _unusable(path, error) from error
-    return OutboxContents(outbox_id, lanes, batches, tuple(given_up), log_is_lost)
+    return OutboxContents(outbox_id, queues, batches, tuple(given_up), log_is_lost)
 
 
 def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:

@@ -55,7 +55,7 @@ class OutboxHarness:
     def post(self, *bodies: bytes, session: str = "red", sender: str = "ann") -> list[Caller]:
         callers = [Caller() for _ in bodies]
         for body, caller in zip(bodies, callers, strict=True):
-            self.outbox.hand_over(session, body, sender, caller, now_us=1)
+            self.outbox.enqueue(session, body, sender, caller, now_us=1)
         self.outbox.save()
         return callers
 
@@ -69,18 +69,18 @@ class OutboxHarness:
         return found
 
     def ack(
-        self, first_n: int, count: int, first_seq: int, *, lane: SenderQueue | None = None, epoch: int = 1, now: float = 0.0
+        self, first_n: int, count: int, first_seq: int, *, queue: SenderQueue | None = None, epoch: int = 1, now: float = 0.0
     ) -> None:
-        sender_id = (lane or self.lane).sender_id
+        sender_id = (queue or self.queue).sender_id
         self.flow.acked(now, epoch, 3, [["red", sender_id, first_n, count, first_seq, False]])
 
     def refuse(self, first_n: int, count: int, code: int, expected_n: int = 0, *, now: float = 0.0) -> bool:
-        refusal = ["red", self.lane.sender_id, first_n, count, code, "why", expected_n]
+        refusal = ["red", self.queue.sender_id, first_n, count, code, "why", expected_n]
         return self.flow.refused(now, 1, [refusal])
 
     @property
-    def lane(self) -> SenderQueue:
-        return self.outbox.lanes[("red", "ann")]
+    def queue(self) -> SenderQueue:
+        return self.outbox.queues[("red", "ann")]
 
 
 def seqs(callers: list[Caller]) -> list[Any]:

@@ -60,7 +60,7 @@ def _numbered_anew(self: Any, load: Any = OutboxFile.load) -> Any:
     for _, runs in renamed:
         for run in runs:
             run[3] -= first.setdefault((run[0], run[1]), run[3] - 1)
-    return stored._replace(lanes=[], batches=renamed, given_up=())
+    return stored._replace(queues=[], batches=renamed, given_up=())
 
 
 async def _saved_at_once(self: Any) -> None:

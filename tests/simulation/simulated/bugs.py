@@ -572,10 +572,10 @@ def _cursor_first(self: Any, reader: Any, runs: Any, arrived: Any = ClientProces
 
 
 def _submit_unsaved(self: Any, save: Any = FileOutbox.save) -> None:
-    for lane in self.dirty:
-        if lane.flow is not None and lane.saved < len(lane.bodies):
-            lane.saved, lane.saved_bytes = len(lane.bodies), lane.size_bytes
-            lane.flow.ready(lane)
+    for queue in self.dirty:
+        if queue.flow is not None and queue.saved < len(queue.bodies):
+            queue.saved, queue.saved_bytes = len(queue.bodies), queue.size_bytes
+            queue.flow.ready(queue)
     save(self)
 
 
@@ -584,23 +584,23 @@ def _oldest_is_meant(
 ) -> None:
     meant = []
     for session, sender_id, first_n, count, first_seq, duplicate in runs:
-        lane = self.lanes.get((session, sender_id))
-        n = lane.first_n if lane is not None and lane.sent >= count else first_n
+        queue = self.queues.get((session, sender_id))
+        n = queue.first_n if queue is not None and queue.sent >= count else first_n
         meant.append([session, sender_id, n, count, first_seq, duplicate])
     acked(self, now, epoch, copies, meant)
 
 
 def _settled_when_saved(self: Any, error: Any, committed: Any = FileOutbox.committed) -> None:
     committed(self, error)
-    for lane in self.lanes.values():
-        self._rows.append((lane.session, lane.sender, lane.outbox_id, lane.first_n + lane.saved, 0))
+    for queue in self.queues.values():
+        self._rows.append((queue.session, queue.sender, queue.outbox_id, queue.first_n + queue.saved, 0))
 
 
 def _never_submitted(self: Any, given: Any, give_up: Any = Deadlines._give_up) -> None:
-    lane, submitted_n = given.lane, given.lane.submitted_n
-    lane.submitted_n = min(submitted_n, given.n - 1)
+    queue, submitted_n = given.queue, given.queue.submitted_n
+    queue.submitted_n = min(submitted_n, given.n - 1)
     give_up(self, given)
-    lane.submitted_n = submitted_n
+    queue.submitted_n = submitted_n
 
 
 def _skip_whatever_it_is(self: Any, source: Any, numbers: Any, now_us: int, give_up: Any = Sequencer._give_up) -> list[Any]:
@@ -646,7 +646,7 @@ def _each_key_alone(keys: Any, at: int, known: Any, over_us: int, new_upto: Any 
     return next(repeats, len(keys))
 
 
-def _given_up_in_memory(self: Any, lane: Any, n: int, tell: Any) -> None:
+def _given_up_in_memory(self: Any, queue: Any, n: int, tell: Any) -> None:
     tell(None)
 
 

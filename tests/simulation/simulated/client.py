@@ -52,8 +52,8 @@ LIMITS = Limits(
 class Answer:
     """A stand-in for the future of one message's outcome."""
 
-    def __init__(self, client: ClientProcess, lane: SenderQueue, n: int) -> None:
-        self.client, self.lane, self.n = client, lane, n
+    def __init__(self, client: ClientProcess, queue: SenderQueue, n: int) -> None:
+        self.client, self.queue, self.n = client, queue, n
         self._done = False
 
     def done(self) -> bool:
@@ -69,11 +69,11 @@ class Answer:
         """Record that the message was permanently refused or given up."""
         self._done = True
         if isinstance(error, GivenUp):
-            self.client.told("given_up", self.lane.sender_id, self.lane.session, self.n, error.may_be_stored)
+            self.client.told("given_up", self.queue.sender_id, self.queue.session, self.n, error.may_be_stored)
             self.client.world.count(f"client: told that it {'may be' if error.may_be_stored else 'is not'} stored")
             return
         kind = {MessageTooLarge: "too_large", ProofOfLoss: "forgotten", ConflictingKey: "key_taken"}.get(type(error), "refused")
-        self.client.told(kind, self.lane.sender_id, self.lane.session, self.n, str(error))
+        self.client.told(kind, self.queue.sender_id, self.queue.session, self.n, str(error))
 
 
 class Reader:
@@ -125,11 +125,11 @@ class ClientProcess(Process):
         self.readers: list[Reader] = []
         self.groups = [self._follow(name, [session]) for session in sessions]
         self.groups.append(self._follow(f"{name} all", sessions))
-        for lane in self.outbox.lanes.values():
-            for k, body in enumerate(lane.bodies):
-                if lane.first_n + k not in lane.refusals:
-                    lane.futures[k] = Answer(self, lane, lane.first_n + k)
-                self.sent[lane.session, lane.sender_id, lane.first_n + k] = body
+        for queue in self.outbox.queues.values():
+            for k, body in enumerate(queue.bodies):
+                if queue.first_n + k not in queue.refusals:
+                    queue.futures[k] = Answer(self, queue, queue.first_n + k)
+                self.sent[queue.session, queue.sender_id, queue.first_n + k] = body
         world.at(0, self, self._connect)
         world.at(TICK_MS, self, self._tick)
 
@@ -147,7 +147,7 @@ class ClientProcess(Process):
     @property
     def unanswered(self) -> int:
         """The number of messages without an outcome."""
-        return sum(len(lane.bodies) for lane in self.outbox.lanes.values())
+        return sum(len(queue.bodies) for queue in self.outbox.queues.values())
 
     @property
     def done(self) -> bool:
@@ -164,47 +164,47 @@ class ClientProcess(Process):
     def hand_over(self, dice: Random, request: bytes = b"", key: str | None = None) -> SenderQueue | None:
         """Call `send`. Occasionally the message exceeds the size limit."""
         session = dice.choice(self.sessions)
-        lane = self.outbox.lane(session, self.name)
-        if lane.stopped is not None:
+        queue = self.outbox.queue(session, self.name)
+        if queue.stopped is not None:
             return None
-        n = lane.next_n
+        n = queue.next_n
         size = 100 if dice.random() < 0.03 else dice.randrange(0, 40)
         body = request or f"{self.name}:{session}:{n}:".encode() + bytes(size)
-        self.outbox.hand_over(session, body, self.name, Answer(self, lane, n), self.world.now, key)
-        self.sent[session, lane.sender_id, n] = body
-        self.world.history.append(("handed", self.world.now, lane.sender_id, session, n, body))
-        return lane
+        self.outbox.enqueue(session, body, self.name, Answer(self, queue, n), self.world.now, key)
+        self.sent[session, queue.sender_id, n] = body
+        self.world.history.append(("handed", self.world.now, queue.sender_id, session, n, body))
+        return queue
 
     def hand_over_with_a_key(self, dice: Random) -> None:
         """Send a keyed request that may be a repeat. Occasionally the key belongs to a different request."""
         key = f"k{dice.randrange(4)}"
-        lane = self.hand_over(dice, f"{key}{'!' if dice.random() < 0.1 else ''}".encode(), key)
-        if lane is not None:
-            self.world.history.append(("keyed", self.world.now, lane.sender_id, lane.session, lane.next_n - 1, key))
+        queue = self.hand_over(dice, f"{key}{'!' if dice.random() < 0.1 else ''}".encode(), key)
+        if queue is not None:
+            self.world.history.append(("keyed", self.world.now, queue.sender_id, queue.session, queue.next_n - 1, key))
 
     def hand_over_with_a_deadline(self, dice: Random) -> None:
         """Send a message that expires after a deadline."""
-        lane = self.hand_over(dice)
-        if lane is not None:
+        queue = self.hand_over(dice)
+        if queue is not None:
             after_s = dice.choice((0.2, 0.5, 1.0, 2.0, 5.0))
-            answer = lane.futures[-1]
+            answer = queue.futures[-1]
             assert answer is not None
-            self.deadlines.watch(lane, answer, self.world.now / SCALE + after_s, after_s)
-            self._may_end(lane, lane.next_n - 1)
+            self.deadlines.watch(queue, answer, self.world.now / SCALE + after_s, after_s)
+            self._may_end(queue, queue.next_n - 1)
 
     def cancel_one(self, dice: Random) -> None:
         """Cancel one of the most recent messages, if possible."""
-        lanes = [lane for lane in self.outbox.lanes.values() if lane.futures]
-        if lanes:
-            lane = dice.choice(lanes)
-            n = lane.next_n - dice.randrange(1, len(lane.futures) + 1)
-            answer = lane.futures[n - lane.first_n]
-            self._may_end(lane, n)
+        queues = [queue for queue in self.outbox.queues.values() if queue.futures]
+        if queues:
+            queue = dice.choice(queues)
+            n = queue.next_n - dice.randrange(1, len(queue.futures) + 1)
+            answer = queue.futures[n - queue.first_n]
+            self._may_end(queue, n)
             if answer is not None and self.deadlines.cancel(answer):
                 self.world.count("client: a message was cancelled")
 
-    def _may_end(self, lane: SenderQueue, n: int) -> None:
-        self.world.history.append(("may_end", self.world.now, lane.sender_id, lane.session, n))
+    def _may_end(self, queue: SenderQueue, n: int) -> None:
+        self.world.history.append(("may_end", self.world.now, queue.sender_id, queue.session, n))
 
     def retry_an_old_one(self, dice: Random) -> None:
         """Retry a message that was acked long ago, because G5 has no time limit."""
@@ -215,16 +215,16 @@ class ClientProcess(Process):
 
     def skip_ahead(self, dice: Random) -> None:
         """Send the last saved message first. It must be refused."""
-        lanes = [lane for lane in self.outbox.lanes.values() if lane.saved > 1 and lane.saved > lane.sent]
-        if self.flow.is_open and self.link is not None and lanes:
-            lane = dice.choice(lanes)
-            n, body = lane.first_n + lane.saved - 1, lane.bodies[lane.saved - 1]
-            if n in lane.refusals:
+        queues = [queue for queue in self.outbox.queues.values() if queue.saved > 1 and queue.saved > queue.sent]
+        if self.flow.is_open and self.link is not None and queues:
+            queue = dice.choice(queues)
+            n, body = queue.first_n + queue.saved - 1, queue.bodies[queue.saved - 1]
+            if n in queue.refusals:
                 return
-            lane.submitted_n = max(lane.submitted_n, n)
+            queue.submitted_n = max(queue.submitted_n, n)
             self.world.count("client: a number too early")
-            keys = lane.keys_of(lane.saved - 1, lane.saved)
-            self._submit(self.link, [[lane.session, lane.sender_id, n, [self.world.now], [body], *([keys] if keys else [])]])
+            keys = queue.keys_of(queue.saved - 1, queue.saved)
+            self._submit(self.link, [[queue.session, queue.sender_id, n, [self.world.now], [body], *([keys] if keys else [])]])
 
     # ------------------------------------------------------------------ the file
 
@@ -374,8 +374,8 @@ class ClientProcess(Process):
                 self.world.note(self.name, "acked", session, n, seq, duplicate)
                 self.acked_here[session] = max(seq, self.acked_here.get(session, 0))
                 self.world.history.append(("acked", self.world.now, sender_id, session, n, seq))
-                lane = self.flow.lanes.get((session, sender_id))
-                if seq and lane is not None and n in lane.refusals:
+                queue = self.flow.queues.get((session, sender_id))
+                if seq and queue is not None and n in queue.refusals:
                     self.world.count("client: given up, and stored after all")
                 body = self.sent.get((session, sender_id, n))
                 if body is not None:

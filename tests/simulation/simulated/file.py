@@ -5,7 +5,7 @@ It survives the client's process. A commit is applied atomically, some time afte
 
 from __future__ import annotations
 
-from trilogue.client.outbox.durable import LaneRow, NumberRow, OutboxCommit, OutboxContents, StoredRun
+from trilogue.client.outbox.durable import NumberRow, OutboxCommit, OutboxContents, QueueRow, StoredRun
 
 
 class OutboxFile:
@@ -13,7 +13,7 @@ class OutboxFile:
 
     def __init__(self, outbox_id: str) -> None:
         self.outbox_id = outbox_id
-        self.lanes: dict[tuple[str, str, str], LaneRow] = {}
+        self.queues: dict[tuple[str, str, str], QueueRow] = {}
         self.batches: dict[int, list[StoredRun]] = {}
         self.given_up: set[NumberRow] = set()
         self.cursors: dict[str, int] = {}
@@ -24,20 +24,20 @@ class OutboxFile:
             (number, [[*run[:4], list(run[4]), list(run[5]), *map(list, run[6:])] for run in runs])
             for number, runs in self.batches.items()
         ]
-        return OutboxContents(self.outbox_id, list(self.lanes.values()), batches, tuple(sorted(self.given_up)))
+        return OutboxContents(self.outbox_id, list(self.queues.values()), batches, tuple(sorted(self.given_up)))
 
     def apply(self, commit: OutboxCommit) -> None:
         """Make a commit durable."""
         if commit.batch_id:
             self.batches[commit.batch_id] = commit.runs
-        for row in commit.lanes:
-            self.lanes[row[:3]] = row
+        for row in commit.queues:
+            self.queues[row[:3]] = row
         for number in commit.delete:
             self.batches.pop(number, None)
         self.given_up |= set(commit.given_up)
-        for *lane, below in commit.settled:
-            self.given_up -= {row for row in self.given_up if list(row[:3]) == lane and row[3] < below}
+        for *queue, below in commit.settled:
+            self.given_up -= {row for row in self.given_up if list(row[:3]) == queue and row[3] < below}
         if commit.forget_retired:
-            self.lanes = {key: row for key, row in self.lanes.items() if not row[4]}
+            self.queues = {key: row for key, row in self.queues.items() if not row[4]}
         if commit.outbox_id is not None:
             self.outbox_id = commit.outbox_id

@@ -122,7 +122,7 @@ def test_a_key_counts_against_the_outbox_byte_limit_until_its_message_is_settled
     bench = OutboxHarness(outbox, TIGHT)
 
     def hand_over(body: bytes, key: str | None = None) -> None:
-        bench.outbox.hand_over("red", body, "ann", Caller(), now_us=1, key=key)
+        bench.outbox.enqueue("red", body, "ann", Caller(), now_us=1, key=key)
 
     for k in range(3):
         hand_over(b"pay", "ü" * 100 + str(k))
@@ -145,12 +145,12 @@ def test_a_key_counts_against_the_outbox_byte_limit_until_its_message_is_settled
 
 def test_key_bytes_are_released_on_refusal_and_counted_again_after_a_restart() -> None:
     outbox, commits = file_outbox()
-    outbox.hand_over("red", b"pay 7", "ann", Caller(), now_us=1, key="order-7")
+    outbox.enqueue("red", b"pay 7", "ann", Caller(), now_us=1, key="order-7")
     outbox.save()
     outbox.committed(None)
     taken = outbox.bytes
     assert taken == len(b"pay 7") + OVERHEAD + len("order-7")
-    outbox.hand_over("red", b"pay 8", "ann", Caller(), now_us=1, key="order-8")
+    outbox.enqueue("red", b"pay 8", "ann", Caller(), now_us=1, key="order-8")
     outbox.save()
     for _ in range(OUTBOX_DISK_TRIES):
         outbox.committed(OutboxDiskFull("no room"))

@@ -53,11 +53,11 @@ def test_a_renumbered_queue_is_committed_whole_with_the_end_of_its_old_numbering
     outbox.save()
     commit = commits[3]
     assert [run[3:4] + run[5:] for run in commit.runs] == [[1, [b"2" * 20, b"3" * 20]]]
-    assert ("red", "ann", "a" * 32, 4, 1) in commit.lanes
+    assert ("red", "ann", "a" * 32, 4, 1) in commit.queues
     assert commit.outbox_id is not None
     assert bench.submitted() == [], "not before its commit returned"
     outbox.committed(None)
-    assert bench.submitted() == [(bench.lane.sender_id, 1, [b"2" * 20])]
+    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"2" * 20])]
     assert sorted(number for commit in commits for number in commit.delete) == [1, 2, 3]
 
 
@@ -76,7 +76,7 @@ def test_all_renumbered_queues_go_into_one_commit() -> None:
         bench.flow.refused(0.0, 1, [["red", sender_id, first_n, 1, Code.CONFLICTING_RETRY, "copied", first_n]])
     outbox.save()
     assert [run[1] for run in commits[4].runs] == ["bob", "ann"]
-    assert [row[:2] for row in commits[4].lanes if row[4]] == [("red", "ann"), ("red", "bob")]
+    assert [row[:2] for row in commits[4].queues if row[4]] == [("red", "ann"), ("red", "bob")]
 
 
 def test_a_commit_in_flight_during_renumbering_does_not_count_as_saving_the_queue() -> None:
@@ -90,9 +90,9 @@ def test_a_commit_in_flight_during_renumbering_does_not_count_as_saving_the_queu
     bench.refuse(1, 1, Code.CONFLICTING_RETRY, 1)
     outbox.committed(None)
     assert bench.submitted() == [], "the commit that returned held it under its old number"
-    assert [run[2:4] for run in commits[2].runs] == [[bench.lane.outbox_id, 1]]
+    assert [run[2:4] for run in commits[2].runs] == [[bench.queue.outbox_id, 1]]
     outbox.committed(None)
-    assert bench.submitted() == [(bench.lane.sender_id, 1, [b"2"])]
+    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"2"])]
 
 
 @pytest.mark.guarantee("G10")
@@ -108,7 +108,7 @@ def test_a_batch_stays_in_the_file_until_all_its_messages_are_settled() -> None:
     bench.ack(2, 1, 2)
     outbox.tidy()
     assert commits[1].delete == [1]
-    assert commits[1].lanes == [("red", "ann", "a" * 32, 3, 0)]
+    assert commits[1].queues == [("red", "ann", "a" * 32, 3, 0)]
 
 
 def test_settled_messages_in_a_restored_batch_are_not_resent_and_get_deleted() -> None:
@@ -116,7 +116,7 @@ def test_settled_messages_in_a_restored_batch_are_not_resent_and_get_deleted() -
     outbox, commits = file_outbox(stored=OutboxContents("a" * 32, [("red", "ann", "a" * 32, 3, 0)], [(1, runs)]))
     bench = OutboxHarness(outbox)
     assert bench.submitted() == [(f"bob/{'a' * 32}", 1, [b"1", b"2"])]
-    bench.ack(1, 2, 3, lane=outbox.lanes[("red", "bob")])
+    bench.ack(1, 2, 3, queue=outbox.queues[("red", "bob")])
     outbox.tidy()
     assert commits[0].delete == [1]
 
@@ -135,7 +135,7 @@ def test_a_disk_failure_fails_unsaved_messages_and_still_sends_saved_ones() -> N
     assert isinstance(lost[0].outcome, OutboxUnusable)
     assert isinstance(heard[0], OutboxUnusable)
     assert outbox.failed is not None
-    assert bench.submitted() == [(bench.lane.sender_id, 1, [b"saved"])]
+    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"saved"])]
     bench.ack(1, 1, 1)
     assert seqs(saved) == [1]
     assert outbox.messages == 0
@@ -159,7 +159,7 @@ def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space() -> None
     assert commits == [commits[0]] * 3
     outbox.committed(None)
     outbox.committed(None)
-    assert bench.submitted() == [(bench.lane.sender_id, 1, [b"1", b"2"])]
+    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"1", b"2"])]
     bench.ack(1, 2, 1)
     assert seqs(first + later) == [1, 2]
     assert troubles == ["the disk is full", ""]
@@ -172,7 +172,7 @@ def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbe
     saved = bench.post(b"saved")
     outbox.committed(None)
     refused = bench.post(b"refused")
-    deadlines.watch(bench.lane, refused[0], due=20.0, deadline_s=20.0)
+    deadlines.watch(bench.queue, refused[0], due=20.0, deadline_s=20.0)
     heard: list[Any] = []
     outbox.when_saved(heard.append)
     outbox.confirm("ui", "red", 7, heard.append)
@@ -187,7 +187,7 @@ def test_a_persistently_full_disk_refuses_unsaved_messages_and_frees_their_numbe
     outbox.committed(None)
     outbox.committed(None)
     deadlines.expire(25.0)
-    assert bench.submitted() == [(bench.lane.sender_id, 1, [b"saved", b"next"])], "the refused message's deadline is void"
+    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"saved", b"next"])], "the refused message's deadline is void"
     bench.ack(1, 2, 1)
     assert seqs(saved + next_one) == [1, 2]
     assert [row for commit in commits for row in commit.cursors] == [("ui", "red", 7)], "a confirmed cursor is still written"
@@ -208,7 +208,7 @@ def test_a_full_disk_never_refuses_messages_that_are_saved_under_old_numbers() -
         outbox.retry()
     assert callers[1].outcome is None
     outbox.committed(None)
-    assert bench.submitted() == [(bench.lane.sender_id, 1, [b"2"])]
+    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"2"])]
     assert [run[5] for run in commits[-1].runs] == [[b"2"]]
 
 
@@ -236,14 +236,14 @@ def test_after_a_lost_wal_new_messages_get_a_new_outbox_id(caplog: pytest.LogCap
     bench.post(b"new")
     bench.post(b"new", sender="bob")
     outbox.committed(None)
-    assert outbox.lanes[("red", "bob")].outbox_id != "a" * 32
+    assert outbox.queues[("red", "bob")].outbox_id != "a" * 32
     assert (f"ann/{'a' * 32}", 4, [b"old"]) in bench.submitted(), "it may have been stored under this number"
     bench.ack(4, 1, 4)
     outbox.save()
     outbox.committed(None)
     outbox.committed(None)
-    assert (bench.lane.sender_id, 1, [b"new"]) in bench.submitted()
-    assert bench.lane.outbox_id != "a" * 32
+    assert (bench.queue.sender_id, 1, [b"new"]) in bench.submitted()
+    assert bench.queue.outbox_id != "a" * 32
     assert "may be lost" in outbox.conflicts[0]
 
 
@@ -276,26 +276,26 @@ def test_a_file_with_a_gap_in_its_numbers_is_refused() -> None:
 ID, OTHER = "0" * 32, "1" * 32
 
 
-def lane_of(messages: int, saved: int) -> SenderQueue:
-    lane = SenderQueue("room", "ann", ID)
-    lane.bodies = [b"x"] * messages
-    lane.saved = saved
-    return lane
+def queue_of(messages: int, saved: int) -> SenderQueue:
+    queue = SenderQueue("room", "ann", ID)
+    queue.bodies = [b"x"] * messages
+    queue.saved = saved
+    return queue
 
 
 @pytest.mark.guarantee("G10")
 def test_a_given_up_number_is_never_written_before_its_message() -> None:
     told: list[TrilogueError | None] = []
-    numbers, lane = GivenUpNumbers(), lane_of(messages=5, saved=1)
+    numbers, queue = GivenUpNumbers(), queue_of(messages=5, saved=1)
     for n in (1, 3, 5):
-        numbers.add(lane, n, told.append)
-    assert numbers.take({lane: 1}) == (("room", "ann", ID, 1),)
+        numbers.add(queue, n, told.append)
+    assert numbers.take({queue: 1}) == (("room", "ann", ID, 1),)
     assert not told
     numbers.committed(None)
     assert told == [None]
-    lane.saved = 2
+    queue.saved = 2
     assert numbers.take({}) == ()
-    assert numbers.take({lane: 3}) == (("room", "ann", ID, 3), ("room", "ann", ID, 5))
+    assert numbers.take({queue: 3}) == (("room", "ann", ID, 3), ("room", "ann", ID, 5))
     numbers.committed(None)
     assert told == [None] * 3
     assert not numbers.due
@@ -303,9 +303,9 @@ def test_a_given_up_number_is_never_written_before_its_message() -> None:
 
 def test_a_disk_failure_is_reported_to_all_waiters() -> None:
     told: list[TrilogueError | None] = []
-    numbers, lane = GivenUpNumbers(), lane_of(messages=2, saved=1)
-    numbers.add(lane, 1, told.append)
-    numbers.add(lane, 2, told.append)
+    numbers, queue = GivenUpNumbers(), queue_of(messages=2, saved=1)
+    numbers.add(queue, 1, told.append)
+    numbers.add(queue, 2, told.append)
     numbers.take({})
     failure = OutboxUnusable("its disk failed")
     numbers.committed(failure)
@@ -322,9 +322,9 @@ def test_given_up_rows_are_deleted_when_their_numbers_are_settled() -> None:
 
 def test_given_up_numbers_are_adjusted_when_their_queue_is_renumbered() -> None:
     told: list[TrilogueError | None] = []
-    numbers, lane = GivenUpNumbers(), lane_of(messages=3, saved=0)
-    lane.first_n = 5
-    numbers.add(lane, 6, told.append)
-    lane.rename(OTHER)
-    lane.number_anew()
-    assert numbers.take({lane: 3}) == (("room", "ann", OTHER, 2),)
+    numbers, queue = GivenUpNumbers(), queue_of(messages=3, saved=0)
+    queue.first_n = 5
+    numbers.add(queue, 6, told.append)
+    queue.rename(OTHER)
+    queue.number_anew()
+    assert numbers.take({queue: 3}) == (("room", "ann", OTHER, 2),)

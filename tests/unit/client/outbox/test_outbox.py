@@ -37,7 +37,7 @@ def test_unacked_messages_are_resubmitted_after_1_3_5_and_5_seconds() -> None:
         assert bench.flow.retry(due - 0.001) == due, "not a moment before"
         assert bench.submitted(due - 0.001) == []
         now, due = due, bench.flow.retry(due)
-        assert bench.submitted(now) == [(bench.lane.sender_id, 1, [b"1"])]
+        assert bench.submitted(now) == [(bench.queue.sender_id, 1, [b"1"])]
         times.append(now - 100.0)
     assert times == [1.0, 4.0, 9.0, 14.0, 19.0]
 
@@ -54,7 +54,7 @@ def test_an_ack_resets_the_retry_backoff_and_new_messages_do_not() -> None:
     bench.submitted(now=2.5)
     assert bench.flow.retry(2.5) == 3.0
     assert bench.flow.retry(3.0) == 6.0
-    assert bench.submitted(now=3.0) == [(bench.lane.sender_id, 2, [b"2", b"3"])]
+    assert bench.submitted(now=3.0) == [(bench.queue.sender_id, 2, [b"2", b"3"])]
 
 
 def test_a_retry_is_postponed_while_earlier_submissions_are_being_acked() -> None:
@@ -110,7 +110,7 @@ def test_after_open_the_client_resubmits_from_the_lowest_unacked_number() -> Non
     bench.post(b"4")
     assert bench.submitted() == []
     assert bench.flow.opened(2)
-    assert bench.submitted() == [(bench.lane.sender_id, 2, [b"2", b"3", b"4"])]
+    assert bench.submitted() == [(bench.queue.sender_id, 2, [b"2", b"3", b"4"])]
 
 
 @pytest.mark.guarantee("G9")
@@ -228,7 +228,7 @@ def test_a_permanently_refused_message_is_never_resubmitted() -> None:
     bench.refuse(2, 1, Code.MESSAGE_TOO_LARGE, 2)
     bench.flow.closed()
     bench.flow.opened(2)
-    sender_id = bench.lane.sender_id
+    sender_id = bench.queue.sender_id
     assert bench.submitted() == [(sender_id, 1, [b"1"]), ("give up", 2, []), (sender_id, 3, [b"3"])]
 
 
@@ -250,9 +250,9 @@ def test_a_refused_sender_name_stops_only_that_senders_queue() -> None:
     bench.submitted()
     bench.refuse(1, 2, Code.INVALID_SENDER, 1)
     assert [type(caller.outcome) for caller in callers] == [InvalidSender, InvalidSender]
-    bench.ack(1, 1, 1, lane=bench.outbox.lanes[("red", "bob")])
+    bench.ack(1, 1, 1, queue=bench.outbox.queues[("red", "bob")])
     assert seqs(others) == [1]
-    assert isinstance(bench.lane.stopped, InvalidSender)
+    assert isinstance(bench.queue.stopped, InvalidSender)
 
 
 def test_a_server_that_expects_an_acked_number_is_proof_of_loss() -> None:
@@ -277,12 +277,12 @@ def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id() -
     assert bench.submitted() == [], "messages in flight settle first, to keep the order"
     bench.ack(2, 1, 9)
     bench.outbox.save()
-    assert bench.lane.outbox_id != FIRST_ID
-    assert bench.submitted() == [(bench.lane.sender_id, 1, [b"3", b"4"])]
+    assert bench.queue.outbox_id != FIRST_ID
+    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"3", b"4"])]
     bench.ack(1, 2, 10)
     assert seqs(callers[1:]) == [9, 10, 11]
     assert [caller.outcome.n for caller in callers[1:]] == [2, 1, 2]
-    new = bench.outbox.lane("red", "new")
+    new = bench.outbox.queue("red", "new")
     assert new.outbox_id != FIRST_ID, "the old outbox id is suspect everywhere"
 
 
@@ -292,12 +292,12 @@ def test_excess_idle_sender_queues_are_evicted_and_their_numbering_is_never_cont
     bench.post(b"1")
     bench.submitted()
     bench.ack(1, 1, 1)
-    old = bench.lane
-    bench.outbox.lane("green", "ann")
-    bench.outbox.lane("brown", "ann")
-    assert ("red", "ann") not in bench.outbox.lanes
+    old = bench.queue
+    bench.outbox.queue("green", "ann")
+    bench.outbox.queue("brown", "ann")
+    assert ("red", "ann") not in bench.outbox.queues
     bench.post(b"2")
-    assert bench.lane.next_n == 2
-    assert bench.lane.sender_id != old.sender_id
-    assert ("blue", "ann") in bench.outbox.lanes, "a queue with pending messages is kept"
+    assert bench.queue.next_n == 2
+    assert bench.queue.sender_id != old.sender_id
+    assert ("blue", "ann") in bench.outbox.queues, "a queue with pending messages is kept"
     assert not waiting[0].done()

@@ -25,7 +25,7 @@ SMALL = Limits(
 )  # fmt: skip
 TOO_LARGE = b"L" * 300
 FATES = st.sampled_from(["once", "once", "once", "twice", "never", "late"])
-LANES = [("red", "ann"), ("red", "bob"), ("blue", "ann")]
+QUEUES = [("red", "ann"), ("red", "bob"), ("blue", "ann")]
 
 
 class Caller:
@@ -94,7 +94,7 @@ class MemoryMachine(RuleBasedStateMachine):
         self.ids = (f"{k:032x}" for k in itertools.count(1))
         self.now = 0.0
         self.server = Server()
-        self.posted: dict[tuple[str, str], list[tuple[bytes, Caller]]] = {lane: [] for lane in LANES}
+        self.posted: dict[tuple[str, str], list[tuple[bytes, Caller]]] = {queue: [] for queue in QUEUES}
         self.bodies = itertools.count()
         self.submitted: set[bytes] = set()
         self.may_end: set[bytes] = set()  # Bodies that had a deadline or were cancelled.
@@ -120,24 +120,24 @@ class MemoryMachine(RuleBasedStateMachine):
 
     # ------------------------------------------------------------------ the client
 
-    @rule(lane=st.sampled_from(LANES), count=st.integers(1, 5), large=st.booleans(), size=st.sampled_from([5, 200]))
-    def post(self, lane: tuple[str, str], count: int, large: bool, size: int) -> None:
+    @rule(queue=st.sampled_from(QUEUES), count=st.integers(1, 5), large=st.booleans(), size=st.sampled_from([5, 200]))
+    def post(self, queue: tuple[str, str], count: int, large: bool, size: int) -> None:
         for k in range(count):
             body = TOO_LARGE if large and k == 1 else b"%05d" % next(self.bodies) + b"x" * (size - 5)
-            self.hand_over(lane, body)
+            self.hand_over(queue, body)
 
-    @rule(lane=st.sampled_from(LANES), count=st.integers(1, 4), deadline=st.sampled_from([0.5, 2.0, 5.0]))
-    def post_with_a_deadline(self, lane: tuple[str, str], count: int, deadline: float) -> None:
+    @rule(queue=st.sampled_from(QUEUES), count=st.integers(1, 4), deadline=st.sampled_from([0.5, 2.0, 5.0]))
+    def post_with_a_deadline(self, queue: tuple[str, str], count: int, deadline: float) -> None:
         for _ in range(count):
             body = b"%05d" % next(self.bodies)
             self.may_end.add(body)
-            self.hand_over(lane, body)
-            self.deadlines.watch(self.outbox.lanes[lane], self.posted[lane][-1][1], self.now + deadline, deadline)
+            self.hand_over(queue, body)
+            self.deadlines.watch(self.outbox.queues[queue], self.posted[queue][-1][1], self.now + deadline, deadline)
 
-    @rule(lane=st.sampled_from(LANES), back=st.integers(1, 6))
-    def cancel(self, lane: tuple[str, str], back: int) -> None:
-        if back <= len(self.posted[lane]):
-            body, caller = self.posted[lane][-back]
+    @rule(queue=st.sampled_from(QUEUES), back=st.integers(1, 6))
+    def cancel(self, queue: tuple[str, str], back: int) -> None:
+        if back <= len(self.posted[queue]):
+            body, caller = self.posted[queue][-back]
             if self.deadlines.cancel(caller):
                 assert body not in self.submitted or body == TOO_LARGE, "it may have been stored"
                 self.may_end.add(body)
@@ -146,24 +146,24 @@ class MemoryMachine(RuleBasedStateMachine):
         caller = Caller()
         self.posted[name].append((body, caller))
         session, sender = name
-        self.outbox.hand_over(session, body, sender, caller, now_us=0, awaited=awaited)
+        self.outbox.enqueue(session, body, sender, caller, now_us=0, awaited=awaited)
 
-    @rule(lane=st.sampled_from(LANES), size=st.sampled_from([5, 200]))
-    def send(self, lane: tuple[str, str], size: int) -> None:
+    @rule(queue=st.sampled_from(QUEUES), size=st.sampled_from([5, 200]))
+    def send(self, queue: tuple[str, str], size: int) -> None:
         """Model `Client.send`, whose message is submitted immediately if a memory outbox is otherwise empty."""
-        self.hand_over(lane, b"%05d" % next(self.bodies) + b"x" * (size - 5), awaited=True)
+        self.hand_over(queue, b"%05d" % next(self.bodies) + b"x" * (size - 5), awaited=True)
 
-    def submit_now(self, lane: SenderQueue) -> bool:
-        run = self.flow.take_alone(lane, self.now)
+    def submit_now(self, queue: SenderQueue) -> bool:
+        run = self.flow.take_alone(queue, self.now)
         if run is not None:
             self.to_server.append(("submit", [[*run[:3], list(run[3]), list(run[4])]]))  # Copy, as packing would.
             self.note_submitted(run)
         return run is not None
 
-    @rule(lane=st.sampled_from(LANES), at=st.integers(0, 20))
-    def cancel_the_wait(self, lane: tuple[str, str], at: int) -> None:
-        if at < len(self.posted[lane]) and not self.posted[lane][at][1].done():
-            self.posted[lane][at][1].cancelled = True
+    @rule(queue=st.sampled_from(QUEUES), at=st.integers(0, 20))
+    def cancel_the_wait(self, queue: tuple[str, str], at: int) -> None:
+        if at < len(self.posted[queue]) and not self.posted[queue][at][1].done():
+            self.posted[queue][at][1].cancelled = True
 
     @rule()
     def close_for_a_while(self) -> None:
@@ -292,17 +292,17 @@ class MemoryMachine(RuleBasedStateMachine):
 
     @invariant()
     def accounts_agree(self) -> None:
-        lanes = self.outbox.lanes.values()
-        assert self.outbox.messages == sum(len(lane.bodies) for lane in lanes)
-        assert self.outbox.bytes == sum(lane.size_bytes for lane in lanes)
-        assert self.flow.in_flight_messages == sum(lane.sent for lane in lanes)
-        assert self.flow.in_flight_bytes == sum(lane.sent_bytes for lane in lanes)
-        for lane in lanes:
-            assert 0 <= lane.sent <= lane.saved <= len(lane.bodies) == len(lane.times) == len(lane.futures)
-            assert lane.sent_bytes == lane.bytes_of(lane.sent)
-            assert lane.saved_bytes == lane.bytes_of(lane.saved)
-            assert lane.stopped is None, "there is no loss here"
-            assert not lane.conflicted, "there is no copied outbox here"
+        queues = self.outbox.queues.values()
+        assert self.outbox.messages == sum(len(queue.bodies) for queue in queues)
+        assert self.outbox.bytes == sum(queue.size_bytes for queue in queues)
+        assert self.flow.in_flight_messages == sum(queue.sent for queue in queues)
+        assert self.flow.in_flight_bytes == sum(queue.sent_bytes for queue in queues)
+        for queue in queues:
+            assert 0 <= queue.sent <= queue.saved <= len(queue.bodies) == len(queue.times) == len(queue.futures)
+            assert queue.sent_bytes == queue.bytes_of(queue.sent)
+            assert queue.saved_bytes == queue.bytes_of(queue.saved)
+            assert queue.stopped is None, "there is no loss here"
+            assert not queue.conflicted, "there is no copied outbox here"
 
     def calm(self) -> None:
         """Stop injecting faults, and check that every message settles within a bounded number of rounds."""
@@ -351,7 +351,7 @@ class Disk:
 
     def __init__(self, outbox_id: str) -> None:
         self.outbox_id = outbox_id
-        self.lanes: dict[tuple[str, str, str], tuple[int, int]] = {}
+        self.queues: dict[tuple[str, str, str], tuple[int, int]] = {}
         self.batches: dict[int, list[Any]] = {}
         self.given_up: set[tuple[str, str, str, int]] = set()
 
@@ -359,19 +359,19 @@ class Disk:
         if commit.batch_id:
             assert commit.batch_id not in self.batches
             self.batches[commit.batch_id] = [[*run[:4], list(run[4]), list(run[5]), *map(list, run[6:])] for run in commit.runs]
-        for session, sender, outbox_id, next_n, retired in commit.lanes:
-            self.lanes[(session, sender, outbox_id)] = (next_n, retired)
+        for session, sender, outbox_id, next_n, retired in commit.queues:
+            self.queues[(session, sender, outbox_id)] = (next_n, retired)
         for number in commit.delete:
             self.batches.pop(number, None)
         self.given_up |= set(commit.given_up)
-        for *lane, below in commit.settled:
-            self.given_up = {row for row in self.given_up if list(row[:3]) != lane or row[3] >= below}
+        for *queue, below in commit.settled:
+            self.given_up = {row for row in self.given_up if list(row[:3]) != queue or row[3] >= below}
         if commit.forget_retired:
-            self.lanes = {name: row for name, row in self.lanes.items() if not row[1]}
+            self.queues = {name: row for name, row in self.queues.items() if not row[1]}
         self.outbox_id = commit.outbox_id or self.outbox_id
 
     def stored(self) -> OutboxContents:
-        rows = [(*name, *row) for name, row in self.lanes.items()]
+        rows = [(*name, *row) for name, row in self.queues.items()]
         return OutboxContents(self.outbox_id, rows, sorted(self.batches.items()), tuple(self.given_up))
 
 
@@ -404,7 +404,7 @@ class FileMachine(MemoryMachine):
             self.commits.pop(0)
             self.file.committed(OutboxDiskFull("no room"))
         for name, posted in self.posted.items():
-            left = self.outbox.lanes[name].next_n - 1 if name in self.outbox.lanes else 0
+            left = self.outbox.queues[name].next_n - 1 if name in self.outbox.queues else 0
             assert all(caller.done() for _, caller in posted[left:]), "every dropped message reports an error"
             assert not self.submitted & {body for body, _ in posted[left:] if body != TOO_LARGE}, "a refused message was sent"
             del posted[left:]
@@ -425,7 +425,7 @@ class FileMachine(MemoryMachine):
 
     @rule(commit_was_done=st.booleans())
     def kill_the_client(self, commit_was_done: bool) -> None:
-        saved = {name: lane.next_n - len(lane.bodies) + lane.saved for name, lane in self.outbox.lanes.items()}
+        saved = {name: queue.next_n - len(queue.bodies) + queue.saved for name, queue in self.outbox.queues.items()}
         if self.commits and commit_was_done:
             self.disk.apply(self.commits[0])
         self.commits.clear()
@@ -434,7 +434,7 @@ class FileMachine(MemoryMachine):
         self.connect_parts()
         self.open()
         for name, posted in self.posted.items():
-            next_n = self.outbox.lanes[name].next_n if name in self.outbox.lanes else 1
+            next_n = self.outbox.queues[name].next_n if name in self.outbox.queues else 1
             assert next_n >= saved.get(name, 1), "a saved message is missing (G10)"
             del posted[next_n - 1 :]  # These were never saved or submitted, so no guarantee covers them.
             for _, caller in posted:
@@ -453,9 +453,9 @@ class FileMachine(MemoryMachine):
         self.finish_commits()
         assert self.disk.given_up == set(), "all given-up numbers are settled"
         assert self.disk.batches == {}, "everything has its outcome, so nothing is left to be sent again"
-        numbers = {name: lane.next_n for name, lane in self.outbox.lanes.items() if lane.next_n > 1}
+        numbers = {name: queue.next_n for name, queue in self.outbox.queues.items() if queue.next_n > 1}
         reopened = self.new_outbox()
-        found = {name: lane.next_n for name, lane in reopened.lanes.items() if lane.next_n > 1}
+        found = {name: queue.next_n for name, queue in reopened.queues.items() if queue.next_n > 1}
         assert found == numbers, "the numbering continues after reopening"
 
 

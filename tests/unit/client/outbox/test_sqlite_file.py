@@ -29,8 +29,8 @@ def opened(path: Path) -> OutboxFile:
 
 def commit(batch_id: int, *bodies: bytes, first_n: int = 1, delete: list[int] | None = None, upto: int = 0) -> OutboxCommit:
     runs = [["red", "ann", ID, first_n, [1] * len(bodies), list(bodies)]] if bodies else []
-    lanes = [("red", "ann", ID, upto + 1, 0)] if upto else []
-    return OutboxCommit(batch_id if bodies else 0, runs, lanes, delete or [], None, False)
+    queues = [("red", "ann", ID, upto + 1, 0)] if upto else []
+    return OutboxCommit(batch_id if bodies else 0, runs, queues, delete or [], None, False)
 
 
 @pytest.mark.guarantee("G10")
@@ -53,17 +53,17 @@ def test_deleting_a_batch_keeps_the_numbers_of_its_sender_queues(tmp_path: Path)
     file.close()
     stored = opened(tmp_path / "a.db").load()
     assert stored.batches == []
-    assert stored.lanes == [("red", "ann", ID, 2, 0)]
+    assert stored.queues == [("red", "ann", ID, 2, 0)]
 
 
 def test_a_commit_with_over_a_thousand_queue_rows_writes_them_all(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     rows = [(f"room\x00{k}", "ann", ID, k + 1, k % 2) for k in range(1, 1234)]
     file.commit(OutboxCommit(0, [], rows, [], "b" * 32, False))
-    assert sorted(file.load().lanes) == sorted(rows)
+    assert sorted(file.load().queues) == sorted(rows)
     file.commit(OutboxCommit(0, [], [], [], None, True))
     stored = file.load()
-    assert sorted(stored.lanes) == sorted(row for row in rows if not row[4])
+    assert sorted(stored.queues) == sorted(row for row in rows if not row[4])
     assert stored.outbox_id == "b" * 32
 
 
@@ -78,8 +78,8 @@ def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
             first_n = 5 * number - 4
             bodies = [b"%d" % n + b"x" * 500 for n in range(first_n, first_n + 5)]
             delete = [number - 20] if number > 20 else []
-            lanes = [("red", "ann", "a" * 32, 5 * (number - 20) + 1, 0)] if delete else []
-            file.commit(Commit(number, [["red", "ann", "a" * 32, first_n, [1] * 5, bodies]], lanes, delete, None, False))
+            queues = [("red", "ann", "a" * 32, 5 * (number - 20) + 1, 0)] if delete else []
+            file.commit(Commit(number, [["red", "ann", "a" * 32, first_n, [1] * 5, bodies]], queues, delete, None, False))
             print(number, flush=True)
     """)
     path = tmp_path / "a.db"
@@ -95,7 +95,7 @@ def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
         file.close()
         for leftover in tmp_path.glob("a.db-*"):
             leftover.unlink()
-        settled = stored.lanes[0][3] - 1 if stored.lanes else 0
+        settled = stored.queues[0][3] - 1 if stored.queues else 0
         found = [body for _, runs in stored.batches for run in runs for body in run[5]]
         numbers = [int(body.rstrip(b"x")) for body in found]
         assert numbers == list(range(settled + 1, settled + 1 + len(numbers))), "no gap, nothing twice"

@@ -35,7 +35,8 @@ from trilogue.client.connection.state import ClientState, ClientStateTracker, St
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.direct.read_positions import Positions
 from trilogue.client.direct.write_requests import Writes
-from trilogue.client.outbox.outbox import Deadlines, Outbox, SenderQueue, Waiter, as_bytes, check_deadline, check_size
+from trilogue.client.outbox.deadlines import Deadlines, check_deadline
+from trilogue.client.outbox.outbox import Outbox, SenderQueue, Waiter, as_bytes, check_size
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
 from trilogue.client.ownership import CLOSED, NOT_OPEN, ClientOwner
@@ -267,7 +268,7 @@ class Client:
         Names are dictionary-encoded. The table ends at the session's last message at the time of the call. It is read in pages
         of about 1 MiB, so it needs little memory beyond the table itself. Raises the same errors as `history`.
         """
-        return await self._open_tables().table(session, after, limit)
+        return await tables_of(self).table(session, after, limit)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Return the last seq of each session, or 0 for an empty session. Raises the same errors as `history`."""
@@ -559,13 +560,15 @@ class Client:
         self._home.check_open()
         return self._subscriptions
 
-    def _open_tables(self) -> Tables:
-        self._home.check_open()
-        if self._tables is None:
-            from trilogue.client.reading.tables import Tables  # Imported lazily, because Arrow is slow to load.
 
-            self._tables = Tables(self._history)
-        return self._tables
+def tables_of(client: Client) -> Tables:
+    """Return the `Tables` of an open client, for programs that read whole partitions."""
+    client._home.check_open()
+    if client._tables is None:
+        from trilogue.client.reading.tables import Tables  # Imported lazily, because Arrow is slow to load.
+
+        client._tables = Tables(client._history)
+    return client._tables
 
 
 def parts_of(client: Client) -> tuple[History, MutationSender, Positions, BulkReader]:

@@ -31,7 +31,7 @@ from trilogue.actors.protocol.messages import Ack, Edit, Message
 from trilogue.client import ownership
 from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
-from trilogue.client.outbox.outbox import check_deadline
+from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.ownership import CLOSED
 from trilogue.client.reading.subscriptions import MissedMessages, Sessions, Subscription
 

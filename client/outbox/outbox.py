@@ -1,13 +1,14 @@
 """The outbox: tracks pending messages, decides which to submit next, and interprets the responses.
 
 Pure: events are method calls that receive `now`, and `PartitionFlow.take` returns what to submit. Each message has a `Waiter`,
-usually a future, for its outcome. A `SenderQueue` is the queue of one sender in one session; only this module and ``durable``
-modify it. Its messages are numbered 1, 2, 3, … (n), and pass through these stages:
+usually a future, for its outcome. A `SenderQueue` is the queue of one sender in one session; only this package
+modifies it. Its messages are numbered 1, 2, 3, … (n), and pass through these stages:
 
     enqueued              saved                    in flight             settled: stored, skipped or refused
     bodies[saved:]  ──▶   bodies[sent:saved]  ──▶  bodies[:sent]   ──▶   removed from the front
 
-An `Outbox` has all queues of a client, and a `PartitionFlow` those of one partition. ``durable`` adds a file. Rules:
+An `Outbox` has all queues of a client, and a `PartitionFlow` those of one partition. ``durable`` adds a file, and
+``deadlines`` gives up messages that take too long. Rules:
 
 *Numbers*
 1. No number is used for two bodies. `submitted_n` is the highest number that a SessionActor may have seen. After a conflict,
@@ -31,13 +32,6 @@ An `Outbox` has all queues of a client, and a `PartitionFlow` those of one parti
    resubmitting it, the client asks the SessionActor to skip its number, so that later messages can follow. If the message turns
    out to be stored, that is its outcome. A refused session or sender name stops the queue.
 9. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops.
-
-*Giving up*
-10. A message is also given up at its deadline, or by `cancel` if it was never submitted. If it was never submitted, its waiter
-    gets `GivenUp` immediately. Otherwise the client waits `settle_ms` for the outcome, and then reports `GivenUp` with
-    `may_be_stored` (G8).
-11. With an outbox file, `GivenUp` is reported only after it is recorded, because the next process must not send the message
-    (G10).
 """
 
 from __future__ import annotations
@@ -46,16 +40,14 @@ import logging
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from heapq import heapify, heappop, heappush
-from itertools import count, repeat
-from math import inf, isfinite
+from itertools import repeat
+from math import inf
 from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
     Forbidden,
     GivenUp,
-    InvalidRange,
     MessageTooLarge,
     Overloaded,
     ProofOfLoss,
@@ -76,7 +68,6 @@ logger = logging.getLogger(__name__)
 
 MESSAGE_OVERHEAD_BYTES = 16
 RUN_OVERHEAD_BYTES = 48
-DEADLINES_PRUNED_FROM = 1024
 
 GIVEN_UP_BEFORE = GivenUp("a previous process gave up this message, and has reported that", False)
 """The entry in `refusals` for a number that the outbox file records as given up."""
@@ -1087,115 +1078,3 @@ class PartitionFlow:
         """Switch to a new outbox id after a conflict, once all submitted messages are settled."""
         if queue.conflicted and queue.first_n > queue.submitted_n and queue.stopped is None:
             self._outbox.rename(queue)
-
-
-# ---------------------------------------------------------------------- giving up
-
-
-def check_deadline(deadline_s: float) -> None:
-    """Raise `InvalidRange` unless the deadline is a positive, finite number of seconds."""
-    if not isinstance(deadline_s, int | float) or not isfinite(deadline_s) or deadline_s <= 0:
-        raise InvalidRange(f"deadline_s={deadline_s!r}: pass a positive number of seconds, or None to wait forever")
-
-
-class GiveUpRequest:
-    """Tracks one message that is given up at its deadline or by `cancel`."""
-
-    __slots__ = ("is_durable", "place", "queue", "waiter", "was_submitted", "why")
-
-    def __init__(self, queue: SenderQueue, place: int, waiter: Waiter, why: str) -> None:
-        self.queue, self.place, self.waiter, self.why = queue, place, waiter, why
-        self.is_durable = False  # True once the outbox file records that it was given up.
-        self.was_submitted: bool | None = None  # Whether it was submitted before being given up; None until then.
-
-    @property
-    def n(self) -> int:
-        """The message's current number, which renumbering can change."""
-        return self.place - self.queue.shift
-
-    @property
-    def has_outcome(self) -> bool:
-        """Whether the message's outcome is known."""
-        n, queue = self.n, self.queue
-        if not queue.first_n <= n < queue.next_n:
-            return True
-        if queue.futures[n - queue.first_n] is not self.waiter:
-            return True  # It was refused before it was saved, and its number was reused.
-        return any(first <= n < first + early.messages for first, early in queue.early.items())
-
-    def tell(self, may_be_stored: bool) -> None:
-        """Fail the message's waiter with `GivenUp`, unless it is already done."""
-        if not self.waiter.done():
-            self.waiter.set_exception(self.error(may_be_stored))
-
-    def error(self, may_be_stored: bool) -> GivenUp:
-        """Return the `GivenUp` error for the message's waiter."""
-        known = "it may have been stored, once: read the session" if may_be_stored else "it is not stored, and never will be"
-        text = f"a message of {self.queue.sender!r} in session {self.queue.session!r} {self.why}, and was given up: {known}"
-        return GivenUp(text, may_be_stored)
-
-
-class Deadlines:
-    """Tracks the message deadlines of one client. They are not persisted, so the next process sends what remains."""
-
-    def __init__(self, outbox: Outbox) -> None:
-        self._outbox = outbox
-        self._settle_s = outbox.limits.settle_ms / 1000
-        self._due: list[tuple[float, int, GiveUpRequest]] = []
-        self._order = count()
-        self._prune_at = DEADLINES_PRUNED_FROM
-
-    def watch(self, queue: SenderQueue, waiter: Waiter, due: float, deadline_s: float) -> None:
-        """Give up the queue's newest message at time `due`."""
-        given = GiveUpRequest(queue, queue.next_n - 1 + queue.shift, waiter, f"had no answer within {deadline_s:g} s")
-        heappush(self._due, (due, next(self._order), given))
-        if len(self._due) > self._prune_at:
-            self._due = [entry for entry in self._due if not entry[2].has_outcome]
-            heapify(self._due)
-            self._prune_at = max(DEADLINES_PRUNED_FROM, 2 * len(self._due))
-
-    def cancel(self, waiter: Waiter) -> bool:
-        """Give up the message of `waiter`. Return True if it was never submitted, and False if it is too late.
-
-        This scans all messages, which takes a few milliseconds for a full outbox.
-        """
-        for queue in self._outbox.queues.values():
-            if queue.next_n - 1 <= queue.submitted_n:
-                continue
-            for n, other in enumerate(queue.futures, queue.first_n):
-                if other is waiter:
-                    if n > queue.submitted_n and n not in queue.refusals:
-                        self._give_up(GiveUpRequest(queue, n + queue.shift, waiter, "was cancelled"))
-                    return n > queue.submitted_n
-        return False
-
-    def expire(self, now: float) -> float | None:
-        """Give up the expired messages. Return when to call again, or None if no deadline remains."""
-        while self._due and self._due[0][0] <= now:
-            due, _, given = heappop(self._due)
-            if given.has_outcome or given.queue.stopped is not None:
-                continue
-            if given.was_submitted is None:
-                if given.n not in given.queue.refusals:
-                    self._give_up(given)
-                    heappush(self._due, (due + self._settle_s, next(self._order), given))
-            elif given.is_durable:
-                given.tell(may_be_stored=True)
-            else:
-                heappush(self._due, (now + self._settle_s, next(self._order), given))
-        return self._due[0][0] if self._due else None
-
-    def _give_up(self, given: GiveUpRequest) -> None:
-        queue, n = given.queue, given.n
-        given.was_submitted = n <= queue.submitted_n
-        if queue.flow is not None:
-            queue.flow.give_up(queue, [n], given.error(may_be_stored=False))
-        else:
-            queue.refusals[n] = given.error(may_be_stored=False)
-
-        def saved(failure: TrilogueError | None) -> None:
-            given.is_durable = True
-            if failure is not None or not given.was_submitted:
-                given.tell(may_be_stored=failure is not None)  # After a disk failure, the next process may still send it.
-
-        self._outbox.give_up(queue, n, saved)

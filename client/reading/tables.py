@@ -6,7 +6,7 @@ Arrow as whole lists. No step loops over messages in Python.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -16,9 +16,6 @@ from trilogue.actors.protocol.ids import check_session, partition_of, sender_of
 from trilogue.actors.protocol.messages import ERASED, Run
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.reading.bulk import BulkReader, SeqRange, each
-
-if TYPE_CHECKING:
-    from trilogue.client.client import Client
 
 
 class Tables(BulkReader):
@@ -41,13 +38,6 @@ class Tables(BulkReader):
             parts.append(columns.cut())
         return pa.Table.from_batches([columns.batch(part) for part in parts], SCHEMA)
 
-
-def tables_of(client: Client) -> Tables:
-    """Return the `Tables` of an open client, for programs that read whole partitions."""
-    return client._open_tables()
-
-
-# ---------------------------------------------------------------------- columns
 
 _NAME: Final = pa.dictionary(pa.int32(), pa.string())
 _TIME: Final = pa.timestamp("us", tz="UTC")

@@ -31,10 +31,11 @@ from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Run, part_of
 from trilogue.client import Client
+from trilogue.client.client import tables_of
 from trilogue.client.connection.discovery import find
 from trilogue.client.extras import install_advice
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
-from trilogue.client.reading.tables import SCHEMA, Columns, tables_of
+from trilogue.client.reading.tables import SCHEMA, Columns
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.export.manifest import RANGES, rows_of
 from trilogue.cluster.terminal import run

@@ -32,8 +32,9 @@ from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, UsageEr
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit, Run
+from trilogue.client.client import tables_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
-from trilogue.client.reading.tables import SCHEMA, Columns, RowChunk, Tables, tables_of
+from trilogue.client.reading.tables import SCHEMA, Columns, RowChunk, Tables
 from trilogue.cluster.export.editing import Bodies, edit_file
 from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges_bytes
 from trilogue.cluster.export.manifest import (

@@ -10,8 +10,8 @@ import pytest
 
 from local_system.bare import NO_TIMEOUTS, BareSystem
 from trilogue.client import Client, Overloaded
+from trilogue.client.client import tables_of
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.client.reading.tables import tables_of
 
 MESSAGES = 60_000
 DEADLINE_S = 600.0

@@ -12,7 +12,7 @@ import pytest
 
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
-from trilogue.client.reading.tables import tables_of
+from trilogue.client.client import tables_of
 from trilogue.cluster import read_sessions
 from trilogue.cluster.admin.verify.export_comparison import compare
 from trilogue.cluster.export.datasets import plan

@@ -24,8 +24,9 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import UsageError, WrongCluster, counted
+from trilogue.client.client import tables_of
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
-from trilogue.client.reading.tables import SCHEMA, Columns, Tables, tables_of
+from trilogue.client.reading.tables import SCHEMA, Columns, Tables
 from trilogue.cluster.admin.verify.log_checker import Findings
 from trilogue.cluster.export.exporting import read_ranges
 from trilogue.cluster.export.formats import read_manifest

@@ -58,8 +58,9 @@ from trilogue.actors.protocol.storage.partition_state import Fence, PartitionSta
 from trilogue.actors.protocol.storage.store_state import RespondEffect, StoreState, WriteFence
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, SteadyClock
+from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox
-from trilogue.client.outbox.outbox import Deadlines, PartitionFlow
+from trilogue.client.outbox.outbox import PartitionFlow
 from trilogue.client.reading.subscriptions import Inbox
 
 Patch = tuple[Any, str, Any]

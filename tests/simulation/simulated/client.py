@@ -20,8 +20,9 @@ from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.messages import Message, Run
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.client.connection.links import runs_of
+from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit
-from trilogue.client.outbox.outbox import Deadlines, SenderQueue
+from trilogue.client.outbox.outbox import SenderQueue
 from trilogue.client.reading.subscriptions import Inbox
 
 LOOK_MS = 30

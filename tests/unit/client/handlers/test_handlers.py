@@ -16,11 +16,11 @@ from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import InvalidRange, SessionParked, Unavailable, UsageError
+from trilogue.client.client import tables_of
 from trilogue.client.handlers import operating
 from trilogue.client.handlers.access import PartitionAccess
 from trilogue.client.handlers.commits import GroupSessionNames
 from trilogue.client.handlers.states import StateCodec
-from trilogue.client.reading.tables import tables_of
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.locate import stop_workers
 

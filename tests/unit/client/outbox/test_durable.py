@@ -17,8 +17,9 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES, Limits
+from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, GivenUpNumbers, OutboxCommit, OutboxContents
-from trilogue.client.outbox.outbox import Deadlines, SenderQueue
+from trilogue.client.outbox.outbox import SenderQueue
 
 
 def test_a_conflict_for_a_message_of_a_previous_process_is_reported(caplog: pytest.LogCaptureFixture) -> None:

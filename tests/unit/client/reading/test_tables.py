@@ -19,8 +19,9 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType
 from trilogue.actors.protocol.messages import RUN, SKIP, Message, Run, Skip, messages_of, pack_records
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
+from trilogue.client.client import tables_of
 from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page
-from trilogue.client.reading.tables import INT64_MAX, SCHEMA, Columns, tables_of
+from trilogue.client.reading.tables import INT64_MAX, SCHEMA, Columns
 
 
 def numbers(table: Any) -> list[int]:

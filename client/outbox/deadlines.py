@@ -1,0 +1,127 @@
+"""Gives up a message at its deadline, or on `cancel` if it was never submitted. Pure. Rules:
+
+1. If the message was never submitted, its waiter gets `GivenUp` immediately. Otherwise the client waits `settle_ms` for the
+   outcome, and then reports `GivenUp` with `may_be_stored` (G8).
+2. With an outbox file, `GivenUp` is reported only after it is recorded, because the next process must not send the message
+   (G10).
+"""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+from itertools import count
+from math import isfinite
+
+from trilogue.actors.protocol.errors import GivenUp, InvalidRange, TrilogueError
+from trilogue.client.outbox.outbox import Outbox, SenderQueue, Waiter
+
+DEADLINES_PRUNED_FROM = 1024
+
+
+def check_deadline(deadline_s: float) -> None:
+    """Raise `InvalidRange` unless the deadline is a positive, finite number of seconds."""
+    if not isinstance(deadline_s, int | float) or not isfinite(deadline_s) or deadline_s <= 0:
+        raise InvalidRange(f"deadline_s={deadline_s!r}: pass a positive number of seconds, or None to wait forever")
+
+
+class GiveUpRequest:
+    """Tracks one message that is given up at its deadline or by `cancel`."""
+
+    __slots__ = ("is_durable", "place", "queue", "waiter", "was_submitted", "why")
+
+    def __init__(self, queue: SenderQueue, place: int, waiter: Waiter, why: str) -> None:
+        self.queue, self.place, self.waiter, self.why = queue, place, waiter, why
+        self.is_durable = False  # True once the outbox file records that it was given up.
+        self.was_submitted: bool | None = None  # Whether it was submitted before being given up; None until then.
+
+    @property
+    def n(self) -> int:
+        """The message's current number, which renumbering can change."""
+        return self.place - self.queue.shift
+
+    @property
+    def has_outcome(self) -> bool:
+        """Whether the message's outcome is known."""
+        n, queue = self.n, self.queue
+        if not queue.first_n <= n < queue.next_n:
+            return True
+        if queue.futures[n - queue.first_n] is not self.waiter:
+            return True  # It was refused before it was saved, and its number was reused.
+        return any(first <= n < first + early.messages for first, early in queue.early.items())
+
+    def tell(self, may_be_stored: bool) -> None:
+        """Fail the message's waiter with `GivenUp`, unless it is already done."""
+        if not self.waiter.done():
+            self.waiter.set_exception(self.error(may_be_stored))
+
+    def error(self, may_be_stored: bool) -> GivenUp:
+        """Return the `GivenUp` error for the message's waiter."""
+        known = "it may have been stored, once: read the session" if may_be_stored else "it is not stored, and never will be"
+        text = f"a message of {self.queue.sender!r} in session {self.queue.session!r} {self.why}, and was given up: {known}"
+        return GivenUp(text, may_be_stored)
+
+
+class Deadlines:
+    """Tracks the message deadlines of one client. They are not persisted, so the next process sends what remains."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+        self._settle_s = outbox.limits.settle_ms / 1000
+        self._due: list[tuple[float, int, GiveUpRequest]] = []
+        self._order = count()
+        self._prune_at = DEADLINES_PRUNED_FROM
+
+    def watch(self, queue: SenderQueue, waiter: Waiter, due: float, deadline_s: float) -> None:
+        """Give up the queue's newest message at time `due`."""
+        given = GiveUpRequest(queue, queue.next_n - 1 + queue.shift, waiter, f"had no answer within {deadline_s:g} s")
+        heappush(self._due, (due, next(self._order), given))
+        if len(self._due) > self._prune_at:
+            self._due = [entry for entry in self._due if not entry[2].has_outcome]
+            heapify(self._due)
+            self._prune_at = max(DEADLINES_PRUNED_FROM, 2 * len(self._due))
+
+    def cancel(self, waiter: Waiter) -> bool:
+        """Give up the message of `waiter`. Return True if it was never submitted, and False if it is too late.
+
+        This scans all messages, which takes a few milliseconds for a full outbox.
+        """
+        for queue in self._outbox.queues.values():
+            if queue.next_n - 1 <= queue.submitted_n:
+                continue
+            for n, other in enumerate(queue.futures, queue.first_n):
+                if other is waiter:
+                    if n > queue.submitted_n and n not in queue.refusals:
+                        self._give_up(GiveUpRequest(queue, n + queue.shift, waiter, "was cancelled"))
+                    return n > queue.submitted_n
+        return False
+
+    def expire(self, now: float) -> float | None:
+        """Give up the expired messages. Return when to call again, or None if no deadline remains."""
+        while self._due and self._due[0][0] <= now:
+            due, _, given = heappop(self._due)
+            if given.has_outcome or given.queue.stopped is not None:
+                continue
+            if given.was_submitted is None:
+                if given.n not in given.queue.refusals:
+                    self._give_up(given)
+                    heappush(self._due, (due + self._settle_s, next(self._order), given))
+            elif given.is_durable:
+                given.tell(may_be_stored=True)
+            else:
+                heappush(self._due, (now + self._settle_s, next(self._order), given))
+        return self._due[0][0] if self._due else None
+
+    def _give_up(self, given: GiveUpRequest) -> None:
+        queue, n = given.queue, given.n
+        given.was_submitted = n <= queue.submitted_n
+        if queue.flow is not None:
+            queue.flow.give_up(queue, [n], given.error(may_be_stored=False))
+        else:
+            queue.refusals[n] = given.error(may_be_stored=False)
+
+        def saved(failure: TrilogueError | None) -> None:
+            given.is_durable = True
+            if failure is not None or not given.was_submitted:
+                given.tell(may_be_stored=failure is not None)  # After a disk failure, the next process may still send it.
+
+        self._outbox.give_up(queue, n, saved)

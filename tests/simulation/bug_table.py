@@ -16,6 +16,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 import simulated.bugs as planted
+from planting import first_detection, plant
 from real_shells.bugs import REAL_BUGS, first_real_anomaly
 from simulated.register_bugs import (
     REGISTER_BUGS,
@@ -71,18 +72,15 @@ class Found(NamedTuple):
 
 
 def first_anomaly(name: str, without_invariants: bool = False, known: int = 0) -> Found:
-    """Run seeds until one detects the bug, starting with the `known` one. The bug stays planted, so use a separate process.
-
-    An exception does not count as detection, because the patch may just be incompatible with the code around it.
-    """
+    """Run seeds until one detects the bug, starting with the `known` one. The bug stays planted, so use a separate process."""
     bug = planted.BUGS[name]
-    planted.plant(bug, setattr)
+    plant(bug.patches)
     if without_invariants:
-        planted.take_out_invariants(setattr)
+        plant(planted.without_invariants())
     seeds = range(min(bug.seeds, ALONE_SEEDS_MAX) if without_invariants else bug.seeds)
     for seed in (*seeds[known - 1 : known], *seeds):
-        if (found := anomalies_of(seed, bug.profile)) and kind_of(found[0]) != "crash":
-            return Found(seed + 1, found[0])
+        if found := first_detection(anomalies_of(seed, bug.profile)):
+            return Found(seed + 1, found)
     return Found(0, "")
 
 
@@ -97,7 +95,7 @@ def row(name: str) -> tuple[bool, str]:
 def register_row(name: str) -> tuple[bool, str]:
     """Like `row`, for a bug in the register."""
     bug = REGISTER_BUGS[name]
-    plant_in_register(name, setattr)
+    plant_in_register(name)
     seeds, anomaly = first_register_anomaly(name)
     return seeds > 0, f"| `{name}` | {bug.what} | {seeds or '**none**'} ({bug.seeds}) | {kind_of(anomaly)} |"
 

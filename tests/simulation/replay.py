@@ -6,7 +6,7 @@
 .venv/bin/python tests/simulation/replay.py 0-5000                  print one line per failing seed
 --profile NAME selects the fault profile. --bug NAME first plants a bug from `simulated/bugs.py`.
 --real simulates the real processes (``real_shells``), and takes bugs from `real_shells/bugs.py`.
---handlers simulates handlers (``handlers``). These runs are short, so all stored messages are printed.
+--handlers simulates handlers (``handled``). These runs are short, so all stored messages are printed.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ sys.path.insert(0, str(Path(__file__).parent))
 sys.path.append(str(Path(__file__).parents[1] / "support"))
 
 from handled import seeded_run as handled
+from planting import plant
 from real_shells.bugs import REAL_BUGS
 from real_shells.seeded_run import plan_of, play
-from simulated.bugs import BUGS, plant
+from simulated.bugs import BUGS
 from simulated.plan import PROFILES
 from simulated.seeded_run import PartitionRun
 from simulated.shrink import anomalies_of, kind_of, shrink, shrunk
@@ -70,22 +71,22 @@ def play_many(first: int, last: int, profile: str) -> bool:
 
 def replay_real(first: int, last: int | None, bug: str | None, only: set[int] | None, shrinks: bool) -> bool:
     """Replay one seed of the real processes with its trace, or run a range and print one line per failure."""
-    before = REAL_BUGS[bug].plant if bug is not None else lambda: None
+    patches = REAL_BUGS[bug].patches if bug is not None else []
     if last is not None:
-        failed = [outcome for seed in range(first, last) if (outcome := play(seed, before=before)).anomalies]
+        failed = [outcome for seed in range(first, last) if (outcome := play(seed, patches=patches)).anomalies]
         for outcome in failed:
             print(f"seed {outcome.seed}: {outcome.anomalies[0]}")
         print(f"{last - first} runs, {len(failed)} failed")
         return bool(failed)
     if shrinks:
-        kinds = [kind_of(one) for one in play(first, before=before).anomalies[:1]]
+        kinds = [kind_of(one) for one in play(first, patches=patches).anomalies[:1]]
 
         def fails(only: set[int]) -> bool:
-            return [kind_of(one) for one in play(first, only=only, before=before).anomalies[:1]] == kinds
+            return [kind_of(one) for one in play(first, only=only, patches=patches).anomalies[:1]] == kinds
 
         only = set(shrunk([step.number for step in plan_of(first).steps], fails))
         print(f"{len(only)} steps are left: --only {','.join(map(str, sorted(only)))}")
-    outcome = play(first, only=only, before=before, trace=True)
+    outcome = play(first, only=only, patches=patches, trace=True)
     print(f"seed {first}: {outcome.took_s:.1f} s, trace {outcome.fingerprint}")
     for anomaly in outcome.anomalies:
         print("ANOMALY", anomaly)
@@ -118,7 +119,7 @@ def main() -> int:
     if asked.real:
         return int(replay_real(int(first), int(last) if last else None, asked.bug, only, asked.shrink))
     if asked.bug:
-        plant(BUGS[asked.bug], setattr)
+        plant(BUGS[asked.bug].patches)
         asked.profile = asked.profile or BUGS[asked.bug].profile
     if last:
         return int(play_many(int(first), int(last), asked.profile))

@@ -2,7 +2,7 @@
 
 .venv/bin/python tests/simulation/soak.py                    run until Ctrl-C; the first seed is derived from the clock
 .venv/bin/python tests/simulation/soak.py --real             simulate the real processes (``real_shells``)
-.venv/bin/python tests/simulation/soak.py --handlers         simulate handlers (``handlers``)
+.venv/bin/python tests/simulation/soak.py --handlers         simulate handlers (``handled``)
 .venv/bin/python tests/simulation/soak.py --seeds 20000      run 20,000 seeds, starting at 0
 .venv/bin/python tests/simulation/soak.py --minutes 30 --first 1000000
 The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.

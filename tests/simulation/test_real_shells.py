@@ -20,7 +20,7 @@ from real_shells.seeded_run import FAULTS, play
 from soak import play_real_chunk
 
 CHUNKS, CHUNK_SEEDS = 4, 7
-HANDLERS_SEEDS = int(os.environ.get("TRILOGUE_STORIES", "14"))
+HANDLERS_SEEDS = int(os.environ.get("TRILOGUE_SEEDS", "14"))
 REPLAY = Path(__file__).with_name("replay.py")
 MET = ["takeover", "ack: 2 copies", "ack: 3 copies"]
 

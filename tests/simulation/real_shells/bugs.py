@@ -9,6 +9,8 @@ import asyncio
 from functools import partial
 from typing import Any, NamedTuple
 
+from planting import Patch, first_detection
+
 from real_shells.seeded_run import CLIENTS, Plan, Step, play
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -31,14 +33,9 @@ class RealBug(NamedTuple):
 
     promise: str
     what: str
-    patches: list[tuple[Any, str, Any]]
+    patches: list[Patch]
     seeds: int = 40
     plan: Plan | None = None
-
-    def plant(self) -> None:
-        """Apply the patches permanently."""
-        for owner, attribute, replacement in self.patches:
-            setattr(owner, attribute, replacement)
 
 
 def _answer_first(self: Any, flush: Any = StoreActor._flush_now) -> None:
@@ -142,7 +139,6 @@ def first_real_anomaly(name: str, known: int = 0) -> tuple[int, str]:
     bug = REAL_BUGS[name]
     seeds = range(bug.seeds)
     for seed in (*seeds[known - 1 : known], *seeds):
-        found = [one for one in play(seed, bug.plan, before=bug.plant).anomalies if not one.startswith("crash")]
-        if found:
-            return seed + 1, found[0]
+        if found := first_detection(play(seed, bug.plan, patches=bug.patches).anomalies):
+            return seed + 1, found
     return 0, ""

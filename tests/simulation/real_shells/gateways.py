@@ -7,6 +7,8 @@ import itertools
 from functools import partial
 from typing import Any
 
+from planting import first_detection
+
 from asgi import AsgiRequest, producer
 from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, SystemRun, play
 from real_shells.system import PORT, TOKEN, System
@@ -122,12 +124,12 @@ GATEWAY_BUGS = {
     "the index's file has no edits": (DiskIndex, "edits_below", lambda *_: []),
     "If-Match is ignored": (sequencer, "decide", lambda relay, *more: relays.decide(relay._replace(if_head=-1), *more)),
     "numbers outlive a deletion": (relaying, "producer_id_of", lambda name, producer, _: ids.producer_id_of(name, producer, 0)),
-    "a lost response causes a duplicate": (actor, "compared", lambda _relay, duplicate, _original: duplicate),
+    "a lost response causes a duplicate": (actor, "resolve_duplicate", lambda _relay, duplicate, _original: duplicate),
     "readers are not notified of revisions": (Readers, "changed", lambda *_: None),
 }
 
 
 def first_anomaly_with(bug: str) -> str:
     """Plant the bug and try seeded runs. Return the first anomaly, or an empty string if there is none."""
-    outcomes = (play(seed, before=partial(setattr, *GATEWAY_BUGS[bug]), kind=GatewaySystemRun) for seed in range(60))
-    return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")
+    outcomes = (play(seed, patches=[GATEWAY_BUGS[bug]], kind=GatewaySystemRun) for seed in range(60))
+    return first_detection(anomaly for outcome in outcomes for anomaly in outcome.anomalies)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from functools import partial
+
+from planting import first_detection
 
 from real_shells.gateways import WithoutPrograms
 from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, SystemRun, play
@@ -86,5 +87,5 @@ CACHE_BUGS = {
 
 def first_anomaly_with_cache_bug(bug):
     """Plant the bug and try seeded runs. Return the first anomaly, or an empty string if there is none."""
-    outcomes = (play(seed, before=partial(setattr, *CACHE_BUGS[bug]), kind=RecentReadsRun) for seed in range(10))
-    return next((one for outcome in outcomes for one in outcome.anomalies if not one.startswith("crash")), "")
+    outcomes = (play(seed, patches=[CACHE_BUGS[bug]], kind=RecentReadsRun) for seed in range(10))
+    return first_detection(anomaly for outcome in outcomes for anomaly in outcome.anomalies)

@@ -17,10 +17,12 @@ import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
+
+from planting import Patch, check_targets, plant
 
 from history_checker import Fault, History, check_history, load
 from local_system.load import Program
@@ -294,24 +296,25 @@ def play(
     plan: Plan | None = None,
     *,
     only: Collection[int] | None = None,
-    before: Callable[[], object] = lambda: None,
+    patches: Sequence[Patch] = (),
     trace: bool = False,
     kind: type[SystemRun] = SystemRun,
 ) -> Outcome:
     """Run `seed` in a child process, in which the simulation replaces the operating system.
 
-    `only` restricts the plan to these steps. `before` is called first in the child. `trace` prints every event.
+    `only` restricts the plan to these steps. `patches` are planted in the child. `trace` prints every event.
     """
+    check_targets(patches)
     plan = plan or plan_of(seed)
     if only is not None:
         plan = plan._replace(steps=[step for step in plan.steps if step.number in only])
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-    root = Path(tempfile.mkdtemp(prefix="trilogue-story-", dir=memory))
+    root = Path(tempfile.mkdtemp(prefix="trilogue-simulation-", dir=memory))
     reader, writer = os.pipe()
     sys.stdout.flush()
     child = os.fork()
     if not child:
-        _play_here(kind, seed, plan, root, before, trace, writer)
+        _play_here(kind, seed, plan, root, patches, trace, writer)
     os.close(writer)
     with os.fdopen(reader, "rb") as pipe:
         said = pipe.read()
@@ -321,7 +324,7 @@ def play(
 
 
 def _play_here(
-    kind: type[SystemRun], seed: int, plan: Plan, root: Path, before: Callable[[], object], trace: bool, writer: int
+    kind: type[SystemRun], seed: int, plan: Plan, root: Path, patches: Sequence[Patch], trace: bool, writer: int
 ) -> None:
     end, clock = os._exit, time.monotonic
     began_s, world = clock(), None
@@ -329,7 +332,7 @@ def _play_here(
     logging.disable(logging.NOTSET if trace else logging.WARNING)
     logging.basicConfig(handlers=[logging.lastResort], format="%(message)s", force=True)  # Log why a process exits.
     try:
-        before()
+        plant(patches)
         story = kind(seed, plan, root)
         world = story.world
         if trace:

@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from planting import plant
+
 from history_checker import Register, StoreContents, read_register
 from history_checker.journals import read_segments
 from local_system.load import Config, Program
@@ -127,7 +129,7 @@ class System:
         self._lives: defaultdict[str, int] = defaultdict(int)
         self._actors: dict[str, Any] = {}
         self._media: dict[Path, Medium] = {}
-        opening.FilesMedium = self._medium  # type: ignore[assignment, misc]
+        plant([(opening, "FilesMedium", self._medium)])
         (root / "history").mkdir(parents=True)
         for name in (*self.stores, *self.sessions, SUPERVISOR, *self.clients):
             self.start(name)
@@ -188,7 +190,7 @@ class System:
         last_words = process.said[-1].partition(" exits: ")[2] if process.said else ""
         self.world.note("end", name)
         if last_words and not _EXPECTED.match(last_words):
-            self.world.problems.append(f"invariant: {name} ended: {last_words}")
+            self.world.problems.append(f"invariant: {name} exited: {last_words}")
         if name in self.disks:
             self.disks[name].owner += 1  # Block any further disk writes from the dead process.
         self.world.after(self.world.dice.uniform(0.05, 0.6), self.start, name)

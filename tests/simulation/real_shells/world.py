@@ -25,7 +25,9 @@ from types import SimpleNamespace
 from typing import Any, NoReturn
 from zlib import crc32
 
-from trilogue.client.outbox import sqlite_file as outbox_file
+from planting import plant
+
+from trilogue.client.outbox import sqlite_file
 from virtual_time import give_modules
 
 BEGIN_S = 1_000_000.0
@@ -122,8 +124,8 @@ class World:
         gc.disable()
         gc.collect = gc.freeze = lambda *_: 0  # type: ignore[assignment]
         sys.stderr = _CapturedStderr(self)  # type: ignore[assignment]
-        outbox_file.SimpleQueue = lambda: _Jobs(self)  # type: ignore[assignment, misc]
-        outbox_file.threading = SimpleNamespace(Thread=lambda **_: SimpleNamespace(start=lambda: None))  # type: ignore[assignment]
+        no_threads = SimpleNamespace(Thread=lambda **_: SimpleNamespace(start=lambda: None))
+        plant([(sqlite_file, "SimpleQueue", lambda: _Jobs(self)), (sqlite_file, "threading", no_threads)])
 
 
 class _CapturedStderr:

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from planting import Patch
+
 from simulated.client import ClientProcess
 from simulated.serving import Serving
 from simulated.session import SessionProcess
@@ -62,8 +64,6 @@ from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox
 from trilogue.client.outbox.outbox import PartitionFlow
 from trilogue.client.reading.subscriptions import Inbox
-
-Patch = tuple[Any, str, Any]
 
 
 class Bug(NamedTuple):
@@ -863,7 +863,7 @@ OWN: dict[str, Bug] = {
     ),
     "one_must_remember": Bug(
         "a writer that has the tail waits for an undamaged replica although all are damaged",
-        [(log, "replacement", _one_must_remember)],
+        [(log, "choose_replicas", _one_must_remember)],
         "disks",
         400,
     ),
@@ -1082,25 +1082,7 @@ CAUGHT_BY_THE_JUDGE_ALONE = ["merge_early", "fence_unwritten", "seq_starts_again
 """Bugs that the product's invariants may catch first, but that the checker also detects without them."""
 
 
-def plant(bug: Bug, put: Callable[[Any, str, Any], None]) -> None:
-    """Apply the bug's patches with `put`, which is `setattr` or a test's reversible equivalent."""
-    for owner, attribute, replacement in bug.patches:
-        put(owner, attribute, replacement)
-
-
-def take_out_invariants(put: Callable[[Any, str, Any], None]) -> None:
-    """Disable all the product's invariant checks."""
-    for module in (
-        holdings,
-        log,
-        retries,
-        sequencer,
-        session_states,
-        store,
-        recent,
-        subscriptions,
-        takeover,
-        writer,
-    ):
-        for check in {"require", "violated"} & vars(module).keys():
-            put(module, check, lambda *_: None)
+def without_invariants() -> list[Patch]:
+    """Return the patches that disable the product's invariant checks."""
+    modules = (holdings, log, retries, sequencer, session_states, store, recent, subscriptions, takeover, writer)
+    return [(module, check, lambda *_: None) for module in modules for check in {"require", "violated"} & vars(module).keys()]

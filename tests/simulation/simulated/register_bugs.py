@@ -6,8 +6,9 @@ invariants are disabled. The first six come from the register's model (`register
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
+
+from planting import Patch, Setter, plant
 
 from simulated.register_world import World
 from trilogue.actors.protocol.register import proposal as proposals
@@ -21,7 +22,7 @@ class RegisterBug(NamedTuple):
     """A set of `patches` that must cause an anomaly within the first `seeds` seeds."""
 
     what: str
-    patches: list[tuple[Any, str, Any]]
+    patches: list[Patch]
     seeds: int
 
 
@@ -67,7 +68,7 @@ REGISTER_MODEL = {
         [(votes, "prepare", _tie_is_a_promise), (Ballots, "draw", _same_ballots)],
         60,
     ),
-    "amnesia": RegisterBug("an acceptor that lost its state still votes", [(voter_sets, "takes_part", lambda *_: True)], 40),
+    "amnesia": RegisterBug("an acceptor that lost its state still votes", [(voter_sets, "is_voter", lambda *_: True)], 40),
     "promise_unsynced": RegisterBug("responds before the promise is durable", [(votes, "prepare", _promise_is_not_kept)], 60),
     "timeout_is_no": RegisterBug("treats a round without a response as failed", [(Proposal, "_again", _silence_is_no)], 20),
     "retry_says_no": RegisterBug(
@@ -85,13 +86,12 @@ REGISTER_OWN = {
 
 REGISTER_BUGS = {**REGISTER_MODEL, **REGISTER_OWN}
 
+WITHOUT_INVARIANTS = [(module, "require", lambda *_: None) for module in (votes, voter_sets, proposals)]
 
-def plant_in_register(name: str, put: Callable[[Any, str, Any], None]) -> None:
+
+def plant_in_register(name: str, put: Setter = setattr) -> None:
     """Plant the bug and disable the register's invariants."""
-    for module in (votes, voter_sets, proposals):
-        put(module, "require", lambda *_: None)
-    for owner, attribute, replacement in REGISTER_BUGS[name].patches:
-        put(owner, attribute, replacement)
+    plant([*WITHOUT_INVARIANTS, *REGISTER_BUGS[name].patches], put)
 
 
 def first_register_anomaly(name: str) -> tuple[int, str]:
